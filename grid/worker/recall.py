@@ -58,15 +58,19 @@ def advance(worker: WorkerHandle) -> list[tuple[Bundle, int]]:
     oldest, *later = worker.bundles.values()
     first_recalled, last_recalled = worker.recalled
     if max(worker.bundles) > last_recalled and is_overdue(worker):
+        # Step 1: write the recall. The next call reads where the worker is.
         worker.recalled = oldest.number, max(worker.bundles)
         worker.child.recall(*worker.recalled)
         return []
+    # Step 2: cut the bundles that an earlier call has recalled.
     current_bundle, current_task = worker.child.position()
     cuts = []
     for bundle in (oldest, *later):
         if bundle.number == current_bundle <= last_recalled and current_task >= bundle.lo:
+            # The worker is in this bundle, and keeps the task that it is running.
             cuts.append((bundle, current_task + 1))
         elif current_bundle < bundle.number == first_recalled:
+            # The oldest bundle has not begun, but always keeps its first task.
             cuts.append((bundle, bundle.lo + 1))
         elif current_bundle < bundle.number <= last_recalled:
             cuts.append((bundle, bundle.lo))

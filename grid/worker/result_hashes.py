@@ -50,6 +50,8 @@ def plain(body: Payload) -> list[bytes]:
     """Return the pickles in a segment of plain results, or an empty list for any other bytes."""
     if not isinstance(body, bytes) or not HEAD.size <= len(body) <= limits.RESULT_INLINE_BYTES:
         return []
+    # `grid.ipc.segment_format` has the layout. Plain results use none of its extras: each chunk is
+    # one pickle, without out-of-band buffers or pickled classes.
     magic, kind, flags, count, buffers, classes = HEAD.unpack_from(body)
     offset = HEAD.size + count * CHUNK.size
     if (

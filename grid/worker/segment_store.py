@@ -72,6 +72,7 @@ class HeldStage:
     needs: Resources
     function: HeldFunction
     pace: Pace
+    """The moving average of the duration of the stage's tasks."""
     name: str = ""
     """The function's name, for the job's trace."""
     held: dict[int, HeldSegment] = field(default_factory=dict)

@@ -307,6 +307,7 @@ class Slots:
             for each in self.runners:
                 _guarded(each, each.end_workers, busy_too=False)
         claimed_memory = False
+        # Bids compete only while some queued task or reservation is waiting too.
         while free_slots > 0 and not queued.keys().isdisjoint(waiting):
             if (demand := self._next(waiting, queued, free_slots, free_bytes)) is None:
                 break
@@ -416,15 +417,18 @@ class Slots:
             ),
             "cpus": lambda demand: min(demand.needs.cpus, self.total) <= free,
         }
+        # A task that takes over its job's reservation has won its turn already.
         for demand in filter(self.reservations.is_owed, waiting):
             if all(
                 fits[resource](demand) for resource in COUNTED if getattr(demand.needs, resource)
             ):
                 return demand
+        # Each round removes all demands that need the resource, except for the winner.
         for resource in COUNTED:
             rivals = [demand for demand in waiting if getattr(demand.needs, resource)]
             if not rivals:
                 continue
+            # A job whose worker still has its turn on a GPU goes first (`gpus.TURN_FACTOR`).
             if resource == "gpus":
                 rivals = [each for each in rivals if queued[each].keeps_gpus(each)] or rivals
             if self._turns:
@@ -475,7 +479,6 @@ class Slots:
                 self._end_idle_workers(now_s)
                 # No event signals that a bid's pause has ended. This call lets such a bid compete
                 # even while only long tasks are running, and nothing else calls `fill`.
-                # only long tasks are running.
                 self.fill()
 
     def _end_idle_workers(self, now_s: float) -> None:
@@ -509,9 +512,7 @@ class Slots:
 def _guarded(
     runner: Runner, work: Callable[P, int | None], *arguments: P.args, **options: P.kwargs
 ) -> int:
-    """Call `work` and return its result, or 0 for None. If it raises, fail the runner and return
-    0.
-    """
+    """Return `work`'s result, or 0 for None. If it raises, fail the runner and return 0."""
     try:
         return work(*arguments, **options) or 0
     except Exception as error:

@@ -120,6 +120,7 @@ class WorkerSupervisor:
         self._requests = requests
         self._start_failures = 0
         self.tokens = itertools.count(1)
+        """The source of each new worker's `WorkerHandle.token`."""
 
     # ---- starting workers ----
 
@@ -408,6 +409,7 @@ class WorkerSupervisor:
         index, _ = worker.child.progress()
         counts_as_failure = not worker.retired and worker.child.why not in ON_PURPOSE
         bundles = list(worker.bundles.values())
+        # `culprit` is the bundle of the running task, if that task is blamed for the death.
         culprit = next(
             (bundle for bundle in bundles if counts_as_failure and bundle.at <= index < bundle.hi),
             None,

@@ -127,6 +127,7 @@ class TaskQueue:
             ranges = self._stages[stage]
             while ranges and budget_s > 0 and len(taken) < STEAL_RANGES_MAX:
                 lo, hi = next(reversed(ranges))
+                # The thief gets [split, hi), which is the whole range if the budget allows.
                 split = lo
                 if (hi - lo) * task_s > budget_s:
                     count = max(round(budget_s / task_s), 0 if taken else 1)
@@ -136,6 +137,7 @@ class TaskQueue:
                 if (room := self.room(stage)) <= 0:
                     break
                 if room < math.inf:
+                    # A limited stage runs in order, so take its first tasks instead, and stop.
                     lo, end = next(iter(ranges))
                     split, hi, budget_s = lo, min(end, lo + hi - split, lo + int(room)), 0
                 budget_s -= (hi - lo) * task_s

@@ -98,7 +98,7 @@ class WorkerHandle:
         self.idle_since_s = trio.current_time()
         """The time on trio's clock at which the worker started, or last finished a bundle."""
         self.recalled = (0, 0)
-        """The numbers of the latest `wire.RECALL`."""
+        """The first and the last bundle number of the latest recall (see `recall.py`)."""
         self.sees_gpus = False
         """True if the worker's tasks may use a GPU, with or without a lease."""
         self.blocked = False

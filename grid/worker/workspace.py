@@ -135,7 +135,10 @@ class Services:
         return lane
 
     def marker(self, job: JobId, spec: JobSpec) -> Marker | None:
-        """Return the marker of a job with `--in-place`, or None for any other job."""
+        """Return the marker of a job with `--in-place`, or None for any other job.
+
+        The marker is a folder on the shared file system that holds the job's folder leases.
+        """
         return Marker(job, spec.in_place, self.shares) if spec.in_place else None
 
     def workspaces_of(self, job: JobId) -> list[Workspace]:
@@ -220,7 +223,7 @@ class Workspace:
     stubs: Table | None = None
     """The placeholders for files that are downloaded when opened, if this machine can do that."""
     lease: FolderLease | None = None
-    """This machine's folder lease, if the job works in place."""
+    """This machine's permission to work in the user's folder, for a job with `--in-place`."""
     family: list[Workspace] = field(default_factory=list, repr=False)
     """The job's open workspaces here, including this one and those that are retired."""
     snapshot: dict[tuple[Path, tuple[str, int, int, int]], OutputFile] = field(default_factory=dict)

@@ -112,6 +112,7 @@ async def open_workspace(
     _check_accepted(spec, services, caller)
     is_trial = epoch == 0
     if marker := services.marker(job, spec):
+        # Listing the leases raises FolderError early if this machine can't use the folder.
         await marker.holders()
     if inherited is not None:
         spec = msgspec.structs.replace(spec, inputs=inherited.inputs, lay_out=True)
@@ -395,6 +396,7 @@ class _Builder:
     @cached_property
     def stubs(self) -> Table | None:
         """The table of the job's stubs, or None if this machine can't fetch on demand."""
+        # Stubs need a sandbox that can pause a process's `open` until the file has arrived.
         can_pause = self._sandbox_spec is not None and open_filter.is_supported()
         if self._spec.in_place or not can_pause or not can_exist_in(self.folder):
             return None
@@ -437,6 +439,7 @@ class _Builder:
 
 def _check_accepted(spec: JobSpec, services: Services, caller: Caller | None) -> None:
     """Raise RefusedError if this peer refuses the job, or can't load its compiled code."""
+    # A `grid.connect` caller runs its script itself, so a peer without slots runs none of its code.
     if (refusal := services.refusal(spec)) and (caller is None or services.slots.total):
         raise RefusedError(refusal.reason)
     mismatches = [executables.why_foreign(each, "the job's code") for each in spec.platforms]

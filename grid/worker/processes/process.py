@@ -107,6 +107,8 @@ class Child(ChildChannel):
         """Return True if a process that this one has started still exists, even as an orphan."""
         if len([*resources.tree(self.pid)]) > 1:
             return True
+        # An orphan has become a child of this process's parent. It is recognized by the mark that
+        # it has inherited.
         mark = processes.mark_of(self.pid)
         adopted = processes.children(resources.parent_of(self.pid))
         return any(pid != self.pid and processes.mark_of(pid) == mark for pid in adopted)

@@ -73,7 +73,7 @@ class SandboxSpec:
     differ from new specs, so that it is not reused.
     """
     unanswered: tuple[str, ...] = ()
-    """The shares whose file servers are silent."""
+    """The shares (folders from `--share`) whose file servers don't answer."""
     allows_setgid: bool = False
     """True if the job may set the setgid bit although it can write to a share."""
 

@@ -49,6 +49,7 @@ class Spares:
         self._start = start
         self._is_wanted = is_wanted
         self._servers: dict[SandboxSpec | None, ForkServer] = {}
+        """The spare for each kind of sandbox. Setting `_asked` makes `run` update them."""
         self._asked = trio.Event()
 
     def take(self, sandbox_spec: SandboxSpec | None) -> ForkServer | None:

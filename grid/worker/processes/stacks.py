@@ -57,6 +57,7 @@ class StackFile:
         self.fd = anonymous_file("stack", fixed_size=FILE_BYTES)
         self._setup, self._code = setup, code
         self._last = ""
+        """The text that the file had when it was closed."""
 
     def clear(self) -> None:
         """Discard what the process has written so far."""
@@ -80,6 +81,7 @@ class StackFile:
     def threads(self) -> list[Thread]:
         """Return the user's threads in the dump, with the main thread first."""
         sources: dict[str, list[bytes]] = {}
+        # Threads with identical stacks become one entry with a count, except the main thread.
         distinct: dict[object, Thread] = {}
         for thread in filter(_hide_own_frames, _parse(self._text())):
             first = distinct.setdefault((thread.name == MAIN, thread.frames), thread)

@@ -142,6 +142,8 @@ async def run(
 
 @dataclass
 class _Running:
+    """The `watch.Watched` of a single program, which has no workers."""
+
     pids: list[int]
     children: tuple[()] = ()
 

@@ -201,6 +201,7 @@ class Watch:
         self._watched = watched
         self._folder = folder
         self._free = usage.free_bytes(folder)
+        """The disk's free bytes at the last poll, as (by blocks, by inodes)."""
         self._disk_free_min = min(FREE_BYTES_MIN, self._free[0] // 20)
         self._disk_max = limits.scratch_bytes or max(
             WRITTEN_BYTES_MAX, int(DISK_SHARE * self._free[0])
@@ -215,8 +216,10 @@ class Watch:
         self._counts = usage.Memory()
         self._limiter = trio.CapacityLimiter(4)
         self._written_when_full: int | None = None
+        """The bytes that the job had written when the disk became nearly full, while it is."""
         self._denials = 0
         self._oom_since_s = math.inf
+        """The time since which the cgroup has had an unacknowledged out-of-memory event."""
         self._began_s = 0.0
 
     async def run(self, exceeded: Callable[[LimitError], None]) -> None:
@@ -262,6 +265,7 @@ class Watch:
         async with trio.open_nursery() as nursery:
 
             async def until(loop: Callable[[], Awaitable[None]]) -> None:
+                """Run one monitoring loop. The first loop to fail ends them all, and the job."""
                 try:
                     await loop()
                 except (LimitError, OSError) as error:
@@ -323,6 +327,7 @@ class Watch:
         while True:
             previous_newest, newest = newest, resources.newest_process()
             disk_room = self._free[0] - self._disk_free_min
+            # The check also covers cores and a full disk, which can change without a new process.
             is_quiet = (
                 newest == previous_newest and not self._limits.cores and not is_near(disk_room)
             )
@@ -335,6 +340,8 @@ class Watch:
         """Enforce the memory limit. A job can make this measurement slow, so it has its own loop
         and can't delay the other checks.
         """
+        # `used_bound` is an upper estimate of the job's memory. `relieved_s` is the time at which a
+        # process began to release memory for a job over its limit, or else infinity.
         relieved_s, due_s, used_bound, available = math.inf, -math.inf, 0, 0
         measured_threads = self._threads
         while True:
@@ -357,6 +364,8 @@ class Watch:
             used_bound = used.size
             due_s = self._due_s(pause_s, self._memory_max - used_bound, RECOUNT_S) - POLL_S_MAX
             if used.size <= self._memory_max:
+                # The job seems to be within its limit. It is still suspect if some of its memory
+                # can't be measured, and much of the machine's memory belongs to no process.
                 relieved_s = math.inf
                 if is_machine_low and not used.exact and sum(usage.ownerless_bytes()) > total // 4:
                     self._kill_for_machine_memory()
@@ -366,10 +375,12 @@ class Watch:
                 relieved_s = min(relieved_s, trio.current_time())
             elif self._relieve(used.size - self._memory_max):
                 relieved_s = trio.current_time()
+            # The job may stay over its limit only while a dying process releases its memory.
             if not 0 <= trio.current_time() - relieved_s < RELIEF_S:
                 raise self._memory_error()
 
     def _memory(self, exact_above: int) -> usage.Used:
+        """Measure the job's memory. A result of at most `exact_above` may be an upper bound."""
         if self._cgroup is not None:
             # If the kernel killed a worker, `take_oom_kill` will soon acknowledge the event. An
             # event that stays unacknowledged is blamed on the whole job.
@@ -464,6 +475,7 @@ class Watch:
             self._cgroup.add(pids)
 
     def _check_cores(self, threads: usage.Threads) -> None:
+        """Lower the priority of a job with too many busy threads, and enforce `--cores`."""
         all_threads, cores = (
             [thread for thread_ids in threads.values() for thread in thread_ids],
             capacity.allowed_cores(),
@@ -482,6 +494,7 @@ class Watch:
                     )
 
     def _check_free_disk(self, threads: usage.Threads) -> None:
+        """Raise NoSpaceError if the job keeps writing while the disk is nearly full."""
         if usage.free_bytes(self._folder)[0] >= self._disk_free_min:
             self._written_when_full = None
         elif self._written_when_full is None:
@@ -513,6 +526,7 @@ class Watch:
                 due_s = self._due_s(max(POLL_S_MAX, pause_s), self._disk_max - used_bound, WALK_S)
 
     def _count_files(self) -> int:
+        """Return the disk space of the job's files. Raises LimitError if it is too much."""
         # `lent/` holds data that the peer provides to the job, so it never counts. Input files
         # count only against an explicit limit, because the default limit is based on the space that
         # was free after they were written.

@@ -69,6 +69,7 @@ class Handles:
         self._seen: set[tuple[int, int]] = set()
         self._size_by_inode: dict[int, int] = {}
         self._ends: dict[int, int] = {}
+        """The highest mapped offset of each file whose size can't be read, by inode."""
         self._kernel_bytes = self._charged_bytes = self._unread_bytes = 0
         self.unix_sockets = 0
         self.missed = False
@@ -163,6 +164,7 @@ class Handles:
             self.unix_sockets += (
                 sock.getsockopt(socket.SOL_SOCKET, socket.SO_DOMAIN) == socket.AF_UNIX  # type: ignore[attr-defined, unused-ignore]
             )
+            # `scm_fds` is the number of descriptors that are queued in the socket.
             if queued_count := re.search(
                 rb"scm_fds: ([1-9]\d*)", Path(f"/proc/self/fdinfo/{fd}").read_bytes()
             ):
@@ -186,6 +188,7 @@ class Handles:
                 )
 
     def _count_mappings(self, process: Path) -> None:
+        """Count the unnamed files that a process has mapped. `process` is its folder in /proc."""
         mounts: list[list[bytes]] = []
         for *numbers, inode, path in self._removed(process):
             start, end, offset, major, minor = (int(number, 16) for number in numbers)

@@ -161,6 +161,7 @@ class MountGuard:
             if libc.umount2(os.fsencode(path), 0) == 0:
                 self._copies.remove(path)
         for path, row in outside.items():
+            # Another device at a known mount point is a new mount too.
             is_new = path not in inside or inside[path][2] != row[2]
             if not is_new or self._kind_at(path) == OTHER:
                 continue
@@ -254,7 +255,10 @@ def _mount_inner(path: str, kind: str) -> None:
 
 
 def _restrict(path: str, row: list[bytes], kind: str) -> None:
-    """Give a mount the flags that bubblewrap gives to one of this kind, and keep its own."""
+    """Give a mount the flags that bubblewrap gives to one of this kind, and keep its own.
+
+    `row` is the mount's entry from `read_table`, so `row[5]` holds its current options.
+    """
     flags = MS_REMOUNT | MS_BIND | MS_NOSUID | MS_NODEV
     flags |= MS_RDONLY if kind == READ_ONLY or row[5].startswith(b"ro") else 0
     flags |= MS_NOEXEC if b"noexec" in row[5] else 0

@@ -105,6 +105,8 @@ def plan_mounts(mounts: Iterable[Mount], unanswered: Sequence[str] = ()) -> Moun
 
     bubblewrap would wait forever for the `unanswered` shares, so they are left to `mount_guard.py`.
     """
+    # First choose the mounts. `ancestor` is the nearest planned mount above a path, and `parents`
+    # are the folders between the two.
     planned = {"/": Mount("/", Kind.HIDDEN)}
     facades: dict[str, None] = {}
     for mount in sorted(mounts):
@@ -138,10 +140,13 @@ def plan_mounts(mounts: Iterable[Mount], unanswered: Sequence[str] = ()) -> Moun
         for kind in (Kind.HIDDEN, Kind.PRIVATE)
     )
     guarded = [_guard_letter(mount) + mount.path for mount in planned.values()]
+    # Then find the outermost mounts that must wait for a file server.
     silent = [path for path in planned if any(is_within(path, share) for share in unanswered)]
     late = sorted({_late_root(path, planned) for path in silent})
     late = [path for path in late if not _is_below(path, late) and _can_come_late(path, planned)]
     guarded += [mount_guard.UNANSWERED + path for path in late]
+    # Finally write the options. A late mount gets a folder without permissions as its mount point,
+    # unless an enclosing mount shows the real folder.
     options: list[str] = []
     for path, mount in planned.items():
         if path in late and _outer(path, planned).kind not in SHOWN:

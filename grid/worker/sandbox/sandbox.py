@@ -293,6 +293,7 @@ def _proc_options(gpus: bool) -> Iterator[str]:
     yield from ("--proc", "/proc", "--tmpfs", "/proc/1", "--remount-ro", "/proc/1")
     for path in (f"/proc/{name}" for name in os.listdir("/proc") if not name.isdigit()):
         mode = os.lstat(path).st_mode
+        # Mask the list of kernel keys, and the files that the job could read only by being root.
         if path == "/proc/keys" or (
             os.geteuid() == 0 and stat.S_ISREG(mode) and not mode & stat.S_IROTH
         ):

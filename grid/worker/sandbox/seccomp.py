@@ -148,6 +148,7 @@ def _rules(refuses_setgid: bool) -> Iterator[tuple[str, int, list[_If]]]:
 @functools.cache
 def program(machine: str, refuses_setgid: bool = False) -> bytes:
     """Return the compiled filter for `machine`, which must be a key of `ARCHITECTURES`."""
+    # An instruction is (opcode, instructions to skip if true, to skip if false, operand).
     code = [
         (_LOAD, 0, 0, _ARCHITECTURE_AT),
         (_EQUAL, 1, 0, ARCHITECTURES[machine]),

@@ -123,6 +123,7 @@ class Memory:
 
     def __init__(self) -> None:
         self._others_shared, self._others_kernel = ownerless_bytes()
+        """The machine's shared and kernel memory that is attributed to other programs."""
 
     def count(self, threads: Threads, exact_above: int) -> Used:
         """Return the job's memory use, counting only memory that the kernel can't reclaim.
@@ -147,6 +148,7 @@ class Memory:
             return Used(process_bytes + shared + kernel)
         network = _own_network(proc_folders)
         sockets = _unix_sockets(network) if network else 0
+        # A memfd of our own reveals the device on which the job's memfds lie.
         with open(anonymous_file("probe"), "rb") as probe:
             handles = _handles(threads, {os.fstat(probe.fileno()).st_dev}, HANDLES_S_MAX)
         file_bytes = _dev_shm_bytes(proc_folders) + min(
@@ -163,6 +165,8 @@ class Memory:
                     buffers + unseen_sockets * _socket_bytes_max() + _unowned_tcp_bytes(network),
                 ),
             )
+        # After a complete scan, whatever was not found belongs to other programs. After an
+        # incomplete one, their part stays as it was, and the job is charged with the rest.
         if not handles.missed:
             self._others_shared = shared - file_bytes
         if not handles.overdue:
@@ -220,10 +224,12 @@ def _unowned_tcp_bytes(network: str) -> int:
     rows = (
         line.split() for name in ("tcp", "tcp6") for line in read(f"{network}/{name}").splitlines()
     )
+    # Field 9 is the socket's inode, or 0 if nobody has it open. Field 4 is tx_queue:rx_queue.
     return sum(int(queue, 16) for row in rows if row[9] == b"0" for queue in row[4].split(b":"))
 
 
 def _dev_shm_bytes(folders: list[str]) -> int:
+    """Return the bytes in the sandbox's own /dev/shm, plus 1 KiB for each file."""
     for folder in folders:
         with suppress(OSError):
             if not os.path.samefile(f"{folder}/root/dev/shm", "/dev/shm"):

@@ -93,6 +93,7 @@ class Gpus:
         if devices := self._find(amount, self.leases):
             self.leases.append(lease := Lease(party, amount, devices, now_s))
             return lease
+        # Choose devices as if all idle workers had exited, and end those on them until it fits.
         wanted_devices = self._find(amount, self._in_use())
         remaining_leases = [
             each for each in self.leases if each.worker is None or not each.worker.gone

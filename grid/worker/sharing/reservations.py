@@ -52,9 +52,12 @@ class Reservation:
     party: Party
     needs: Resources
     rank: tuple[int, float]
+    """The sort key among the owner's jobs: (negated priority, time of submission)."""
     state: State = State.PENDING
     lease: Lease | None = None
+    """The GPUs that are kept for the job, if any."""
     overtakes: int = 0
+    """The number of jobs that went first, of other owners or of a later rank."""
     granted_s: float = 0.0
 
 
@@ -124,6 +127,7 @@ class Reservations:
             if starved_by_owner[each.party.owner] < STARVED_MAX:
                 pending.append(each)
         fitting = [each for each in pending if not room.shortage(each.needs)]
+        # A job that doesn't fit stays in the competition only if it must not be overtaken.
         if fitting:
             pending = [each for each in pending if each in fitting or _holds_back(each, fitting)]
         # Only an owner's first job that fits competes, because `Turns` knows no order of arrival.

@@ -69,6 +69,7 @@ class _Rivals:
         self.held: dict[Hashable, float] = {}
         self.service: dict[Hashable, float] = {}
         self._level = 0.0
+        """The service with which a newcomer starts: the least among those that ran last."""
 
     def advance(self, elapsed_s: float, held: dict[Hashable, float]) -> None:
         """Charge for the previous holdings, and replace them. `held` lists all active rivals."""
@@ -127,6 +128,8 @@ class Turns:
         `fits` returns True if enough of the resource is free for one task of a demand. Among equal
         demands, the earlier one wins.
         """
+        # `blocked` is the lowest standing of a demand that didn't fit. The resource is held back
+        # for it, so only a demand with a still lower standing may go first.
         blocked: tuple[float, int, float] | None = None
         for demand in sorted(demands, key=self._rank):
             _, service, priority, _, job_service = self._rank(demand)

@@ -114,7 +114,9 @@ class Granter:
         self._declare = declare
         self._declared = declared
         self._given: dict[int, _PendingGrant] = {}
+        """The unacknowledged grants, by number."""
         self._last = 0
+        """The number of the latest grant."""
 
     async def give(
         self,
@@ -204,6 +206,7 @@ class Granter:
 
     def _give_up(self, number: int) -> None:
         """Stop waiting for the answer to a grant, whose tasks the thief may be running."""
+        # An exclusive job's tasks must not run twice at once, so the leader decides about them.
         if self._runner.is_exclusive:
             del self._given[number]
         else:
@@ -319,6 +322,7 @@ class Granter:
         refs: list[SegmentRef] = []
         inline: list[bytes] = []
         works: list[TaskRange] = []
+        # `packed` maps each segment's (stage, first task) to False if it has been released.
         packed: dict[tuple[int, int], bool] = {}
         for work in taken:
             for segment, part in self._runner.pieces(work):
@@ -408,6 +412,7 @@ class Granter:
                 else:
                     held.blob = await self._data.put("", payloads.read(held.body))
                     held.digest = held.digest or held.blob
+                    # The segment may have been released during the `await`.
                     if table.get(segment.first) is not held:
                         return None
             if is_inline and held.body is not None:

@@ -185,6 +185,7 @@ class GrantIntake:
             segment = Segment(ref.first, ref.count, ref.size, ref.refs)
             store.hold(ref.stage, segment, inline or None, ref.blob, (granter, self._leader))
             self._inherited.discard((ref.stage, ref.first))
+        # Copy what the granter knows about the tasks. `HeldStage` explains these fields.
         stages = store.stages
         for stage, index, attempt in grant.attempts:
             if stage in stages:
@@ -217,6 +218,7 @@ class GrantIntake:
         function_id = declaration.same or digest
         if self.functions.get(stage, function_id) != function_id:
             await self._replace(stage, 0, limits.TASKS_MAX)
+        # The leader or the stage's function may have changed during the awaits, so check again.
         self._check_epoch(declaration.epoch)
         if self.functions.get(stage, function_id) != function_id:
             store.stages.pop(stage, None)

@@ -40,5 +40,6 @@ class Loopback(OutgoingQueue):
         return super().length(peer) + self._outgoing.length(peer)
 
     def _receive(self, peer: PeerId, message: Message) -> tuple[()]:
+        """Deliver a message here. As the queue's `divert` hook, return nothing to send."""
         self.receive(message)
         return ()

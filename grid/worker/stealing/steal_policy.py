@@ -43,13 +43,16 @@ class _Source:
         default_factory=lambda: Backoff(limits.STEAL_BACKOFF_S, limits.STEAL_BACKOFF_S_MAX)
     )
     asking: bool = False
+    """True while a request is in flight."""
     asked_leader: bool = False
+    """True if the latest request went to the leader."""
     again: bool = False
     """True if the backoff was reset, for example by a wake-up, while the current request was in
     flight. If that request is refused, the refusal may already be outdated, so the next request is
     sent at once.
     """
     served_s: float = -1.0
+    """The time at which a request was last answered with tasks."""
     must_greet: bool = False
     """True if the leader must get a request even if this machine has no slot to fill."""
 
