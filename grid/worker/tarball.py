@@ -31,7 +31,7 @@ class _BoundedReader(io.BufferedReader):
 
     def read(self, size: int | None = -1, /) -> bytes:
         if size is None or not 0 <= size <= READ_BYTES_MAX:
-            # `unpack` reports this as "the job's archive is damaged: a header is too long".
+            # `unpack` puts "the job's archive is damaged: " before this.
             raise ValueError("a header is too long")
         return super().read(size)
 
@@ -53,7 +53,9 @@ def _damage_refused() -> Iterator[None]:
     try:
         yield
     except (tarfile.TarError, ValueError, OverflowError, IndexError, RecursionError) as error:
-        raise RefusedError(f"the job's archive is damaged: {error!s:.200}") from None
+        raise RefusedError(
+            f"the job's archive is damaged: {error!s:.200}. Submit the job again"
+        ) from None
 
 
 def members(tarball: Path) -> Iterator[tuple[_BoundedReader, tarfile.TarInfo]]:
@@ -72,7 +74,8 @@ def members(tarball: Path) -> Iterator[tuple[_BoundedReader, tarfile.TarInfo]]:
                 or not 0 <= member.size <= tar.offset - member.offset_data
             ):
                 raise RefusedError(
-                    f"the job's archive has a sparse or malformed entry: {member.name!r}"
+                    f"the job's archive has a sparse or malformed entry: {member.name!r}. "
+                    "Submit the job again, and report a bug of peergrid if this recurs"
                 )
             yield source, member
 
@@ -80,7 +83,10 @@ def members(tarball: Path) -> Iterator[tuple[_BoundedReader, tarfile.TarInfo]]:
 def below(folder: Path, name: str) -> Path:
     """Return `folder / name` for an untrusted name. Raises RefusedError if it leaves `folder`."""
     if name.startswith("/") or ".." in name.split("/"):
-        raise RefusedError(f"the job's archive has a path that leads out of its folder: {name!r}")
+        raise RefusedError(
+            f"the job's archive has a path that leads out of its folder: {name!r}. "
+            "If peergrid packed this job, report that as a bug"
+        )
     return folder / name
 
 

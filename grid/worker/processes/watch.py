@@ -275,7 +275,10 @@ class Watch:
                         exceeded(
                             error
                             if isinstance(error, LimitError)
-                            else LimitError(f"the job can't be monitored: {error}")
+                            else LimitError(
+                                f"the job can't be monitored: {error}. "
+                                "Run grid doctor on that machine, and try again"
+                            )
                         )
 
             for loop in (
@@ -535,8 +538,10 @@ class Watch:
             with trees.announced_walk(self._folder, MEASURING):
                 used, exact = usage.disk(self._folder, self._threads, self._disk_max, skipped)
         except trees.TooDeepError as error:
-            # This reads "the job's folders are nested more than N deep on MACHINE".
-            raise LimitError(f"the job's {error} on {self._limits.name}") from None
+            # This begins "the job's folders are nested more than N deep on MACHINE".
+            raise LimitError(
+                f"the job's {error} on {self._limits.name}: use fewer levels of folders"
+            ) from None
         except OSError as error:
             self._denials += isinstance(error, PermissionError)
             if self._denials >= DENIALS_MAX:

@@ -125,7 +125,9 @@ def start_helper(parent: int, pid_max: int, plan: list[str]) -> list[str]:
                 except Exception as error:
                     if str(error):
                         print(
-                            f"can't guard the shares against later mounts: {error}", file=sys.stderr
+                            f"can't guard the shares against later mounts: {error}. "
+                            "If this recurs, run that machine's peer without --share",
+                            file=sys.stderr,
                         )
                     libc.killpg(bwrap, guard.SIGKILL)
                 else:
