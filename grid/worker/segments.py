@@ -64,23 +64,23 @@ class SegmentTable:
             self._firsts.append(segment.first)
             self._segments.append(segment)
             return
-        position = bisect_left(self._firsts, segment.first, self._removed)
-        if position < len(self._firsts) and self._firsts[position] == segment.first:
-            assert self._segments[position].count == segment.count, (
-                f"{segment} and {self._segments[position]} start at the same task but differ in length"
+        pos = bisect_left(self._firsts, segment.first, self._removed)
+        if pos < len(self._firsts) and self._firsts[pos] == segment.first:
+            assert self._segments[pos].count == segment.count, (
+                f"{segment} and {self._segments[pos]} start at the same task but differ in length"
             )
             return
         assert self.fits(segment), f"{segment} overlaps another segment"
-        self._firsts.insert(position, segment.first)
-        self._segments.insert(position, segment)
+        self._firsts.insert(pos, segment.first)
+        self._segments.insert(pos, segment)
 
     def remove(self, first: int) -> None:
         """Remove the segment that begins at task `first`, if there is one."""
-        position = bisect_left(self._firsts, first, self._removed)
-        if position == len(self._firsts) or self._firsts[position] != first:
+        pos = bisect_left(self._firsts, first, self._removed)
+        if pos == len(self._firsts) or self._firsts[pos] != first:
             return
-        if position > self._removed:
-            del self._firsts[position], self._segments[position]
+        if pos > self._removed:
+            del self._firsts[pos], self._segments[pos]
             return
         self._removed += 1
         if self._removed > 32 and 2 * self._removed > len(self._firsts):
