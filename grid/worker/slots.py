@@ -428,7 +428,7 @@ class Slots:
             rivals = [demand for demand in waiting if getattr(demand.needs, resource)]
             if not rivals:
                 continue
-            # A job whose worker still has its turn on a GPU goes first (`gpus.TURN_FACTOR`).
+            # Some jobs need not wait for their turn (see `TaskRunner.keeps_gpus`).
             if resource == "gpus":
                 rivals = [each for each in rivals if queued[each].keeps_gpus(each)] or rivals
             if self._turns:

@@ -514,8 +514,8 @@ class Watch:
     async def _watch_disk(self) -> None:
         """Enforce the limit on the job's files, without walking its folder at every poll.
 
-        `used_bound` is the size at the last walk, plus each drop in the disk's free space since. The
-        folder is walked when that estimate exceeds the limit, or when the next walk is due.
+        `used_bound` is the size at the last walk, plus each drop in the disk's free space since.
+        The folder is walked when that estimate exceeds the limit, or when the next walk is due.
         """
         used_bound, due_s = 0, trio.current_time() + POLL_S_MAX
         while True:
