@@ -130,12 +130,12 @@ def fetch_in_place(
     `entries` is the list of files in the peer's reply to `result`, and `arguments` are the script's
     arguments. Raises Failure if a file is refused or can't be written.
     """
-    here, script_folder = os.getcwd(), str(script.resolve().parent)
-    common = os.path.commonpath([here, script_folder])
-    holds_home = lies_within(home_folder(), common)
-    named = "\n".join(arguments)
+    working_folder, script_folder = os.getcwd(), str(script.resolve().parent)
+    ancestor = os.path.commonpath([working_folder, script_folder])
+    holds_home = lies_within(home_folder(), ancestor)
+    script_and_arguments = "\n".join(arguments)
     with contextlib.suppress(OSError):
-        named += script.read_text(errors="replace")
+        script_and_arguments += script.read_text(errors="replace")
 
     def bounds(name: str) -> str:
         """Return the folder within which the file `name` must stay.
@@ -144,23 +144,23 @@ def fetch_in_place(
         a job can't overwrite unrelated files. A path that starts with `../` may reach into that
         ancestor's parent, but only if the script's text or its arguments mention the path.
         """
-        path = os.path.normpath(os.path.join(here, name))
-        while name.startswith("../") and name not in named:
+        path = os.path.normpath(os.path.join(working_folder, name))
+        while name.startswith("../") and name not in script_and_arguments:
             name = posixpath.dirname(name)
         if (
             name.startswith("../")
             and not name.endswith("/..")
-            and lies_within(path, os.path.normpath(os.path.join(here, name)))
+            and lies_within(path, os.path.normpath(os.path.join(working_folder, name)))
         ):
-            return os.path.dirname(common)
+            return os.path.dirname(ancestor)
         # If the common ancestor contains the user's whole home folder, a job could overwrite too
         # much. The file is then confined to the working folder or the script's folder.
         if holds_home:
-            return script_folder if lies_within(path, script_folder) and common != here else here
-        return common
+            return script_folder if lies_within(path, script_folder) and ancestor != working_folder else working_folder
+        return ancestor
 
     files = FileList(client, job, entries)
-    _fetch(client, job, files, files.names, here, bounds, [here, script_folder])
+    _fetch(client, job, files, files.names, working_folder, bounds, [working_folder, script_folder])
 
 
 def fetch(
@@ -201,13 +201,13 @@ def _fetch(
     and files that other programs would run or read as settings are refused. If files are refused,
     Failure is raised after the others have been written.
     """
-    here = into == os.getcwd()
-    staging = Staging(job, Path(os.curdir if here else into), is_early=is_early)
-    early = EarlyFiles(job, into)
-    local = LocalNames(into)
-    download = _Download(client, job, staging, early, local)
+    is_working_folder = into == os.getcwd()
+    staging = Staging(job, Path(os.curdir if is_working_folder else into), is_early=is_early)
+    early_files = EarlyFiles(job, into)
+    local_names = LocalNames(into)
+    download = _Download(client, job, staging, early_files, local_names)
     try:
-        names = local.choose(names)
+        names = local_names.choose(names)
         download.run(files, names, into, bounds, starts)
     except KeyboardInterrupt:
         message, hint = "the download was interrupted", f"to continue it: {staging.resume}"
@@ -227,10 +227,10 @@ def _fetch(
         raise damaged(error) from None
     finally:
         console.live([])
-        local.finish()
+        local_names.finish()
     startup, refused = download.startup, download.refused
     if download.written:
-        where = " in this folder" if here else f" in {into}"
+        where = " in this folder" if is_working_folder else f" in {into}"
         console.say_line(files_line(download.written, download.size, where))
     if download.lost:
         noun = "files" if len(download.lost) > 1 else "file"
@@ -241,13 +241,13 @@ def _fetch(
         )
         raise Failure("file-unavailable", message, hint, status=GRID_FAILED)
     staging.remove()
-    if early.versions and not is_early:
-        if left := sorted(filter(early.version, early.versions.keys() - names)):
+    if early_files.versions and not is_early:
+        if obsolete_names := sorted(filter(early_files.version, early_files.versions.keys() - names)):
             console.warn(
-                f"the job's output lacks {listed(list(map(clean, left)))}. "
+                f"the job's output lacks {listed(list(map(clean, obsolete_names)))}. "
                 "The copies from --now are still there"
             )
-        early.remove()
+        early_files.remove()
     if startup and not refused:
         message = (
             f"not written: {listed(startup)}, which other programs would run or read as settings"
@@ -289,9 +289,9 @@ class _Download:
         self._local = local
         self._packs = Packs(client, job, staging)
         self._dead_paths = DeadPaths()
-        self._uses = Counter[str]()
+        self._blob_users = Counter[str]()
         """The number of files that still need each large blob."""
-        self._present: set[str] = set()
+        self._already_placed: set[str] = set()
         """The files in large blobs that an earlier download has put in their places."""
 
     def run(
@@ -307,35 +307,35 @@ class _Download:
         The large blobs are fetched into the staging folder first. Each file is then written, put
         aside (see `cli.aside`), or listed as `refused`, `startup` or `lost`.
         """
-        destination, fresh = Destination(into, bounds), not os.path.exists(into)
-        projects = ProjectFiles(into, () if fresh else names, starts)
-        unavailable = self._stage(zip(names, files, strict=True), into, files.size)
+        destination, is_new_folder = Destination(into, bounds), not os.path.exists(into)
+        projects = ProjectFiles(into, () if is_new_folder else names, starts)
+        lost_blobs = self._stage(zip(names, files, strict=True), into, files.size)
         aside = Aside(self._job, into, self._packs.bodies, self._place)
 
         def is_project_file(path: str) -> bool:
-            return not fresh and any(map(projects.includes, {path, destination.real_path(path)}))
+            return not is_new_folder and any(map(projects.includes, {path, destination.real_path(path)}))
 
         # This precedes all writes, because a database and its log must be saved together.
-        replacing = self._maybe_unseen(zip(names, files, strict=True), destination, unavailable)
+        replacing = self._maybe_unseen(zip(names, files, strict=True), destination, lost_blobs)
         aside.keep_previous({path: file for path, file in replacing if not is_project_file(path)})
         project_files: dict[str, File] = {}
         appended: dict[str, File] = {}
-        for done, (name, file) in enumerate(zip(names, files, strict=True), 1):
+        for file_number, (name, file) in enumerate(zip(names, files, strict=True), 1):
             path = destination.path_of(name, _mode(file))
             if path is None:
                 self.refused.append(clean(name))
-            elif name in self._present:
+            elif name in self._already_placed:
                 # The job may have changed only the mode of one of its inputs.
-                if fresh or not destination.is_run_automatically(path):
+                if is_new_folder or not destination.is_run_automatically(path):
                     destination.update_mode(path, _mode(file))
                 self.written.append(name)
                 self.size += file.size
-            elif file.size and file.blob in unavailable:
+            elif file.size and file.blob in lost_blobs:
                 self.lost.append(clean(name))
             elif is_project_file(path):
                 if not has_content(path, self._packs.bodies(file)):
                     project_files[path] = file
-            elif not fresh and destination.is_run_automatically(path):
+            elif not is_new_folder and destination.is_run_automatically(path):
                 if not has_content(path, self._packs.bodies(file)):
                     self.startup.append(clean(name))
             elif not self._early.version(name) and aside.would_lose_rows(path, file):
@@ -345,9 +345,9 @@ class _Download:
                 self.size += file.size
             else:
                 self.refused.append(clean(name))
-            if done % FILES_BETWEEN_UPDATES == 0:
-                count = f"{done:,} of {plural(len(names), 'file')}"
-                console.live([[(f"{bar(done, len(names), 20)} {count} fetched", "")]])
+            if file_number % FILES_BETWEEN_UPDATES == 0:
+                count = f"{file_number:,} of {plural(len(names), 'file')}"
+                console.live([[(f"{bar(file_number, len(names), 20)} {count} fetched", "")]])
         if self._local.renamed:
             self._redirect_links(destination, into)
         if project_files:
@@ -356,7 +356,7 @@ class _Download:
             self.refused += aside.write_appended(appended)
         self._dead_paths.warn()
         is_partial = self.lost or self.refused or self.startup or self._staging.is_early
-        if (self._uses or self._present) and not is_partial:
+        if (self._blob_users or self._already_placed) and not is_partial:
             # A peer of an earlier release lacks this method, and has sent the blobs itself.
             with contextlib.suppress(ControlError):
                 self._client.call("downloaded", job=self._job)
@@ -384,7 +384,7 @@ class _Download:
         for name, file in files:
             if (
                 unseen_flag(file) != MAYBE_UNSEEN
-                or name in self._present
+                or name in self._already_placed
                 or self._early.version(name)
             ):
                 continue
@@ -406,19 +406,19 @@ class _Download:
             group = dict(grouped)
             file = next(iter(group.values()))
             if _are_in_place(group, into, file.blob):
-                self._present.update(group)
+                self._already_placed.update(group)
                 size -= sum(each.size for each in group.values())
             else:
                 blobs[file.blob] = file.whole
-                self._uses[file.blob] += len(group)
+                self._blob_users[file.blob] += len(group)
         return self._staging.complete(self._client, blobs, size)
 
     def _place(self, destination: Destination, path: str, file: File) -> bool:
         """Write one file. The last file that needs a staged blob takes it over or deletes it."""
         is_last = False
         if _is_staged(file):
-            self._uses[file.blob] -= 1
-            is_last = not self._uses[file.blob]
+            self._blob_users[file.blob] -= 1
+            is_last = not self._blob_users[file.blob]
         staged = self._staging.path(file.blob) if is_last and file.size == file.whole else None
         bodies = self._dead_paths.search(file.name, self._packs.bodies(file))
         is_placed = destination.place(path, _mode(file), file.time_ns or 0, bodies, staged)
@@ -485,16 +485,16 @@ class Packs:
         # A peer of the early 0.1.0 tells only the file's name and size.
         if not file.blob:
             return self._fetch(name=file.name)
-        blob, start, size, whole = file.blob, file.start, file.size, file.whole
+        blob, start, size, blob_size = file.blob, file.start, file.size, file.whole
         if not size:
             return []
         if self._staging and _is_staged(file) and (path := self._staging.path(blob)):
             return _read(path, start, size)
-        place = {"name": file.name, "blob": blob, "start": 0, "whole": whole}
-        if size == whole or whole > PACK_BYTES_MAX:
-            return self._fetch(**place | {"start": start}, size=size)
+        request = {"name": file.name, "blob": blob, "start": 0, "whole": blob_size}
+        if size == blob_size or blob_size > PACK_BYTES_MAX:
+            return self._fetch(**request | {"start": start}, size=size)
         if self._blob != blob:
-            self._blob, self._data = blob, b"".join(self._fetch(**place, size=whole))
+            self._blob, self._data = blob, b"".join(self._fetch(**request, size=blob_size))
         return [self._data[start : start + size]]
 
     def _fetch(self, **where: Any) -> Iterator[bytes]:

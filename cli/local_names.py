@@ -94,51 +94,51 @@ class LocalNames:
         entries = set()
         subfolders: dict[str, list[str]] = {}
         for name in names:
-            entry, _, rest = name.partition("/")
+            entry, _, subpath = name.partition("/")
             if entry not in ("", ".", "..") and "\0" not in entry:
                 entries.add(entry)
-            if rest:
-                subfolders.setdefault(entry, []).append(rest)
-        changed = {}
+            if subpath:
+                subfolders.setdefault(entry, []).append(subpath)
+        new_paths = {}
         if self._needs_trial(host) or any(len(_bytes(each)) > NAME_BYTES_MAX for each in entries):
             with TemporaryDirectory(prefix=STAGING_PREFIX, dir=host) as trial:
-                changed = self._try(folder, entries, trial)
-        for entry, rests in subfolders.items():
-            local = changed.get(entry, entry)
-            below = self._choose_below(os.path.join(folder, local), rests, host)
-            for rest in below if local == entry else rests:
-                changed[f"{entry}/{rest}"] = f"{local}/{below.get(rest, rest)}"
-        return changed
+                new_paths = self._try_names(folder, entries, trial)
+        for entry, subpaths in subfolders.items():
+            local_entry = new_paths.get(entry, entry)
+            new_subpaths = self._choose_below(os.path.join(folder, local_entry), subpaths, host)
+            for subpath in new_subpaths if local_entry == entry else subpaths:
+                new_paths[f"{entry}/{subpath}"] = f"{local_entry}/{new_subpaths.get(subpath, subpath)}"
+        return new_paths
 
-    def _try(self, folder: str, entries: set[str], trial: str) -> dict[str, str]:
+    def _try_names(self, folder: str, entries: set[str], trial: str) -> dict[str, str]:
         """Try out `entries` in the empty folder `trial`, and return the substitutes they need."""
-        present, recorded, taken = set(), set(), set()
+        existing_names, recorded_names, claimed_names = set(), set(), set()
         with suppress(OSError):
-            present = set(os.listdir(folder))
+            existing_names = set(os.listdir(folder))
             for name in os.fsdecode(Path(folder, RECORD).read_bytes()).split("/"):
                 if os.path.lexists(f"{folder}/{name}") and _create(trial, name):
-                    recorded.add(name)
+                    recorded_names.add(name)
 
         def take(name: str) -> bool:
-            is_free = name in present or not os.path.lexists(f"{folder}/{name}")
-            if name not in taken and (name in recorded or (is_free and _create(trial, name))):
-                taken.add(name)
+            is_free = name in existing_names or not os.path.lexists(f"{folder}/{name}")
+            if name not in claimed_names and (name in recorded_names or (is_free and _create(trial, name))):
+                claimed_names.add(name)
                 return True
             return False
 
-        changed = {}
+        substitutes = {}
         # All original names go first, so that no substitute displaces one.
         for name in [name for name in sorted(entries) if not take(name)]:
-            shown = os.path.relpath(f"{folder}/{name}", self._into)
-            changed[name] = next(filter(take, _substitutes(name)), "")
-            if not changed[name]:
-                raise OSError(errno.EINVAL, "the disk is full, or accepts no name for it", shown)
-            self.renamed[os.path.join(os.path.realpath(folder), name)] = changed[name]
-            self._changes.append(clean(f"{shown} to {changed[name]}"))
-        respelled = taken.difference(os.listdir(trial))
+            shown_path = os.path.relpath(f"{folder}/{name}", self._into)
+            substitutes[name] = next(filter(take, _substitutes(name)), "")
+            if not substitutes[name]:
+                raise OSError(errno.EINVAL, "the disk is full, or accepts no name for it", shown_path)
+            self.renamed[os.path.join(os.path.realpath(folder), name)] = substitutes[name]
+            self._changes.append(clean(f"{shown_path} to {substitutes[name]}"))
+        respelled = claimed_names.difference(os.listdir(trial))
         if respelled and lies_within(os.path.realpath(folder), self._into):
-            self._records[folder] = recorded | respelled
-        return changed
+            self._records[folder] = recorded_names | respelled
+        return substitutes
 
 
 def _needs_trial(folder: str) -> bool:

@@ -48,12 +48,12 @@ def complete_job(incomplete: str) -> list[tuple[str, str]]:
     The newest job with a given name is offered by its name, and older ones by their ids.
     """
     with contextlib.suppress(ControlError), connect() as client:
-        found: dict[str, str] = {"last": "the newest job submitted from this machine"}
+        completions: dict[str, str] = {"last": "the newest job submitted from this machine"}
         for job in job_rows(client.call("jobs")):
             name, id_ = job.name, short(job.id)
-            by_id = " " in name or name in found or (incomplete and id_.startswith(incomplete))
-            found[id_ if by_id else name] = f"{clean(name)}, {job.state}"
-        return [(text, about) for text, about in found.items() if text.startswith(incomplete)]
+            by_id = " " in name or name in completions or (incomplete and id_.startswith(incomplete))
+            completions[id_ if by_id else name] = f"{clean(name)}, {job.state}"
+        return [(text, about) for text, about in completions.items() if text.startswith(incomplete)]
     return []
 
 
@@ -140,10 +140,10 @@ def resolve_job(home: Home, client: Client, text: str, *, own: bool = False) -> 
     """
     if text == "last":
         return home.last_job or _job_of_grid([] if own else job_rows(client.call("jobs")))
-    found = client.ask(Resolved, "resolve", prefix=text)
-    if found.warning:
-        console.warn(clean(found.warning))
-    return found.id
+    answer = client.ask(Resolved, "resolve", prefix=text)
+    if answer.warning:
+        console.warn(clean(answer.warning))
+    return answer.id
 
 
 @contextlib.contextmanager

@@ -72,10 +72,10 @@ def jobs(
         from cli.selection import STATES, select
 
         with select("jobs", words, every, state) as selection:
-            home, chosen, known = selection.home, set(selection.jobs), selection.rows.values()
-        rows = plain([row for row in reversed(known) if row.id in chosen])
-        selection.mention_namesakes(known, STATES, "not shown")
-        if not (chosen or json):
+            home, selected_ids, all_rows = selection.home, set(selection.jobs), selection.rows.values()
+        rows = plain([row for row in reversed(all_rows) if row.id in selected_ids])
+        selection.mention_namesakes(all_rows, STATES, "not shown")
+        if not (selected_ids or json):
             return
     else:
         home, client = open_client()
@@ -85,14 +85,14 @@ def jobs(
     if json:
         console.record(JobList(rows, [UnreadableItem(*item) for item in unreadable]))
         return
-    found = in_order(job_rows(rows))
-    if not found:
+    sorted_jobs = in_order(job_rows(rows))
+    if not sorted_jobs:
         console.say("no jobs yet. Submit one: grid submit JOB.py")
     elif is_terminal(sys.stdout):
         width, height = size()
-        console.lines(job_lines(found, width, height - 2, ids=True))
+        console.lines(job_lines(sorted_jobs, width, height - 2, ids=True))
     else:
-        console.lines(plain_jobs(found))
+        console.lines(plain_jobs(sorted_jobs))
     for item in unreadable[:UNREADABLE_SHOWN_MAX]:
         console.warn(f"{item.path} is kept but not used: {item.reason}. Try: {item.hint}")
     if len(unreadable) > UNREADABLE_SHOWN_MAX:
@@ -101,14 +101,14 @@ def jobs(
 
 def show(job: str = LAST_JOB, json: bool = JSON) -> None:
     """Show a job's progress, the machines that keep it, and the work that each did."""
-    with open_job(job) as (_, client, full):
-        found = client.call("show", job=full, reach=True)
-        findings, remarks, _ = findings_of(client, full)
+    with open_job(job) as (_, client, job_id):
+        answer = client.call("show", job=job_id, reach=True)
+        findings, remarks, _ = findings_of(client, job_id)
     if json:
-        console.record(found, findings)
+        console.record(answer, findings)
     else:
-        shown = typed(Description, found)
-        parts = _properties(shown), _stages(shown), _finished_tasks(shown), remarks
+        description = typed(Description, answer)
+        parts = _properties(description), _stages(description), _finished_tasks(description), remarks
         console.lines([line for part in parts if part for line in ([], *part)][1:])
 
 
@@ -117,14 +117,14 @@ def _properties(job: Description) -> Lines:
     # Several machines keep a copy of each job. If a network fault separates them, the job may
     # continue in two places. Each continuation is called a branch, and `conflicts` lists the
     # branches other than the one shown.
-    others = [f"{each.state} on {name_in(job, each.leader)}" for each in job.conflicts or ()]
+    other_branches = [f"{each.state} on {name_in(job, each.leader)}" for each in job.conflicts or ()]
     uncopied = outcomes = ""
     if job.uncopied_bytes:
         uncopied = f"{format_size(job.uncopied_bytes)}, which so far only one machine has"
-    if others:
+    if other_branches:
         outcomes = (
-            f"{len(others) + 1}, since the job continued in two places. "
-            f"The other outcome: {listed(others)}"
+            f"{len(other_branches) + 1}, since the job continued in two places. "
+            f"The other outcome: {listed(other_branches)}"
         )
     fields = {
         "job": job.name,
@@ -149,7 +149,7 @@ def _properties(job: Description) -> Lines:
         "kept until": _kept_until(job),
         # A branch id's first 16 characters give the point at which the branch began. Branches may
         # share that point, so the part after these characters is shown.
-        "branch": short(job.branch[16:]) if job.branch and others else "",
+        "branch": short(job.branch[16:]) if job.branch and other_branches else "",
         "recovered": RECOVERED if job.recovered and job.state != "cancelled" else "",
         "outcomes": outcomes,
     }
@@ -238,11 +238,11 @@ def cancel(
     from cli.selection import select
 
     def cancel_one(job: str) -> None:
-        found = selection.client.call("cancel", job=job, force=force)
+        answer = selection.client.call("cancel", job=job, force=force)
         if json:
-            console.record(OfJob(job), found)
+            console.record(OfJob(job), answer)
         else:
-            console.say(f"{selection.label(job)} is {typed(Cancelled, found).state}")
+            console.say(f"{selection.label(job)} is {typed(Cancelled, answer).state}")
 
     with select("cancel", words, every, state) as selection:
         # Queued and later jobs go first, or they would start in the slots of the others.
@@ -270,42 +270,42 @@ def start(
     home, client = open_client()
     with client:
         for text in job:
-            full = resolve_job(home, client, text, own=True)
-            found = client.ask(Started, "start", job=full)
+            job_id = resolve_job(home, client, text, own=True)
+            answer = client.ask(Started, "start", job=job_id)
             if json:
-                console.record(found)
-            elif found.was_held:
+                console.record(answer)
+            elif answer.was_held:
                 console.say(
                     f"{text} is in this machine's queue again. Without its other machines, its "
-                    f"output is held back for a while. See: grid status {short(full)}"
+                    f"output is held back for a while. See: grid status {short(job_id)}"
                 )
             else:
                 console.say(
                     f"nothing has changed, because {text} was not waiting to hear from its other "
-                    f"machines. See: grid status {short(full)}"
+                    f"machines. See: grid status {short(job_id)}"
                 )
 
 
 def explain(job: str = LAST_JOB, json: bool = JSON) -> None:
     """Say why a job's tasks are waiting or how it ended, and where its time went."""
-    with open_job(job) as (_, client, full):
-        answer = client.call("explain", job=full)
-        shown = client.ask(Description, "show", job=full)
-        ending = [] if json or shown.state in LIVE_STATES else ending_lines(client, full, shown)
-        findings, remarks, _ = findings_of(client, full)
+    with open_job(job) as (_, client, job_id):
+        answer = client.call("explain", job=job_id)
+        description = client.ask(Description, "show", job=job_id)
+        ending = [] if json or description.state in LIVE_STATES else ending_lines(client, job_id, description)
+        findings, remarks, _ = findings_of(client, job_id)
     if json:
-        console.record(JobState(full, shown.state), answer, findings)
+        console.record(JobState(job_id, description.state), answer, findings)
         return
-    found = typed(Explanation, answer)
-    if lines := ending or [[(reason.text or reason.code, "")] for reason in found.reasons]:
+    explanation = typed(Explanation, answer)
+    if lines := ending or [[(reason.text or reason.code, "")] for reason in explanation.reasons]:
         console.lines(lines)
     else:
         console.say("no task is waiting")
     if remarks:
         console.lines(remarks)
-    if shown.state == "running":
-        console.note(f"to see where the script and the tasks are: grid stack {short(full)}")
-    for update in found.updates or ():
+    if description.state == "running":
+        console.note(f"to see where the script and the tasks are: grid stack {short(job_id)}")
+    for update in explanation.updates or ():
         console.lines([[(update.text, "yellow")]])
 
 
@@ -321,10 +321,10 @@ def findings_of(client: Client, job: str) -> tuple[Findings, Lines, NotableTasks
         trace = TraceReader(job).read(client, TRACE_WAIT_S)
     except ControlError:
         return Findings(None, []), [], NotableTasks([], [], [])
-    found = advice(trace)
-    lines: Lines = [[("advice: ", "yellow"), (found.text, "")]] if found else []
+    job_advice = advice(trace)
+    lines: Lines = [[("advice: ", "yellow"), (job_advice.text, "")]] if job_advice else []
     if missing := trace.missing_text():
         lines.append([(one_line(missing), "dim")])
     if width := stdout_width():
         lines = [part for line in lines for part in wrap_line(line, width)]
-    return Findings(found, trace.missing()), lines, notable_tasks(trace)
+    return Findings(job_advice, trace.missing()), lines, notable_tasks(trace)

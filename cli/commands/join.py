@@ -87,40 +87,40 @@ def join(flags: JoinFlags) -> None:
         next_invite=not console.json,
         throwaway=flags.throwaway,
     )
-    place = open_migrated(flags.home, may_be_copy=flags.new_identity)
+    home = open_migrated(flags.home, may_be_copy=flags.new_identity)
     if options.metrics:
         # If this home's own peer has the port, the lock gives the better message.
-        with place.lock():
-            check_ports(place, JoinOptions(metrics=options.metrics))
-    if (flags.via or flags.wait) and not (invite or place.joined):
-        typed = f"--via {flags.via[0]}" if flags.via else "--wait"
+        with home.lock():
+            check_ports(home, JoinOptions(metrics=options.metrics))
+    if (flags.via or flags.wait) and not (invite or home.joined):
+        option_text = f"--via {flags.via[0]}" if flags.via else "--wait"
         raise UsageError(
-            f"this machine is in no grid yet, so {typed} needs an invite",
-            f"type grid invite on a member, and then here: grid join -d {typed} - <<<INVITE",
+            f"this machine is in no grid yet, so {option_text} needs an invite",
+            f"type grid invite on a member, and then here: grid join -d {option_text} - <<<INVITE",
         )
     if code is not None:
         from cli.peer_process.short_code import with_invite
 
         options = with_invite(
-            options, code, place, new_identity=flags.new_identity, service=flags.service
+            options, code, home, new_identity=flags.new_identity, service=flags.service
         )
-    elif invite and place.joined:
-        _prepare_for_invite(place, invite, flags.new_identity)
+    elif invite and home.joined:
+        _prepare_for_invite(home, invite, flags.new_identity)
     if flags.new_identity:
         from grid.peer.members.membership import take_new_identity
 
-        with place.lock():
-            take_new_identity(place, invited=invite is not None)
-            place.record_machine()
+        with home.lock():
+            take_new_identity(home, invited=invite is not None)
+            home.record_machine()
     is_watched = invite and is_terminal(sys.stderr) and not (flags.detach or console.json)
     if (flags.wait or is_watched) and not flags.service:
         from cli.peer_process.waiting import join_or_wait
 
-        options = join_or_wait(place, options)
-    _start(place, options, flags)
+        options = join_or_wait(home, options)
+    _start(home, options, flags)
 
 
-def _prepare_for_invite(place: Home, invite: str, new_identity: bool) -> None:
+def _prepare_for_invite(home: Home, invite: str, new_identity: bool) -> None:
     """Forget a membership that has ended, and warn if a current one overrides the invite's role.
 
     Raises ControlError if the peer is running. The error then says which grid the machine is in.
@@ -130,22 +130,22 @@ def _prepare_for_invite(place: Home, invite: str, new_identity: bool) -> None:
 
     with ExitStack() as stack:
         try:
-            stack.enter_context(place.lock())
+            stack.enter_context(home.lock())
         except ControlError as error:
-            saved, wanted = read(place, identity_of(place)), Invite.decode(invite).grid
+            saved, invite_grid = read(home, identity_of(home)), Invite.decode(invite).grid
             if saved is None:
                 raise
-            if saved[0].grid == wanted:
+            if saved[0].grid == invite_grid:
                 message = "this machine is in that grid already, and its peer is running"
                 raise ControlError(error.code, message, "see: grid status") from None
             raise ControlError(
                 error.code,
                 f"this home belongs to grid {saved[0].grid.hex()[:8]}, but the invite is for grid "
-                f"{wanted.hex()[:8]}",
+                f"{invite_grid.hex()[:8]}",
                 "type grid leave --forget, and use the invite again. To be in both: --home DIR",
             ) from None
-        forget_if_out(place)
-        if not new_identity and (role := role_despite(place, invite)):
+        forget_if_out(home)
+        if not new_identity and (role := role_despite(home, invite)):
             console.warn(
                 f"this machine is in that grid already, and keeps its role ({role}) and "
                 "its owner. To take those of the invite, type grid leave, and then: "

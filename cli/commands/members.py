@@ -95,7 +95,7 @@ def _make_invite(uses: int, expires: str, role: RoleName, same_owner: bool) -> N
     asked_s = parse_duration(expires)
     expires_s = float(min(max(int(asked_s), 1), INVITE_LIFETIME_S_MAX))
     terms = InviteTerms(min(uses, USES_MAX), expires_s, role.value)
-    made = typed(NewInvite, call_peer("invite", **plain(terms), same_owner=same_owner))
+    new_invite = typed(NewInvite, call_peer("invite", **plain(terms), same_owner=same_owner))
     if uses > USES_MAX:
         console.say(
             f"This invite admits {USES_MAX} machines, not {uses:,}: that is the limit. "
@@ -108,11 +108,11 @@ def _make_invite(uses: int, expires: str, role: RoleName, same_owner: bool) -> N
             "Run grid invite again when it has expired."
         )
     if console.json:
-        console.record(made, terms)
+        console.record(new_invite, terms)
     elif is_terminal(sys.stdout):
-        offer_invite(made.invite, same_owner=same_owner)
+        offer_invite(new_invite.invite, same_owner=same_owner)
     else:
-        console.data(made.invite)
+        console.data(new_invite.invite)
 
 
 def _invite_short(uses: int, expires: str, role: RoleName, same_owner: bool) -> None:
@@ -176,13 +176,13 @@ def _show_code(offer: ShortCode) -> None:
 def _list_invites() -> None:
     rows = [
         [
-            short(each.id),
-            f"{each.role}, same owner" if each.same_owner else each.role,
-            f"{len(each.used_by)}/{each.uses}",
-            format_duration(max(0, int(each.expires_at_s - time.time()))),
-            ", ".join(each.used_by),
+            short(open_invite.id),
+            f"{open_invite.role}, same owner" if open_invite.same_owner else open_invite.role,
+            f"{len(open_invite.used_by)}/{open_invite.uses}",
+            format_duration(max(0, int(open_invite.expires_at_s - time.time()))),
+            ", ".join(open_invite.used_by),
         ]
-        for each in unless_json(OpenInvites, call_peer("invites")).invites
+        for open_invite in unless_json(OpenInvites, call_peer("invites")).invites
     ]
     if rows:
         console.lines(table(["id", "role", "used", "expires in", "used by"], rows))
@@ -197,20 +197,20 @@ def _revoke_invite(text: str) -> None:
     params = {"id": text}
     if text.startswith("grid"):
         try:
-            whole = Invite.decode(text.rpartition("<<<")[2])
+            decoded_invite = Invite.decode(text.rpartition("<<<")[2])
         except InviteError as error:
             raise UsageError(*error.args) from None
         params = {
-            "id": whole.key.id.hex(),
-            "key": whole.key.public.hex(),
-            "terms": whole.terms.hex(),
+            "id": decoded_invite.key.id.hex(),
+            "key": decoded_invite.key.public.hex(),
+            "terms": decoded_invite.terms.hex(),
         }
-    done = unless_json(RevokedInvite, call_peer("revoke_invite", **params))
-    console.say(f"Invite {short(done.id)} is revoked. {_confirmations(done.told)}")
-    if done.used_by:
+    answer = unless_json(RevokedInvite, call_peer("revoke_invite", **params))
+    console.say(f"Invite {short(answer.id)} is revoked. {_confirmations(answer.told)}")
+    if answer.used_by:
         console.say(
             "These machines have already joined with the invite: "
-            f"{clean(listed(done.used_by, NAMED_MAX))}. To remove a machine: "
+            f"{clean(listed(answer.used_by, NAMED_MAX))}. To remove a machine: "
             "grid revoke NAME"
         )
 
@@ -229,22 +229,22 @@ def revoke(
     Its jobs are cancelled and its invites become invalid. The machines that it invited stay.
     """
     params = {"peer": peer, "with_invited": with_invited, "keep": keep or []}
-    done = unless_json(Revoked, call_peer("revoke", **params, ask=not json and sys.stdin.isatty()))
+    answer = unless_json(Revoked, call_peer("revoke", **params, ask=not json and sys.stdin.isatty()))
     # A reply without "told" (the number of machines notified) is only a preview. Nothing has been
     # revoked yet, and the user must confirm first.
-    if done.told is UNSET:
+    if answer.told is UNSET:
         console.say(
             "These machines joined through the machine being revoked, and would be revoked too "
             "(use --keep PEER to keep one): "
-            f"{_machines(done.revoked[1:])}"
+            f"{_machines(answer.revoked[1:])}"
         )
         _confirm("Revoke them all?")
-        done = typed(Revoked, call_peer("revoke", **params))
-    console.say(f"Revoked {_machines(done.revoked)}. {_confirmations(done.told)}")
-    if done.kept:
+        answer = typed(Revoked, call_peer("revoke", **params))
+    console.say(f"Revoked {_machines(answer.revoked)}. {_confirmations(answer.told)}")
+    if answer.kept:
         console.say(
             "These machines joined through a revoked machine and remain members: "
-            f"{_machines(done.kept)}. "
+            f"{_machines(answer.kept)}. "
             "Revoke any that you don't know."
         )
 

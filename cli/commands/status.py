@@ -44,13 +44,13 @@ def status(
     """
     home, client = open_client()
     with client, suppress(KeyboardInterrupt):
-        full, view = (None, None) if job is None else _resolve(home, client, job)
+        job_id, view = (None, None) if job is None else _resolve(home, client, job)
         if not watch:
             _print(client, view)
-            if full and not json:
+            if job_id and not json:
                 from cli.submitting.reruns import offer
 
-                offer(home, client, full)
+                offer(home, client, job_id)
             return
         from cli.display.keys import closed_by_q
 
@@ -101,17 +101,17 @@ def show(answer: dict[str, Any]) -> None:
     if console.json:
         console.record(answer)
         return
-    found = _status(answer)
+    grid_status = _status(answer)
     if is_terminal(sys.stdout):
         width, height = size()
         # Two lines are left for the shell's prompts before and after the output.
-        console.lines(overview(found, width, height - 2))
+        console.lines(overview(grid_status, width, height - 2))
     else:
-        jobs = [*plain_jobs(in_order(found.jobs)), []] if found.jobs else []
-        console.lines(jobs + plain_machines(found))
-        if found.alone:
-            console.warn(f"{alone_warning(found.alone)}. See: grid doctor")
-        if advice := upgrade_line(found.updates):
+        jobs = [*plain_jobs(in_order(grid_status.jobs)), []] if grid_status.jobs else []
+        console.lines(jobs + plain_machines(grid_status))
+        if grid_status.alone:
+            console.warn(f"{alone_warning(grid_status.alone)}. See: grid doctor")
+        if advice := upgrade_line(grid_status.updates):
             console.warn(advice)
 
 
@@ -125,9 +125,9 @@ def _watch_on_screen(client: Client, view: View | None, sleep: Callable[[float],
     with console.whole_screen():
         while True:
             if view is None:
-                found = _status(client.call("status"))
-                per_s = rate.update(found, time.monotonic())
-                lines = overview(found, *size(), rate=per_s, footer=WATCH_FOOTER)
+                grid_status = _status(client.call("status"))
+                per_s = rate.update(grid_status, time.monotonic())
+                lines = overview(grid_status, *size(), rate=per_s, footer=WATCH_FOOTER)
             else:
                 lines = [*unfolded(view(stdout_width())[1]), [], [(WATCH_FOOTER, "dim")]]
             console.frame(lines)
@@ -144,6 +144,6 @@ class Rate:
         """Record the status reply `found` from the monotonic time `now_s`, and return the rate."""
         done = {job.id: job.done for job in found.jobs}
         self._samples.append((now_s, done))
-        first_s, before = self._samples[0]
-        gained = sum(max(count - before.get(job, 0), 0) for job, count in done.items())
+        first_s, first_done = self._samples[0]
+        gained = sum(max(count - first_done.get(job, 0), 0) for job, count in done.items())
         return gained / (now_s - first_s) if now_s > first_s else 0.0

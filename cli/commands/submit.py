@@ -162,8 +162,8 @@ def _job_of(flags: SubmitFlags, options: OptionValues, line: Sequence[str]) -> J
     from cli.submitting import slurm_scripts
 
     # `flags.script` can't serve as the first word, because a Path drops the "./" of "./program".
-    count = len(flags.arguments or ()) + (1 if flags.script else 0)
-    before, *words = line[-count - 1 :]
+    word_count = len(flags.arguments or ()) + (1 if flags.script else 0)
+    preceding_word, *words = line[-word_count - 1 :]
     job = Job(
         flags.script or Path(),
         words[1:],
@@ -190,12 +190,12 @@ def _job_of(flags: SubmitFlags, options: OptionValues, line: Sequence[str]) -> J
                 return _as_module(replace(job, arguments=arguments), name, has_items=False)
             case words if tool := runnable.find_tool(words[0]):
                 return replace(job, script=tool.script, module=tool, arguments=words[1:])
-    found = command_jobs.command_of(words, before == "--", flags, line, job.notes)
-    job.notes.extend(gnu_parallel.warnings(words, found if isinstance(found, Command) else None))
-    found = slurm_scripts.adapt(found, flags, options, job.notes, job.after)
-    if isinstance(found, Command):
-        return replace(job, command=found)
-    return replace(job, script=Path(found[0]), arguments=found[1:])
+    command_or_script = command_jobs.command_of(words, preceding_word == "--", flags, line, job.notes)
+    job.notes.extend(gnu_parallel.warnings(words, command_or_script if isinstance(command_or_script, Command) else None))
+    command_or_script = slurm_scripts.adapt(command_or_script, flags, options, job.notes, job.after)
+    if isinstance(command_or_script, Command):
+        return replace(job, command=command_or_script)
+    return replace(job, script=Path(command_or_script[0]), arguments=command_or_script[1:])
 
 
 def _as_module(job: Job, name: str, has_items: bool) -> Job:
@@ -269,13 +269,13 @@ def _submit(job: Job, local: int | None, notify: str | None) -> int:
 
 def _run(job: Job, home: Home, client: Client, staging: Path, on_accepted: OnAccepted) -> int:
     """Submit the job to this machine's peer. `on_accepted` gets its id before the user does."""
-    earlier = job.reuse is not None and resolve_job(home, client, job.reuse, own=True)
+    reused_job_id = job.reuse is not None and resolve_job(home, client, job.reuse, own=True)
     if job.after:
         after = dependencies.resolve(home, client, job.after, job.in_place)
         job = replace(job, options=job.options | {"after": after})
     submission = pack_job(job, staging, client)
-    if earlier:
-        submission |= {"reuse": earlier, "kept": list(job.kept)}
+    if reused_job_id:
+        submission |= {"reuse": reused_job_id, "kept": list(job.kept)}
     console.busy(f"Handing {job.called} to the grid")
     if job.detach:
         stream = client.stream("submit", submission=submission, detach=True)
@@ -288,7 +288,7 @@ def _peers_index(client: Client) -> str:
     return client.ask(PackageIndex, "index").fingerprint
 
 
-def _stock(client: Client, hashes: Path, size: int) -> bytes:
+def _stored_packs(client: Client, hashes: Path, size: int) -> bytes:
     """Ask which packs (blobs of input files) the peer already has, and return their hashes.
 
     The file `hashes` lists the packs to ask about, and `size` is the size of all the job's packs.
@@ -304,17 +304,17 @@ def detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> i
     that the job would continue without this machine, it accepts the job with a warning. The job's
     id is printed to stdout, and all messages go to stderr.
     """
-    submitted = warning = ""
+    job_id = warning = ""
     transfer = Transfer()
     try:
         for name, data, _body in stream:
             if name == "submitted":
                 console.busy(f"Copying {job.called} to other machines")
-                submitted = typed(Accepted, data).job
-                on_accepted(submitted)
-                home.remember_job(submitted)
-                folders.remember(home, submitted)
-                job.remember(home, submitted)
+                job_id = typed(Accepted, data).job
+                on_accepted(job_id)
+                home.remember_job(job_id)
+                folders.remember(home, job_id)
+                job.remember(home, job_id)
             elif name == "copying":
                 remaining = transfer.text(typed(Copying, data).missing)
                 console.busy(f"Copying {job.called} to other machines: {remaining}")
@@ -336,15 +336,15 @@ def detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> i
                 # A pipeline's script must not go on as if this job had been queued.
                 return GRID_FAILED if accepted.failure and (job.in_place or job.after) else 0
     except ConnectionLost:
-        if not submitted:
+        if not job_id:
             raise
         warning = "this machine's peer has stopped, so the job may wait until it is back"
-        _report_detached(job, Accepted(submitted, [], [], can_close=False), warning)
+        _report_detached(job, Accepted(job_id, [], [], can_close=False), warning)
         return 0
     except KeyboardInterrupt:
-        if not submitted:
+        if not job_id:
             raise
-        id_ = short(submitted)
+        id_ = short(job_id)
         console.say(
             f"Interrupted: {job.called} ({id_}) was accepted, but leave this machine on: "
             "no other machine is ready to take over the job"
@@ -367,13 +367,13 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
             if isinstance(note, WarningNote):
                 console.alert(note)
         return
-    for_people = is_terminal(sys.stderr)
+    is_interactive = is_terminal(sys.stderr)
     # On a terminal, the message below already includes the id.
-    if not (for_people and is_terminal(sys.stdout)):
+    if not (is_interactive and is_terminal(sys.stdout)):
         console.data(id_)
-    close = f" {warning[:1].upper()}{warning[1:]}." if warning else ""
+    shutdown_advice = f" {warning[:1].upper()}{warning[1:]}." if warning else ""
     if copies:
-        close = (
+        shutdown_advice = (
             f" {'Copies are' if len(copies) > 1 else 'A copy is'} on {listed(copies)}: "
             "you can close this machine."
         )
@@ -381,21 +381,21 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
         console.say(f"{job.called} has failed ({short(id_)}): {failure}", "red")
     elif accepted.state == "failed" and accepted.status:
         console.say(f"{job.called} ({short(id_)}) {accepted.status}", "red")
-    elif for_people or close:
+    elif is_interactive or shutdown_advice:
         # A peer before 0.12.0 gives no status. If it reports neither copies nor a warning, the job
         # has already ended.
-        state = accepted.status or (job.state if close else "has ended")
+        state = accepted.status or (job.state if shutdown_advice else "has ended")
         console.say_line(
             [
                 (
                     f"{job.called} ({short(id_)}) {state}.",
                     "cyan" if accepted.state == "pending" else "green",
                 ),
-                (close, "yellow" if warning else ""),
+                (shutdown_advice, "yellow" if warning else ""),
             ]
         )
     job.print_notes()
-    if for_people:
+    if is_interactive:
         console.say(
             f"  follow it    grid logs -f {short(id_)}\n"
             f"  get results  grid result {short(id_)}{'' if job.in_place else ' -o .'}"
@@ -418,8 +418,8 @@ def _follow(
     from cli.staging import Staging
 
     is_local_grid = home is None
-    chosen = job.output or submission["options"].get("output")
-    output = Path(chosen) if chosen else None
+    output_option = job.output or submission["options"].get("output")
+    output = Path(output_option) if output_option else None
 
     def accepted(id_: str) -> None:
         on_accepted(id_)
@@ -507,7 +507,7 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
 
     recipient = Recipient(console.busy)
     if client:
-        recipient = Recipient(console.busy, partial(_stock, client), partial(_peers_index, client))
+        recipient = Recipient(console.busy, partial(_stored_packs, client), partial(_peers_index, client))
     options = dict(job.options)
     stdin = "-" if job.stdin is None and _is_given_input(job) else job.stdin
     if job.after:

@@ -96,10 +96,10 @@ def by_urgency(jobs: Sequence[JobRow], failed_most: int | None = None) -> list[J
     since_s, newest_first = time.time() - FAILURE_NEWS_S, in_order(jobs)
     retried = {job.reuses for job in jobs}
     failed = [job for job in newest_first if job.state == "failed" and job.id not in retried]
-    first = {job.id for job in failed[:failed_most] if (job.ended_s or job.submitted_s) > since_s}
+    urgent_failures = {job.id for job in failed[:failed_most] if (job.ended_s or job.submitted_s) > since_s}
 
     def rank(job: JobRow) -> tuple[int, int]:
-        group = 0 if job.id in first else URGENCIES.get(state_word(job), len(URGENCIES))
+        group = 0 if job.id in urgent_failures else URGENCIES.get(state_word(job), len(URGENCIES))
         return group, job.place or 0
 
     return sorted(newest_first, key=rank)
@@ -114,22 +114,22 @@ def job_lines(
     of jobs, in case `jobs` holds only some of them.
     """
     known = max(known, len(jobs))
-    shown = drop_common_arguments(jobs if known < height else jobs[: height - 2])
-    named = Counter(job.name for job in jobs)
-    labels = {_fitted_label(job, width) for job in shown}
-    hidden = {"submitted", "by"} if width < WIDE else set()
-    if hidden:
+    shown_jobs = drop_common_arguments(jobs if known < height else jobs[: height - 2])
+    name_counts = Counter(job.name for job in jobs)
+    labels = {_fitted_label(job, width) for job in shown_jobs}
+    hidden_columns = {"submitted", "by"} if width < WIDE else set()
+    if hidden_columns:
         # Ids take the place of the bars if nothing else tells the jobs apart.
-        hidden.add("" if ids or len(labels) < len(shown) else "id")
+        hidden_columns.add("" if ids or len(labels) < len(shown_jobs) else "id")
     rows = []
-    for job in shown:
+    for job in shown_jobs:
         id_, name = short(job.id), clean(job.name)
-        call = name if named[name] == 1 and " " not in name else id_
-        call = id_ if call == "last" or call.startswith("-") else shlex.quote(call)
-        rows.append(without(job_cells(job, call, width), hidden))
+        name_or_id = name if name_counts[name] == 1 and " " not in name else id_
+        name_or_id = id_ if name_or_id == "last" or name_or_id.startswith("-") else shlex.quote(name_or_id)
+        rows.append(without(job_cells(job, name_or_id, width), hidden_columns))
     lines = table_of(rows, width)
-    if len(shown) < known:
-        lines.append([(f"and {plural(known - len(shown), 'more job')}: grid jobs | less", "dim")])
+    if len(shown_jobs) < known:
+        lines.append([(f"and {plural(known - len(shown_jobs), 'more job')}: grid jobs | less", "dim")])
     return lines
 
 
@@ -179,10 +179,10 @@ def drop_common_arguments(jobs: Sequence[JobRow]) -> list[JobRow]:
     for name, sweep in sweeps.items():
         parts = {arguments: _ARGUMENT.findall(arguments) for arguments in sweep}
         columns = enumerate(zip(*parts.values(), strict=False))
-        if common := {index for index, column in columns if len(set(column)) == 1}:
+        if common_indexes := {index for index, column in columns if len(set(column)) == 1}:
             for arguments, words in parts.items():
-                if own := [word for index, word in enumerate(words) if index not in common]:
-                    shortened[name, arguments] = "…" + " ".join(own)
+                if differing_words := [word for index, word in enumerate(words) if index not in common_indexes]:
+                    shortened[name, arguments] = "…" + " ".join(differing_words)
     return [
         replace(job, arguments=shortened.get((job.name, job.arguments or ""), job.arguments))
         for job in jobs

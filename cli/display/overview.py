@@ -133,9 +133,9 @@ def _updates(updates: Sequence[Update], width: int, room: int) -> Lines:
         for each in updates[:UPDATES_MOST]
         for line in wrap_line([(one_line(each.text), "yellow")], width)
     ]
-    general = f"To update {plural(len(updates), 'machine')}, see: grid doctor"
-    last = wrap_line([(upgrade_line(updates) or general, "dim")], width)
-    return [[], *lines[: max(0, room - len(last))], *last]
+    general_advice = f"To update {plural(len(updates), 'machine')}, see: grid doctor"
+    advice_lines = wrap_line([(upgrade_line(updates) or general_advice, "dim")], width)
+    return [[], *lines[: max(0, room - len(advice_lines))], *advice_lines]
 
 
 def upgrade_line(updates: Sequence[Update]) -> str:
@@ -147,10 +147,10 @@ def upgrade_line(updates: Sequence[Update]) -> str:
 def news_line(news: News) -> Line:
     """Return the line for an event and its time. The first clause of a loss is highlighted."""
     when = time.strftime("%H:%M:%S", time.localtime(news.at_s))
-    first, rest, more = one_line(news.text).partition(";")
+    first_clause, semicolon, other_clauses = one_line(news.text).partition(";")
     # Peers up to release 0.11.0 send only the text.
-    is_loss = first.endswith(" gone") if news.is_loss is None else news.is_loss
-    return [(f"{when} ", "dim"), (first, "yellow" if is_loss else ""), (rest + more, "")]
+    is_loss = first_clause.endswith(" gone") if news.is_loss is None else news.is_loss
+    return [(f"{when} ", "dim"), (first_clause, "yellow" if is_loss else ""), (semicolon + other_clauses, "")]
 
 
 def plain_machines(status: Status) -> Lines:
@@ -212,15 +212,15 @@ def _machines(
     for bar_width in (4, 0):
         bar_and_space = bar_width + 1 if bar_width else 0
         cell_width = names_width + 1 + bar_and_space + cores_width + 3
-        across = max((width + 3) // cell_width, 1)
-        down = -(-len(others) // across)
-        if down <= height - len(lines):
+        column_count = max((width + 3) // cell_width, 1)
+        line_count = -(-len(others) // column_count)
+        if line_count <= height - len(lines):
             break
     else:
-        down = max(height - len(lines) - 1, 1)
-    for index in range(down):
+        line_count = max(height - len(lines) - 1, 1)
+    for index in range(line_count):
         line: Line = []
-        for name, peer, _ in others[: down * across][index::down]:
+        for name, peer, _ in others[: line_count * column_count][index::line_count]:
             busy, total = _cores(peer)
             line.append((set_cell_size(name, names_width + 1), "" if busy or bar_width else "dim"))
             if bar_width:
@@ -230,8 +230,8 @@ def _machines(
                 style = "green" if busy else "dim"
             line.append((f"{cores_of(peer):<{cores_width}}   ", style))
         lines.append(fit_line(line, width))
-    if (left := len(others) - down * across) > 0:
-        lines.append([(f"and {plural(left, 'more machine')}: grid status | less", "dim")])
+    if (omitted_count := len(others) - line_count * column_count) > 0:
+        lines.append([(f"and {plural(omitted_count, 'more machine')}: grid status | less", "dim")])
     return lines
 
 
@@ -241,20 +241,20 @@ def _machine_table(rows: Sequence[tuple[str, Machine, Cell]], width: int, height
     """
     wide, peers = width >= WIDE, [peer for _, peer, _ in rows]
     chars_max = 2 * OFFER_CHARS_MAX if wide else OFFER_CHARS_MAX
-    offered = offers.columns(peers, models=wide, chars_max=chars_max)
+    offer_columns = offers.columns(peers, models=wide, chars_max=chars_max)
     if width < NARROW:
-        offered.pop("memory", None)
+        offer_columns.pop("memory", None)
     # A link is nearly always direct, so its column is the first to give way to GPUs and tags.
-    has_room = width >= NARROW and not {"gpus", "tags"}.intersection(offered)
+    has_room = width >= NARROW and not {"gpus", "tags"}.intersection(offer_columns)
     has_links = has_room and any(peer.link for peer in peers)
-    titles = ["machine", "cores", "", *offered]
+    titles = ["machine", "cores", "", *offer_columns]
     if wide:
         titles += ["address", "owner", "role"]
     if has_links:
         titles.append("link")
     body = []
     for (name, peer, note), owner, *cells in zip(
-        rows, owner_names(peers), *offered.values(), strict=True
+        rows, owner_names(peers), *offer_columns.values(), strict=True
     ):
         busy, total = _cores(peer)
         load: str | Cell = (bar(busy, total, BAR_CHARS), "green") if total else ""
@@ -264,17 +264,17 @@ def _machine_table(rows: Sequence[tuple[str, Machine, Cell]], width: int, height
         row += _link_and_note(peer, note, has_links)
         body.append(row)
     lines = table([*titles, ""], body, width)
-    cut: dict[str, list[str]] = {}
+    names_by_cut_reason: dict[str, list[str]] = {}
     for (name, peer, _), line in zip(rows, lines[1:], strict=True):
         reason = one_line(peer.idle_because)
         if reason not in "".join(text for text, _ in line):
-            cut.setdefault(reason, []).append(name)
-    below = [
+            names_by_cut_reason.setdefault(reason, []).append(name)
+    reason_lines = [
         line
-        for reason, names in cut.items()
+        for reason, names in names_by_cut_reason.items()
         for line in wrap_line([(clean(f"{listed(names)}: {reason}"), "yellow")], width)
     ]
-    return lines + below[: max(height - len(lines), 0)]
+    return lines + reason_lines[: max(height - len(lines), 0)]
 
 
 def _link_and_note(peer: Machine, note: Cell, has_column: bool) -> list[Cell]:
@@ -325,9 +325,9 @@ def _condition(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
     """Return a remark on a machine's state, such as "does not answer". It may be empty."""
     if peer.state == "gone":
         done = sum(job.peers.get(peer.id, 0) for job in jobs if job.state in LIVE_STATES)
-        kept = f"; its {plural(done, 'finished task')} are kept" if done else ""
-        how, style = ("left", "dim") if peer.left else ("gone", "red")
-        return f"{how} {format_age(time.time() - (peer.gone_s or 0))}{kept}", style
+        kept_note = f"; its {plural(done, 'finished task')} are kept" if done else ""
+        verb, style = ("left", "dim") if peer.left else ("gone", "red")
+        return f"{verb} {format_age(time.time() - (peer.gone_s or 0))}{kept_note}", style
     if peer.link == "unreachable":
         return links.link_cell(peer)
     if peer.state == "silent":
@@ -346,13 +346,13 @@ def _condition(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
         return f"a duplicate of this peer at {copy} was refused", "yellow"
     if reason := peer.idle_because:
         return one_line(reason), "yellow"
-    whose = {"own": "only its own jobs", "trusted": "only trusted machines' jobs"}.get(
+    accepted_jobs = {"own": "only its own jobs", "trusted": "only trusted machines' jobs"}.get(
         peer.runs or ""
     )
     if peer.sandbox is False:
-        return f"no sandbox: runs {whose or 'all jobs'}", "yellow"
-    if whose:
-        return f"runs {whose}", "dim"
+        return f"no sandbox: runs {accepted_jobs or 'all jobs'}", "yellow"
+    if accepted_jobs:
+        return f"runs {accepted_jobs}", "dim"
     return ("", "") if _cores(peer)[1] else ("runs no tasks", "dim")
 
 

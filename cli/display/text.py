@@ -107,10 +107,10 @@ def wrap_line(line: Line, width: int) -> Lines:
 
 def _cut(line: Line, start: int, end: int) -> Line:
     """Return the cells that hold a line's characters from `start` up to `end`."""
-    cells, at = [], 0
+    cells, offset = [], 0
     for text, style in line:
-        cells.append((text[max(start - at, 0) : max(end - at, 0)], style))
-        at += len(text)
+        cells.append((text[max(start - offset, 0) : max(end - offset, 0)], style))
+        offset += len(text)
     return cells
 
 
@@ -133,9 +133,9 @@ def table(titles: Sequence[str], rows: Iterable[Sequence[str | Cell]], width: in
         for index in range(len(titles))
     ]
     if width:
-        for index, least in ((0, 2 * COLUMN_LEAST), (-1, COLUMN_LEAST), (0, COLUMN_LEAST)):
-            over = sum(widths) + GAP * (len(widths) - 1) - width
-            widths[index] -= min(max(over, 0), max(widths[index] - least, 0))
+        for index, min_width in ((0, 2 * COLUMN_LEAST), (-1, COLUMN_LEAST), (0, COLUMN_LEAST)):
+            excess = sum(widths) + GAP * (len(widths) - 1) - width
+            widths[index] -= min(max(excess, 0), max(widths[index] - min_width, 0))
     lines = []
     for row in cells:
         line = [

@@ -88,13 +88,13 @@ class Report:
         while self._live:
             # The request fails while the peer is starting or stopping.
             with contained("the view of the grid"), suppress(ControlError):
-                found = typed(Status, await _ask(home, "status"))
+                status = typed(Status, await _ask(home, "status"))
                 width, height = size()
                 console.live(
                     [
                         [],
                         *overview(
-                            found,
+                            status,
                             width - 1,
                             max(height - LOG_LINES_LEAST, 8),
                             news=False,
@@ -162,18 +162,18 @@ def _serve(
             fallback = None
         report(event)
 
-    settled = home.settle(options, save=False)
+    full_options = home.settle(options, save=False)
     try:
-        change = trio.run(_run, home, settled, report, on_event)
+        new_options = trio.run(_run, home, full_options, report, on_event)
     except Exception as error:
         if fallback is None:
             raise
         leaf = _leaf(error)
-        why = leaf if isinstance(leaf, ControlError) else ControlError("peer-failed", repr(leaf))
-        report({"text": f"the settings were not changed: {why.message}"})
-        return replace(fallback, failed_change=(why.code, why.message, why.hint)), None
-    earlier = JoinOptions(until_s=options.until_s, invites=NEVER)
-    return None if change is None else (change, earlier)
+        failure = leaf if isinstance(leaf, ControlError) else ControlError("peer-failed", repr(leaf))
+        report({"text": f"the settings were not changed: {failure.message}"})
+        return replace(fallback, failed_change=(failure.code, failure.message, failure.hint)), None
+    rollback_options = JoinOptions(until_s=options.until_s, invites=NEVER)
+    return None if new_options is None else (new_options, rollback_options)
 
 
 async def _run(
@@ -181,7 +181,7 @@ async def _run(
 ) -> JoinOptions | None:
     from grid.peer.peer import serve
 
-    change = None
+    new_options = None
     gc.freeze()  # Modules are never freed, so collections need not look at them.
     gc.set_threshold(YOUNG_OBJECTS_MAX)
     async with trio.open_nursery() as nursery:
@@ -189,9 +189,9 @@ async def _run(
         nursery.start_soon(report.poll, home)
         if options.throwaway:
             nursery.start_soon(_stop_at_end_of_input, nursery.cancel_scope)
-        change = await serve(options, on_event)
+        new_options = await serve(options, on_event)
         nursery.cancel_scope.cancel()
-    return change
+    return new_options
 
 
 async def _stop_on_signal(scope: trio.CancelScope, home: Home, options: JoinOptions) -> None:

@@ -100,15 +100,15 @@ def check_ports(home: Home, options: JoinOptions) -> None:
 
 def checked_advertised(texts: list[str]) -> tuple[str, ...]:
     """Return the addresses of `--advertise`. An empty text stands for no address."""
-    given = tuple(dict.fromkeys(text.strip() for text in texts if text.strip()))
-    for text in given:
+    addresses = tuple(dict.fromkeys(text.strip() for text in texts if text.strip()))
+    for text in addresses:
         parse_advertised(text, DEFAULT_PORT)
-    if len(given) > ADVERTISED_MAX:
+    if len(addresses) > ADVERTISED_MAX:
         raise UsageError(
-            f"--advertise was given {len(given)} addresses, and the limit is {ADVERTISED_MAX}",
+            f"--advertise was given {len(addresses)} addresses, and the limit is {ADVERTISED_MAX}",
             "leave out this machine's own addresses, which it offers anyway",
         )
-    return given
+    return addresses
 
 
 def checked_size_or_zero(text: str | None) -> int | None:

@@ -37,13 +37,13 @@ def with_items(program: Program, flags: SubmitFlags, line: Sequence[str], notes:
 
     `line` is the command line. It gives the order of the options, which `flags` has lost.
     """
-    given = {option: [*texts] for option, texts in flags.sources.items()}
+    texts_by_option = {option: [*texts] for option, texts in flags.sources.items()}
     # All patterns of --each form a single list, which `read` takes from `flags`.
-    given |= {"--each": [""]} if flags.each else {}
-    (option, texts), *others = given.items()
+    texts_by_option |= {"--each": [""]} if flags.each else {}
+    (option, texts), *other_options = texts_by_option.items()
     # In earlier releases the last value of these two options overrides the others, and users'
     # scripts may rely on that. Only a placeholder such as {2} asks for the combinations.
-    overrides = option in ("--each-line", "--array") and not others and len(texts) > 1
+    overrides = option in ("--each-line", "--array") and not other_options and len(texts) > 1
     if overrides and not any(map(LATER_COLUMN.search, program.words)):
         del texts[:-1]
         notes.append(
@@ -52,23 +52,23 @@ def with_items(program: Program, flags: SubmitFlags, line: Sequence[str], notes:
                 "for every combination of the lists, write {1} and {2} in the command"
             )
         )
-    order = [*(word.partition("=")[0] for word in line), *given]
-    sources = [(option, given[option].pop(0)) for option in order if given.get(option)]
+    order = [*(word.partition("=")[0] for word in line), *texts_by_option]
+    sources = [(option, texts_by_option[option].pop(0)) for option in order if texts_by_option.get(option)]
     lists = [read(option, text, flags) for option, text in sources]
-    found = items.product([each for _, each in lists])
+    combinations = items.product([source_items for _, source_items in lists])
     limit = max(items.split_limit(text)[1] if name == "--array" else 0 for name, text in sources)
-    if any(each is UNWRITTEN for _, each in lists):
+    if any(source_items is UNWRITTEN for _, source_items in lists):
         return Command(program, UNWRITTEN.rows, limit, sources=lists)
     has_columns = len(sources) > 1 or flags.each_row or flags.each_value
-    names = [name for name in found.headings if name]
-    is_named = any(f"{{{name}" in word for name in names for word in program.words)
-    if flags.each_row and not flags.no_header and not is_named:
+    names = [name for name in combinations.headings if name]
+    uses_heading = any(f"{{{name}" in word for name in names for word in program.words)
+    if flags.each_row and not flags.no_header and not uses_heading:
         notes.append(
             f"the table's first row is read as the header ({', '.join(names)}): "
             "if it is data, add --no-header"
         )
-    headings = found.headings if has_columns else None
-    return Command(program, found.rows, limit, headings=headings, sources=lists)
+    headings = combinations.headings if has_columns else None
+    return Command(program, combinations.rows, limit, headings=headings, sources=lists)
 
 
 def read(option: str, text: str, flags: SubmitFlags) -> tuple[Source, Items]:

@@ -56,13 +56,13 @@ def command_of(
         from grid.packing.commands import shell_lines
 
         return shell_lines.command(*command_items.read("--commands", path, flags))
-    first, each, sources = words[0], flags.each, flags.sources
-    if each and os.path.exists(each[-1]) and _is_stray_match(each[-1], first):
+    first_word, patterns, sources = words[0], flags.each, flags.sources
+    if patterns and os.path.exists(patterns[-1]) and _is_stray_match(patterns[-1], first_word):
         raise UsageError(
-            f"the shell has expanded the pattern of --each to {each[-1]!r}, {first!r}, …",
+            f"the shell has expanded the pattern of --each to {patterns[-1]!r}, {first_word!r}, …",
             "put the pattern in quotes, as in --each '*.txt'",
         )
-    is_missing = first and _must_be_file(first) and not os.path.exists(first)
+    is_missing = first_word and _must_be_file(first_word) and not os.path.exists(first_word)
     if is_missing and flags.has_dependencies and (sources or has_dashes):
         program = programs.Program(words, is_unbuilt=True)
         return (
@@ -70,16 +70,16 @@ def command_of(
             if sources
             else Command(program, None)
         )
-    if os.path.isfile(first):
-        if not sources and programs.is_python_script(first):
+    if os.path.isfile(first_word):
+        if not sources and programs.is_python_script(first_word):
             return words
-    elif not (sources or has_dashes) or _must_be_file(first):
+    elif not (sources or has_dashes) or _must_be_file(first_word):
         if word := next(filter(gnu_parallel.SOURCES.__contains__, words), None):
             raise UsageError(f"{word} is GNU parallel's syntax", gnu_parallel.SOURCES[word])
-        if not has_dashes and "/" not in first and shutil.which(first):
+        if not has_dashes and "/" not in first_word and shutil.which(first_word):
             raise PackError(
-                f"{first} is not a file" if os.path.exists(first) else f"no such script: {first}",
-                f"to run the program {first}, type: grid submit [OPTIONS] -- {first} [ARGS]",
+                f"{first_word} is not a file" if os.path.exists(first_word) else f"no such script: {first_word}",
+                f"to run the program {first_word}, type: grid submit [OPTIONS] -- {first_word} [ARGS]",
             )
         # Packing the script reports that it is missing.
         return words
@@ -194,10 +194,10 @@ class BatchOutputStream(OutputStream):
 
     def _unseen(self, name: str, offset: int, body: bytes) -> bytes:
         self._is_live = False
-        new, ahead = super()._unseen(name, offset, body), self._ahead[name]
-        same = min(len(new), len(ahead))
-        if new[:same] != ahead[:same]:
-            ahead.clear()
-            return new
-        del ahead[:same]
-        return new[same:]
+        new_bytes, shown_bytes = super()._unseen(name, offset, body), self._ahead[name]
+        overlap = min(len(new_bytes), len(shown_bytes))
+        if new_bytes[:overlap] != shown_bytes[:overlap]:
+            shown_bytes.clear()
+            return new_bytes
+        del shown_bytes[:overlap]
+        return new_bytes[overlap:]

@@ -51,20 +51,20 @@ def adapt(
     # Imported here because it takes a fifth of the time that a submission does.
     from grid.packing.commands.slurm.directives import Directives
 
-    lines = Directives(program.file, text, notes)
-    is_batch = lines.exist or has_suffix
+    directives = Directives(program.file, text, notes)
+    is_slurm_script = directives.exist or has_suffix
     # An array that is combined with other lists has no index that would name a single command.
     array = flags.array[-1] if flags.array and len(command.sources) == 1 else None
-    if lines.late:
-        lines.ignored.append(f"line {series(lines.late, 5)} (after the first command)")
-    if is_batch or (has_index and array):
+    if directives.late:
+        directives.ignored.append(f"line {series(directives.late, 5)} (after the first command)")
+    if is_slurm_script or (has_index and array):
         from grid.packing.commands.pack import imports_grid
         from grid.packing.commands.slurm.job import as_batch
 
         # A command can't reach the grid, so such a script must remain a Python job.
         if imports_grid(program) or (isinstance(found, list) and _names_grid(program)):
             notes.append(
-                f"{lines.script} uses the grid itself, so its #SBATCH lines are ignored: "
+                f"{directives.script} uses the grid itself, so its #SBATCH lines are ignored: "
                 "give options such as --cpus and --memory to grid submit"
             )
             return found
@@ -76,24 +76,24 @@ def adapt(
                     "to name the file of each run, write #SBATCH --output in the script"
                 )
             )
-        if (dependency := lines.values.get("dependency")) and flags.dependency is None:
-            known, is_complete = ([], False) if flags.local else dependencies.of_script(dependency)
-            after += known
+        if (dependency := directives.values.get("dependency")) and flags.dependency is None:
+            known_jobs, is_complete = ([], False) if flags.local else dependencies.of_script(dependency)
+            after += known_jobs
             if not is_complete:
-                unknown = ":".join(
-                    each.job for each in dependencies.parse(dependency) if each not in known
+                unknown_jobs = ":".join(
+                    each.job for each in dependencies.parse(dependency) if each not in known_jobs
                 )
-                lines.ignored.append(
-                    f"--dependency on {unknown}" if known else f"--dependency={dependency}"
+                directives.ignored.append(
+                    f"--dependency on {unknown_jobs}" if known_jobs else f"--dependency={dependency}"
                 )
-        found = as_batch(command, lines, array, options, machines, has_files=is_batch)
-    is_array = array or (command.items is None and "array" in lines.values)
+        found = as_batch(command, directives, array, options, machines, has_files=is_slurm_script)
+    is_array = array or (command.items is None and "array" in directives.values)
     if has_index and not is_array and INDEX_VARIABLE not in options.get("env", ()):
-        lines.warn(
+        directives.warn(
             "", f"uses {INDEX_VARIABLE}, but the job is no array: add one, as in --array 1-9"
         )
-    if lines.ignored:
-        notes.append(f"ignored in the #SBATCH lines of {lines.script}: {', '.join(lines.ignored)}")
+    if directives.ignored:
+        notes.append(f"ignored in the #SBATCH lines of {directives.script}: {', '.join(directives.ignored)}")
     return found
 
 
@@ -112,10 +112,10 @@ def _machines(local: int | None, tags: list[str]) -> list[Machine]:
             with Client.open(Home.open().path) as client:
                 peers = client.ask(Status, "status").peers
             # A machine's `tags` don't include the automatic ones, such as "machine:desk".
-            wanted = {tag for tag in tags if not tag.startswith(("peer:", "machine:"))}
-            serving = [each for each in peers if each.state == "alive" and each.slots.total]
-            able = [each for each in serving if not release.is_below_minimum(each.version)]
-            return [each for each in able if wanted <= {*(each.tags or ())}]
+            required_tags = {tag for tag in tags if not tag.startswith(("peer:", "machine:"))}
+            serving = [peer for peer in peers if peer.state == "alive" and peer.slots.total]
+            up_to_date = [peer for peer in serving if not release.is_below_minimum(peer.version)]
+            return [peer for peer in up_to_date if required_tags <= {*(peer.tags or ())}]
     from grid.packing.commands.slurm.resources import local_peer
 
     return [local_peer(local or 1)]

@@ -29,15 +29,15 @@ def usage(
         raise UsageError(
             f"--since {since} has no unit", f"for days, type: grid usage --since {since.strip()}d"
         )
-    found = unless_json(Usage, call_peer("usage", period_s=period_s))
-    start = time.strftime("%Y-%m-%d %H:%M", time.localtime(found.since_s))
-    if owners := found.owners:
+    report = unless_json(Usage, call_peer("usage", period_s=period_s))
+    start = time.strftime("%Y-%m-%d %H:%M", time.localtime(report.since_s))
+    if owners := report.owners:
         console.say(f"Since {start}:")
         rows = [[owner_of(row), *_hours(row), listed(row.machines)] for row in owners]
         console.lines(table([*TITLES, "machines"], rows))
     else:
         console.say(f"No task has been counted since {start}")
-    for line in _missing(found.missing):
+    for line in _missing(report.missing):
         console.warn(line)
 
 

@@ -31,19 +31,19 @@ NOTIFY_STATES: Final = {notification.WAITING: "has not run yet", notification.RU
 
 def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[Any], Lines]:
     """Return the parts of a job's JSON object, and its lines. A `width` of 0 means no limit."""
-    explained = client.call("explain", job=job)
+    explain_answer = client.call("explain", job=job)
     findings, remarks, tasks = findings_of(client, job)
-    answer = client.call("show", job=job, reach=True)
-    shown, explanation = typed(Description, answer), typed(Explanation, explained)
-    lines = state_lines(client, shown, explanation, tasks)
+    show_answer = client.call("show", job=job, reach=True)
+    description, explanation = typed(Description, show_answer), typed(Explanation, explain_answer)
+    lines = state_lines(client, description, explanation, tasks)
     if advice := upgrade_line(explanation.updates or ()):
         lines.append([(advice, "yellow")])
     # The warnings already name a slow task that is still running.
     if not (tasks.slow_tasks and findings.advice and findings.advice.code == "slow_task"):
         lines += remarks
-    if found := notification.load(home.path / notification.FOLDER / job):
-        what = one_line(found.failure) or NOTIFY_STATES.get(found.state)
-        lines.append([(f"the command of --notify {what}", "yellow" if found.failure else "dim")])
+    if notify_record := notification.load(home.path / notification.FOLDER / job):
+        what = one_line(notify_record.failure) or NOTIFY_STATES.get(notify_record.state)
+        lines.append([(f"the command of --notify {what}", "yellow" if notify_record.failure else "dim")])
     if width:
         lines = [part for line in unfolded(lines) for part in wrap_line(line, width - 1)]
     runs, failed = _table_rows(tasks)
@@ -51,10 +51,10 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
         lines += [[], *task_lines(rows, width)]
     steps = [
         [(f"  {what:<22}", "dim"), (command, "")]
-        for what, command in _next_commands(shown, runs[:1] + failed[:1])
+        for what, command in _next_commands(description, runs[:1] + failed[:1])
     ]
-    notified = Notified(found and found.state, found.failure if found else "")
-    return [OfJob(job), answer, explained, findings, tasks, notified], [*lines, [], *steps]
+    notified = Notified(notify_record and notify_record.state, notify_record.failure if notify_record else "")
+    return [OfJob(job), show_answer, explain_answer, findings, tasks, notified], [*lines, [], *steps]
 
 
 def state_lines(
@@ -66,58 +66,58 @@ def state_lines(
     return ending_lines(client, shown.id, shown)
 
 
-def _table_rows(found: NotableTasks) -> tuple[list[TaskRun], list[TaskRun]]:
+def _table_rows(notable: NotableTasks) -> tuple[list[TaskRun], list[TaskRun]]:
     """Return the runs of the first slow or copied tasks, or else of the longest-running task. Also
     return the first failures.
     """
-    longest = [row.key for row in found.tasks if row.state == "running"][:1]
-    keys = [*dict.fromkeys(found.slow_tasks + found.copied_tasks)][:TASKS_MAX] or longest
-    runs = [row for key in keys for row in found.tasks if row.key == key][:TASKS_MAX]
-    failed = sorted((row for row in found.tasks if row.state == "failed"), key=lambda row: row.key)
+    longest = [row.key for row in notable.tasks if row.state == "running"][:1]
+    keys = [*dict.fromkeys(notable.slow_tasks + notable.copied_tasks)][:TASKS_MAX] or longest
+    runs = [row for key in keys for row in notable.tasks if row.key == key][:TASKS_MAX]
+    failed = sorted((row for row in notable.tasks if row.state == "failed"), key=lambda row: row.key)
     return runs, failed[: TASKS_MAX - max(len(runs) - 1, 0)]
 
 
-def _live_lines(shown: Description, explanation: Explanation) -> Iterator[Line]:
+def _live_lines(job: Description, explanation: Explanation) -> Iterator[Line]:
     """Yield the progress of a job that has not ended, and the reasons why its tasks wait."""
     yield [
-        (f"{shown.name} ({short(shown.id)}) is {shown.state}", "cyan"),
-        (f", submitted {format_age(shown.submitted_s)}", ""),
-        (f": {shown.progress}" if shown.progress else "", ""),
-        (f", {format_duration(round(shown.left_s))} left" if shown.left_s else "", ""),
+        (f"{job.name} ({short(job.id)}) is {job.state}", "cyan"),
+        (f", submitted {format_age(job.submitted_s)}", ""),
+        (f": {job.progress}" if job.progress else "", ""),
+        (f", {format_duration(round(job.left_s))} left" if job.left_s else "", ""),
     ]
     # A reason without tasks concerns a machine or the whole job, which is the greater surprise.
     reasons = sorted(explanation.reasons, key=lambda reason: reason.tasks > 0)
     yield from ([(reason.text or reason.code, "")] for reason in reasons[:REASONS_MAX])
     if more := reasons[REASONS_MAX:]:
-        yield [(f"and {plural(len(more), 'more reason')}: grid explain {short(shown.id)}", "dim")]
+        yield [(f"and {plural(len(more), 'more reason')}: grid explain {short(job.id)}", "dim")]
 
 
 def _warnings(found: NotableTasks, shown: Description) -> Iterator[Line]:
     """Yield a sentence about the slow tasks, and one about the tasks that have a second copy."""
     # In place, a task with two runs was stopped before it began again.
     copied = [] if shown.in_place else found.copied_tasks
-    for keys, what in (
+    for keys, remark in (
         (found.slow_tasks, "run far longer than any finished task, and may be hanging"),
         (copied, "a second copy on another machine; the first result counts"),
     ):
         if names := [f"{stage}:{index}" for stage, index in keys]:
-            who = f"tasks {listed(names)} have" if names[1:] else f"task {names[0]} has"
-            yield [(f"{who} {what}", "yellow")]
+            subject = f"tasks {listed(names)} have" if names[1:] else f"task {names[0]} has"
+            yield [(f"{subject} {remark}", "yellow")]
 
 
-def _next_commands(shown: Description, rows: list[TaskRun]) -> Iterator[tuple[str, str]]:
+def _next_commands(job: Description, rows: list[TaskRun]) -> Iterator[tuple[str, str]]:
     """Yield the commands that the user may want next, each after its purpose."""
-    id_ = short(shown.id)
+    id_ = short(job.id)
     # A stack has only frames of Python, which say nothing about a command.
-    if shown.state == "running" and features.COMMANDS not in shown.needs:
+    if job.state == "running" and features.COMMANDS not in job.needs:
         yield "see where it is now", f"grid stack {id_}"
     for row in rows:
         yield f"output of task {task_name(row)}", f"grid logs {id_} --task {task_name(row)}"
-    if any(stage.failed for stage in shown.stages):
+    if any(stage.failed for stage in job.stages):
         yield "list failed tasks", f"grid tasks {id_} --failed"
-    if shown.state in LIVE_STATES:
+    if job.state in LIVE_STATES:
         yield "follow it", f"grid logs -f {id_}"
-    elif shown.files:
-        yield f"get {plural(shown.files, 'file')}", f"grid result {id_} -o ."
+    elif job.files:
+        yield f"get {plural(job.files, 'file')}", f"grid result {id_} -o ."
     else:
         yield "get its output", f"grid result {id_}"

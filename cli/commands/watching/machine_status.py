@@ -23,18 +23,18 @@ The command waits this long for the second one.
 def machine_view(client: Client, text: str) -> Callable[[int], tuple[list[Any], Lines]] | None:
     """Return a function that describes the machine with this name or id, or None without one."""
     reader = GridReader()
-    first = reader.snapshot(client)
-    named = [
+    first_snapshot = reader.snapshot(client)
+    matching_ids = [
         each.id
-        for each in sorted(first.status.peers, key=lambda each: each.state == "gone")
+        for each in sorted(first_snapshot.status.peers, key=lambda each: each.state == "gone")
         if text in (each.name, each.name.partition(".")[0], each.id, short(each.id))
     ]
-    if not named:
+    if not matching_ids:
         return None
-    if others := [*map(short, named[1:])]:
+    if others := [*map(short, matching_ids[1:])]:
         console.warn(f"{text} is also the name of {listed(others)}. See: grid status {others[0]}")
-    wait_for_loads(first)
-    return partial(_describe, client, reader, named[0])
+    wait_for_loads(first_snapshot)
+    return partial(_describe, client, reader, matching_ids[0])
 
 
 def wait_for_loads(first: Snapshot) -> None:

@@ -45,8 +45,8 @@ def tasks(
         raise UsageError(
             "--failed, --running and --slowest can't be combined", "choose one of them"
         )
-    with open_job(job) as (_, client, full):
-        trace = TraceReader(full).read(client)
+    with open_job(job) as (_, client, job_id):
+        trace = TraceReader(job_id).read(client)
         if not running:
             _ask_for_errors(client, trace)
     if failed:
@@ -59,20 +59,20 @@ def tasks(
     if slowest:
         rows.sort(key=lambda row: -row.seconds)
     if json:
-        console.record(TaskList(full, rows, trace.missing()))
+        console.record(TaskList(job_id, rows, trace.missing()))
         return
     width = stdout_width()
-    shown = rows[:TERMINAL_TASKS_MAX] if width else rows
-    if shown:
-        console.lines(task_lines(shown, width))
-    if len(shown) < len(rows):
-        console.say(f"and {len(rows) - len(shown):,} more, which --json or a pipe lists")
+    shown_rows = rows[:TERMINAL_TASKS_MAX] if width else rows
+    if shown_rows:
+        console.lines(task_lines(shown_rows, width))
+    if len(shown_rows) < len(rows):
+        console.say(f"and {len(rows) - len(shown_rows):,} more, which --json or a pipe lists")
     for note in filter(None, (_unlisted(trace, state, rows), trace.missing_text())):
         console.say(note, "dim" if rows else "")
-    if first := next((row for row in rows if row.state == FAILED), None):
-        hint = f"a task's output and traceback: grid logs {short(full)} --task {task_name(first)}"
+    if first_failure := next((row for row in rows if row.state == FAILED), None):
+        hint = f"a task's output and traceback: grid logs {short(job_id)} --task {task_name(first_failure)}"
         if COMMANDS in trace.job.needs:
-            hint = f"the commands' output: grid logs {short(full)}"
+            hint = f"the commands' output: grid logs {short(job_id)}"
         console.note(f"to see {hint}")
 
 
@@ -149,21 +149,21 @@ def task_lines(rows: list[TaskRun], width: int) -> Lines:
 def _unlisted(trace: JobTrace, state: str, rows: list[TaskRun]) -> str:
     """Say which of the tasks in `state` are not in `rows`, or why there are none."""
     job = trace.job
-    failed = sum(stage.failed for stage in job.stages)
+    failed_count = sum(stage.failed for stage in job.stages)
     if state == RUNNING:
         if job.state in FINAL:
             return "no task is running, since the job has ended"
         return "" if rows else f"no task is running. To see why: grid explain {short(job.id)}"
-    listed = len({row.key for row in rows if row.state != RUNNING})
+    listed_count = len({row.key for row in rows if row.state != RUNNING})
     if state == FAILED:
-        if failed <= listed:
+        if failed_count <= listed_count:
             return "" if rows else f"no task has failed in {one_line(job.name)}"
-        kept = f": only the first {FAILURES_MAX} are kept" if failed > FAILURES_MAX else ""
-        return f"not listed: {failed - listed:,} of {plural(failed, 'failed task')}{kept}"
-    ended = failed + sum(stage.done for stage in job.stages)
-    if ended <= listed:
+        limit_note = f": only the first {FAILURES_MAX} are kept" if failed_count > FAILURES_MAX else ""
+        return f"not listed: {failed_count - listed_count:,} of {plural(failed_count, 'failed task')}{limit_note}"
+    ended_count = failed_count + sum(stage.done for stage in job.stages)
+    if ended_count <= listed_count:
         return "" if rows else "the job has not run any task"
     return (
-        f"not listed: {plural(ended - listed, 'task')}. Short tasks are only counted, and each "
+        f"not listed: {plural(ended_count - listed_count, 'task')}. Short tasks are only counted, and each "
         f"machine keeps its {SLOWEST_MAX} slowest and its first {FAILURES_MAX} failures"
     )
