@@ -156,7 +156,11 @@ def fetch_in_place(
         # If the common ancestor contains the user's whole home folder, a job could overwrite too
         # much. The file is then confined to the working folder or the script's folder.
         if holds_home:
-            return script_folder if lies_within(path, script_folder) and ancestor != working_folder else working_folder
+            return (
+                script_folder
+                if lies_within(path, script_folder) and ancestor != working_folder
+                else working_folder
+            )
         return ancestor
 
     files = FileList(client, job, entries)
@@ -242,7 +246,9 @@ def _fetch(
         raise Failure("file-unavailable", message, hint, status=GRID_FAILED)
     staging.remove()
     if early_files.versions and not is_early:
-        if obsolete_names := sorted(filter(early_files.version, early_files.versions.keys() - names)):
+        if obsolete_names := sorted(
+            filter(early_files.version, early_files.versions.keys() - names)
+        ):
             console.warn(
                 f"the job's output lacks {listed(list(map(clean, obsolete_names)))}. "
                 "The copies from --now are still there"
@@ -313,7 +319,9 @@ class _Download:
         aside = Aside(self._job, into, self._packs.bodies, self._place)
 
         def is_project_file(path: str) -> bool:
-            return not is_new_folder and any(map(projects.includes, {path, destination.real_path(path)}))
+            return not is_new_folder and any(
+                map(projects.includes, {path, destination.real_path(path)})
+            )
 
         # This precedes all writes, because a database and its log must be saved together.
         replacing = self._maybe_unseen(zip(names, files, strict=True), destination, lost_blobs)

@@ -107,7 +107,9 @@ class LocalNames:
             local_entry = new_paths.get(entry, entry)
             new_subpaths = self._choose_below(os.path.join(folder, local_entry), subpaths, host)
             for subpath in new_subpaths if local_entry == entry else subpaths:
-                new_paths[f"{entry}/{subpath}"] = f"{local_entry}/{new_subpaths.get(subpath, subpath)}"
+                new_paths[f"{entry}/{subpath}"] = (
+                    f"{local_entry}/{new_subpaths.get(subpath, subpath)}"
+                )
         return new_paths
 
     def _try_names(self, folder: str, entries: set[str], trial: str) -> dict[str, str]:
@@ -121,7 +123,9 @@ class LocalNames:
 
         def take(name: str) -> bool:
             is_free = name in existing_names or not os.path.lexists(f"{folder}/{name}")
-            if name not in claimed_names and (name in recorded_names or (is_free and _create(trial, name))):
+            if name not in claimed_names and (
+                name in recorded_names or (is_free and _create(trial, name))
+            ):
                 claimed_names.add(name)
                 return True
             return False
@@ -132,7 +136,9 @@ class LocalNames:
             shown_path = os.path.relpath(f"{folder}/{name}", self._into)
             substitutes[name] = next(filter(take, _substitutes(name)), "")
             if not substitutes[name]:
-                raise OSError(errno.EINVAL, "the disk is full, or accepts no name for it", shown_path)
+                raise OSError(
+                    errno.EINVAL, "the disk is full, or accepts no name for it", shown_path
+                )
             self.renamed[os.path.join(os.path.realpath(folder), name)] = substitutes[name]
             self._changes.append(clean(f"{shown_path} to {substitutes[name]}"))
         respelled = claimed_names.difference(os.listdir(trial))

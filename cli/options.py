@@ -51,7 +51,9 @@ def complete_job(incomplete: str) -> list[tuple[str, str]]:
         completions: dict[str, str] = {"last": "the newest job submitted from this machine"}
         for job in job_rows(client.call("jobs")):
             name, id_ = job.name, short(job.id)
-            by_id = " " in name or name in completions or (incomplete and id_.startswith(incomplete))
+            by_id = (
+                " " in name or name in completions or (incomplete and id_.startswith(incomplete))
+            )
             completions[id_ if by_id else name] = f"{clean(name)}, {job.state}"
         return [(text, about) for text, about in completions.items() if text.startswith(incomplete)]
     return []

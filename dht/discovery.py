@@ -87,14 +87,14 @@ class Discovery:
         is called with each such address. The caller can then check whether a clone of this machine
         runs there. A clone has the same key as this machine.
         """
-        self._unknown = unknown
+        self._on_no_member = unknown
         self._host, self._port = listening
         self._node = node
         self._tag = hashlib.blake2b(SERVICE.encode(), key=grid, digest_size=10).hexdigest()
         self._name = f"{self._tag}-{secrets.token_hex(6)}"
         self._own: list[Interface] = []
         self._found = BoundedTable[str, list[Address]](FOUND_MAX)
-        self._announced = trio.Event()
+        self._new_announcement = trio.Event()
 
     async def run(self) -> None:
         """Announce this peer and look for others, until cancelled."""
@@ -121,12 +121,12 @@ class Discovery:
     async def _keep_announcing(self, version: int) -> None:
         """Run multicast DNS over one IP version, and restart it when an address changes."""
         while True:
-            own = self._own = self._own_addresses()
-            hosts = [str(each.ip) for each in own if each.version == version]
+            interfaces = self._own = self._own_addresses()
+            hosts = [str(each.ip) for each in interfaces if each.version == version]
             zeroconf = await self._announce(hosts) if hosts else None
             try:
                 # No event reports a change of the network interfaces, so they are polled.
-                while set(self._own_addresses()) == set(own):  # noqa: ASYNC110
+                while set(self._own_addresses()) == set(interfaces):  # noqa: ASYNC110
                     await trio.sleep(LOOK_S)
             finally:
                 await stop_zeroconf(zeroconf)
@@ -139,7 +139,7 @@ class Discovery:
         """
         from zeroconf import Error, ServiceBrowser, ServiceInfo, ServiceStateChange
 
-        token, own = trio.lowlevel.current_trio_token(), self._name
+        token, own_name = trio.lowlevel.current_trio_token(), self._name
         addresses = [str(each.ip) for each in self._own]
 
         def changed(zeroconf: Zeroconf, service_type: str, name: str, state_change: object) -> None:
@@ -148,19 +148,21 @@ class Discovery:
             This function runs in zeroconf's thread. An exception would end that thread and a
             network query would block it, so the function reads only from zeroconf's cache.
             """
-            if name.startswith(self._tag) and not name.startswith(own):
+            if name.startswith(self._tag) and not name.startswith(own_name):
                 with suppress(Error):  # zeroconf raises this for an invalid name.
                     info = ServiceInfo(service_type, name)
                     if state_change is not ServiceStateChange.Removed:
                         info.load_from_cache(zeroconf)
                     hosts = [*filter(self._is_near, info.parsed_addresses())][:ADDRESSES_MAX]
                     token.run_sync_soon(
-                        self._note, name, [(host, info.port) for host in hosts if info.port]
+                        self._record_announcement,
+                        name,
+                        [(host, info.port) for host in hosts if info.port],
                     )
 
         def begin(zeroconf: Zeroconf) -> None:
             ServiceBrowser(zeroconf, SERVICE, handlers=[changed])
-            name, server = f"{own}.{SERVICE}", f"{own}.local."
+            name, server = f"{own_name}.{SERVICE}", f"{own_name}.local."
             zeroconf.register_service(
                 ServiceInfo(SERVICE, name, self._port, server=server, parsed_addresses=addresses)
             )
@@ -173,17 +175,17 @@ class Discovery:
             address in network for network in (*PRIVATE, *(own.network for own in self._own))
         )
 
-    def _note(self, name: str, addresses: list[Address]) -> None:
+    def _record_announcement(self, name: str, addresses: list[Address]) -> None:
         """Record the addresses of an announced peer. An empty list means that the peer has left."""
         self._found.pop(name, None)
         if addresses:
             self._found[name] = addresses
-            self._announced.set()
+            self._new_announcement.set()
 
     async def _meet(self) -> None:
         """Contact the announced peers that are not in the routing table yet, until cancelled."""
         while True:
-            self._announced = trio.Event()
+            self._new_announcement = trio.Event()
             asked: set[str] = set()
             # Trying the address in a false announcement wastes some seconds. Always take the
             # newest announcement next, so that a backlog of false ones does not delay a real peer.
@@ -193,22 +195,22 @@ class Discovery:
                 if known.isdisjoint(self._found[name]):
                     await self._race(self._found[name])
             with trio.move_on_after(MEET_S):
-                await self._announced.wait()
+                await self._new_announcement.wait()
 
     async def _race(self, addresses: list[Address]) -> None:
         """Try the addresses of one announced peer side by side, until a member answers at one."""
 
         async def attempt(address: Address) -> None:
             if await self._node.add(address, or_tcp=True) is None:
-                await self._unknown(address)
+                await self._on_no_member(address)
             else:
                 nursery.cancel_scope.cancel()
 
         # Another machine may have one of our own addresses, such as that of Docker's bridge.
-        own = {(str(each.ip), self._port) for each in self._own}
+        own_addresses = {(str(each.ip), self._port) for each in self._own}
         async with trio.open_nursery() as nursery:
             for address in addresses:
-                if address not in own:
+                if address not in own_addresses:
                     nursery.start_soon(attempt, address)
                     await trio.sleep(STAGGER_S)
 
@@ -216,14 +218,18 @@ class Discovery:
 
     async def _scan(self) -> None:
         # A founder knows no address when it starts, so the latest contacts count too.
-        latest: list[Address] = []
+        last_contacts: list[Address] = []
         while True:
             await trio.sleep(ALONE_S)
-            latest = [contact.address for contact in self._node.contacts()] or latest
-            known = [
-                port for host, port in self._node.known + latest if not host.startswith("127.")
+            last_contacts = [contact.address for contact in self._node.contacts()] or last_contacts
+            known_ports = [
+                port
+                for host, port in self._node.known + last_contacts
+                if not host.startswith("127.")
             ]
-            ports = sorted(set(known), key=lambda port: (-known.count(port), port))[:PORTS_MAX]
+            ports = sorted(set(known_ports), key=lambda port: (-known_ports.count(port), port))[
+                :PORTS_MAX
+            ]
             if not ports:
                 continue
             for address in self._neighbourhood(ports):
@@ -234,16 +240,16 @@ class Discovery:
                 await trio.sleep(ASK_AGAIN_S)
 
     def _neighbourhood(self, ports: list[int]) -> Iterator[Address]:
-        for own in self._own_addresses():
-            if own.version == 4 and own.is_private and not own.is_link_local:
+        for interface in self._own_addresses():
+            if interface.version == 4 and interface.is_private and not interface.is_link_local:
                 network = IPv4Network(
-                    (own.ip, max(own.network.prefixlen, PREFIX_MIN)), strict=False
+                    (interface.ip, max(interface.network.prefixlen, PREFIX_MIN)), strict=False
                 )
                 yield from (
                     (str(host), port)
                     for port in ports
                     for host in network.hosts()
-                    if host != own.ip
+                    if host != interface.ip
                 )
 
 

@@ -72,7 +72,11 @@ def jobs(
         from cli.selection import STATES, select
 
         with select("jobs", words, every, state) as selection:
-            home, selected_ids, all_rows = selection.home, set(selection.jobs), selection.rows.values()
+            home, selected_ids, all_rows = (
+                selection.home,
+                set(selection.jobs),
+                selection.rows.values(),
+            )
         rows = plain([row for row in reversed(all_rows) if row.id in selected_ids])
         selection.mention_namesakes(all_rows, STATES, "not shown")
         if not (selected_ids or json):
@@ -108,7 +112,12 @@ def show(job: str = LAST_JOB, json: bool = JSON) -> None:
         console.record(answer, findings)
     else:
         description = typed(Description, answer)
-        parts = _properties(description), _stages(description), _finished_tasks(description), remarks
+        parts = (
+            _properties(description),
+            _stages(description),
+            _finished_tasks(description),
+            remarks,
+        )
         console.lines([line for part in parts if part for line in ([], *part)][1:])
 
 
@@ -117,7 +126,9 @@ def _properties(job: Description) -> Lines:
     # Several machines keep a copy of each job. If a network fault separates them, the job may
     # continue in two places. Each continuation is called a branch, and `conflicts` lists the
     # branches other than the one shown.
-    other_branches = [f"{each.state} on {name_in(job, each.leader)}" for each in job.conflicts or ()]
+    other_branches = [
+        f"{each.state} on {name_in(job, each.leader)}" for each in job.conflicts or ()
+    ]
     uncopied = outcomes = ""
     if job.uncopied_bytes:
         uncopied = f"{format_size(job.uncopied_bytes)}, which so far only one machine has"
@@ -291,7 +302,11 @@ def explain(job: str = LAST_JOB, json: bool = JSON) -> None:
     with open_job(job) as (_, client, job_id):
         answer = client.call("explain", job=job_id)
         description = client.ask(Description, "show", job=job_id)
-        ending = [] if json or description.state in LIVE_STATES else ending_lines(client, job_id, description)
+        ending = (
+            []
+            if json or description.state in LIVE_STATES
+            else ending_lines(client, job_id, description)
+        )
         findings, remarks, _ = findings_of(client, job_id)
     if json:
         console.record(JobState(job_id, description.state), answer, findings)

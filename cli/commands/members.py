@@ -229,7 +229,9 @@ def revoke(
     Its jobs are cancelled and its invites become invalid. The machines that it invited stay.
     """
     params = {"peer": peer, "with_invited": with_invited, "keep": keep or []}
-    answer = unless_json(Revoked, call_peer("revoke", **params, ask=not json and sys.stdin.isatty()))
+    answer = unless_json(
+        Revoked, call_peer("revoke", **params, ask=not json and sys.stdin.isatty())
+    )
     # A reply without "told" (the number of machines notified) is only a preview. Nothing has been
     # revoked yet, and the user must confirm first.
     if answer.told is UNSET:

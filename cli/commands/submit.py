@@ -190,8 +190,14 @@ def _job_of(flags: SubmitFlags, options: OptionValues, line: Sequence[str]) -> J
                 return _as_module(replace(job, arguments=arguments), name, has_items=False)
             case words if tool := runnable.find_tool(words[0]):
                 return replace(job, script=tool.script, module=tool, arguments=words[1:])
-    command_or_script = command_jobs.command_of(words, preceding_word == "--", flags, line, job.notes)
-    job.notes.extend(gnu_parallel.warnings(words, command_or_script if isinstance(command_or_script, Command) else None))
+    command_or_script = command_jobs.command_of(
+        words, preceding_word == "--", flags, line, job.notes
+    )
+    job.notes.extend(
+        gnu_parallel.warnings(
+            words, command_or_script if isinstance(command_or_script, Command) else None
+        )
+    )
     command_or_script = slurm_scripts.adapt(command_or_script, flags, options, job.notes, job.after)
     if isinstance(command_or_script, Command):
         return replace(job, command=command_or_script)
@@ -507,7 +513,9 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
 
     recipient = Recipient(console.busy)
     if client:
-        recipient = Recipient(console.busy, partial(_stored_packs, client), partial(_peers_index, client))
+        recipient = Recipient(
+            console.busy, partial(_stored_packs, client), partial(_peers_index, client)
+        )
     options = dict(job.options)
     stdin = "-" if job.stdin is None and _is_given_input(job) else job.stdin
     if job.after:

@@ -96,7 +96,9 @@ def by_urgency(jobs: Sequence[JobRow], failed_most: int | None = None) -> list[J
     since_s, newest_first = time.time() - FAILURE_NEWS_S, in_order(jobs)
     retried = {job.reuses for job in jobs}
     failed = [job for job in newest_first if job.state == "failed" and job.id not in retried]
-    urgent_failures = {job.id for job in failed[:failed_most] if (job.ended_s or job.submitted_s) > since_s}
+    urgent_failures = {
+        job.id for job in failed[:failed_most] if (job.ended_s or job.submitted_s) > since_s
+    }
 
     def rank(job: JobRow) -> tuple[int, int]:
         group = 0 if job.id in urgent_failures else URGENCIES.get(state_word(job), len(URGENCIES))
@@ -125,11 +127,15 @@ def job_lines(
     for job in shown_jobs:
         id_, name = short(job.id), clean(job.name)
         name_or_id = name if name_counts[name] == 1 and " " not in name else id_
-        name_or_id = id_ if name_or_id == "last" or name_or_id.startswith("-") else shlex.quote(name_or_id)
+        name_or_id = (
+            id_ if name_or_id == "last" or name_or_id.startswith("-") else shlex.quote(name_or_id)
+        )
         rows.append(without(job_cells(job, name_or_id, width), hidden_columns))
     lines = table_of(rows, width)
     if len(shown_jobs) < known:
-        lines.append([(f"and {plural(known - len(shown_jobs), 'more job')}: grid jobs | less", "dim")])
+        lines.append(
+            [(f"and {plural(known - len(shown_jobs), 'more job')}: grid jobs | less", "dim")]
+        )
     return lines
 
 
@@ -181,7 +187,9 @@ def drop_common_arguments(jobs: Sequence[JobRow]) -> list[JobRow]:
         columns = enumerate(zip(*parts.values(), strict=False))
         if common_indexes := {index for index, column in columns if len(set(column)) == 1}:
             for arguments, words in parts.items():
-                if differing_words := [word for index, word in enumerate(words) if index not in common_indexes]:
+                if differing_words := [
+                    word for index, word in enumerate(words) if index not in common_indexes
+                ]:
                     shortened[name, arguments] = "…" + " ".join(differing_words)
     return [
         replace(job, arguments=shortened.get((job.name, job.arguments or ""), job.arguments))

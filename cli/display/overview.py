@@ -150,7 +150,11 @@ def news_line(news: News) -> Line:
     first_clause, semicolon, other_clauses = one_line(news.text).partition(";")
     # Peers up to release 0.11.0 send only the text.
     is_loss = first_clause.endswith(" gone") if news.is_loss is None else news.is_loss
-    return [(f"{when} ", "dim"), (first_clause, "yellow" if is_loss else ""), (semicolon + other_clauses, "")]
+    return [
+        (f"{when} ", "dim"),
+        (first_clause, "yellow" if is_loss else ""),
+        (semicolon + other_clauses, ""),
+    ]
 
 
 def plain_machines(status: Status) -> Lines:

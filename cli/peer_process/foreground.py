@@ -169,7 +169,9 @@ def _serve(
         if fallback is None:
             raise
         leaf = _leaf(error)
-        failure = leaf if isinstance(leaf, ControlError) else ControlError("peer-failed", repr(leaf))
+        failure = (
+            leaf if isinstance(leaf, ControlError) else ControlError("peer-failed", repr(leaf))
+        )
         report({"text": f"the settings were not changed: {failure.message}"})
         return replace(fallback, failed_change=(failure.code, failure.message, failure.hint)), None
     rollback_options = JoinOptions(until_s=options.until_s, invites=NEVER)

@@ -53,7 +53,9 @@ def with_items(program: Program, flags: SubmitFlags, line: Sequence[str], notes:
             )
         )
     order = [*(word.partition("=")[0] for word in line), *texts_by_option]
-    sources = [(option, texts_by_option[option].pop(0)) for option in order if texts_by_option.get(option)]
+    sources = [
+        (option, texts_by_option[option].pop(0)) for option in order if texts_by_option.get(option)
+    ]
     lists = [read(option, text, flags) for option, text in sources]
     combinations = items.product([source_items for _, source_items in lists])
     limit = max(items.split_limit(text)[1] if name == "--array" else 0 for name, text in sources)

@@ -78,7 +78,9 @@ def command_of(
             raise UsageError(f"{word} is GNU parallel's syntax", gnu_parallel.SOURCES[word])
         if not has_dashes and "/" not in first_word and shutil.which(first_word):
             raise PackError(
-                f"{first_word} is not a file" if os.path.exists(first_word) else f"no such script: {first_word}",
+                f"{first_word} is not a file"
+                if os.path.exists(first_word)
+                else f"no such script: {first_word}",
                 f"to run the program {first_word}, type: grid submit [OPTIONS] -- {first_word} [ARGS]",
             )
         # Packing the script reports that it is missing.

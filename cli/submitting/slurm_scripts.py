@@ -77,14 +77,18 @@ def adapt(
                 )
             )
         if (dependency := directives.values.get("dependency")) and flags.dependency is None:
-            known_jobs, is_complete = ([], False) if flags.local else dependencies.of_script(dependency)
+            known_jobs, is_complete = (
+                ([], False) if flags.local else dependencies.of_script(dependency)
+            )
             after += known_jobs
             if not is_complete:
                 unknown_jobs = ":".join(
                     each.job for each in dependencies.parse(dependency) if each not in known_jobs
                 )
                 directives.ignored.append(
-                    f"--dependency on {unknown_jobs}" if known_jobs else f"--dependency={dependency}"
+                    f"--dependency on {unknown_jobs}"
+                    if known_jobs
+                    else f"--dependency={dependency}"
                 )
         found = as_batch(command, directives, array, options, machines, has_files=is_slurm_script)
     is_array = array or (command.items is None and "array" in directives.values)
@@ -93,7 +97,9 @@ def adapt(
             "", f"uses {INDEX_VARIABLE}, but the job is no array: add one, as in --array 1-9"
         )
     if directives.ignored:
-        notes.append(f"ignored in the #SBATCH lines of {directives.script}: {', '.join(directives.ignored)}")
+        notes.append(
+            f"ignored in the #SBATCH lines of {directives.script}: {', '.join(directives.ignored)}"
+        )
     return found
 
 

@@ -85,11 +85,11 @@ class JobPage(_Detail):
 
     def read(self, client: Client) -> tuple[Lines, list[TaskRun], dict[str, object]]:
         job, tasks, output = self._job.id, NotableTasks([], [], []), {}
-        shown = client.ask(Description, "show", job=job)
-        if shown.state != "pending":
+        description = client.ask(Description, "show", job=job)
+        if description.state != "pending":
             tasks = read_notable(client, self._reader)
             output = self._reader.output(client)
-        state = state_lines(client, shown, client.ask(Explanation, "explain", job=job), tasks)
+        state = state_lines(client, description, client.ask(Explanation, "explain", job=job), tasks)
         return state, sorted(tasks.tasks, key=lambda task: (task.state, task.key)), output
 
     def show(self, found: tuple[Lines, list[TaskRun], dict[str, object]]) -> Line:

@@ -89,12 +89,17 @@ class Overview(Page):
     def on_resize(self) -> None:
         """Give each table up to half of the lines, and more if the other one needs fewer."""
         status, room = self._snapshot.status, self.size.height - FRAME_LINES
-        jobs, machines = len(status.jobs) + TITLE_LINES, len(status.peers) + TITLE_LINES
-        graph = max(room - jobs - machines, room // 5 if self.size.height >= TALL else 0)
-        below = self.query_one(Horizontal)
-        below.display, below.styles.height = graph >= GRAPH_LINES_LEAST, graph
-        room -= graph if below.display else 0
-        self._machines.styles.height = max(min(machines, max(room // 2, room - jobs)), 0)
+        job_lines, machine_lines = len(status.jobs) + TITLE_LINES, len(status.peers) + TITLE_LINES
+        graph_lines = max(
+            room - job_lines - machine_lines, room // 5 if self.size.height >= TALL else 0
+        )
+        bottom_panel = self.query_one(Horizontal)
+        bottom_panel.display, bottom_panel.styles.height = (
+            graph_lines >= GRAPH_LINES_LEAST,
+            graph_lines,
+        )
+        room -= graph_lines if bottom_panel.display else 0
+        self._machines.styles.height = max(min(machine_lines, max(room // 2, room - job_lines)), 0)
 
     def on_table_moved(self) -> None:
         """Describe the row under the cursor in a line of its own, since its cells may be cut."""

@@ -100,12 +100,12 @@ class Page(Screen[None]):
         while self._is_open:
             try:
                 with connect() as client:
-                    found = self.read(client)
+                    outcome = self.read(client)
             # If this thread ended, the screen would show old figures without a word.
             except Exception as error:
                 self.expire()
-                found = error
-            self.call_later(self._arrived, found)
+                outcome = error
+            self.call_later(self._arrived, outcome)
             self._due.wait(INTERVAL_S)
             self._due.clear()
 
@@ -137,13 +137,13 @@ class Page(Screen[None]):
     def run_command(self, *words: str) -> None:
         """Run `grid WORDS`, and show the end of what it says."""
         app = self.app
-        done = subprocess.run(
+        process = subprocess.run(
             [*GRID_PROGRAM, *words], input="", capture_output=True, errors="replace"
         )
-        said = "\n".join(map(clean, done.stderr.splitlines()[-MESSAGE_LINES_MAX:]))
-        if done.returncode:
-            app.notify(said, severity="error", timeout=ERROR_SHOWN_S, markup=False)
+        message = "\n".join(map(clean, process.stderr.splitlines()[-MESSAGE_LINES_MAX:]))
+        if process.returncode:
+            app.notify(message, severity="error", timeout=ERROR_SHOWN_S, markup=False)
         else:
-            app.notify(said, markup=False)
+            app.notify(message, markup=False)
         self.expire()
         self._due.set()

@@ -96,7 +96,7 @@ class MachineRows:
         self._job_names = {job.id: job.name for job in self._running}
         offered = offers.columns(status.peers, models=False, chars_max=overview.OFFER_CHARS_MAX)
         ids = [peer.id for peer in status.peers]
-        self._cards = dict(zip(ids, offered.get("gpus", ()), strict=False))
+        self._gpu_cells = dict(zip(ids, offered.get("gpus", ()), strict=False))
         """The text about each machine's GPUs. It is empty if no machine has any."""
 
     def columns(self) -> Columns:
@@ -125,15 +125,15 @@ class MachineRows:
         load = self._snapshot.loads.get(peer.id)
         if load is None or peer.state == "gone":
             return {}
-        found = {
+        figures = {
             "memory": load.memory_used / (load.memory_total or 1),
             "traffic/s": load.sent_bytes_per_s + load.received_bytes_per_s,
         }
         if load.grid_cpu is not None:
-            found |= {"grid": load.grid_cpu, "owner": max(load.cpu - load.grid_cpu, 0)}
+            figures |= {"grid": load.grid_cpu, "owner": max(load.cpu - load.grid_cpu, 0)}
         if load.disk_free is not None:
-            found["free disk"] = load.disk_free
-        return found
+            figures["free disk"] = load.disk_free
+        return figures
 
     def _largest_first(self, title: str, peer: Machine) -> float:
         return -self._figures(peer).get(title, -1)
@@ -145,8 +145,8 @@ class MachineRows:
         figures = self._figures(peer)
         for title, show in _FIGURES.items():
             cells[title] = show(figures[title]) if title in figures else ""
-        if self._cards:
-            cells["gpus"] = self._cards[peer.id].replace(offers.UNKNOWN, "")
+        if self._gpu_cells:
+            cells["gpus"] = self._gpu_cells[peer.id].replace(offers.UNKNOWN, "")
         (graph,) = self._history.graph(peer.id, width // HISTORY_SHARE)
         cells["load"] = "".join(text for text, _ in graph), "cyan"
         note, style = overview.short_status(peer, self._running)

@@ -209,11 +209,14 @@ class Table(Widget, can_focus=True):
         """Sort by a title or move to a row. A double click opens the row."""
         row = event.y - 2  # The border and the titles come first.
         if row == -1:
-            left = 1
+            column_x = 1
             for text, _ in self._titles:
-                if 0 <= event.x - left < cell_len(text) and text.strip() in self.columns.sort_keys:
+                if (
+                    0 <= event.x - column_x < cell_len(text)
+                    and text.strip() in self.columns.sort_keys
+                ):
                     self._sort_by(text.strip())
-                left += cell_len(text)
+                column_x += cell_len(text)
         elif 0 <= row < len(self.rows) - self._top:
             self.action_move(self._top + row - self._cursor)
             if event.chain == 2:
@@ -225,11 +228,11 @@ class Table(Widget, can_focus=True):
         width, room = self.size.width, self._room
         top = min(self._top, self._cursor, len(self.rows) - room)
         self._top = max(top, self._cursor - room + 1, 0)
-        shown = self.rows[self._top : self._top + room]
-        cells = [self.columns.cells(row, width) for row in self.columns.shorten(shown)]
+        visible_rows = self.rows[self._top : self._top + room]
+        cells = [self.columns.cells(row, width) for row in self.columns.shorten(visible_rows)]
         self._titles, *body = table_of(cells, width - 1)
         lines = [[(" ", ""), *self._titles]]
-        for row, line in zip(shown, body, strict=True):
+        for row, line in zip(visible_rows, body, strict=True):
             line.insert(0, ("*" if self.columns.identity(row) in self.marked else " ", "bold"))
             if row is self.current and self.has_focus:
                 line = [(set_cell_size("".join(text for text, _ in line), width), "reverse")]

@@ -72,11 +72,11 @@ _Charges = Iterator[tuple[float, Advice]]
 def advice(trace: JobTrace) -> Advice | None:
     """Return the main reason why a job is slow, or None if its trace shows no such reason."""
     job = _Job(trace)
-    found = _memory(job)
-    if found is None and job.seconds >= WAIT_MIN_S:
-        waits = [*_script(job), *_slow_task(job), *_links(job), *_install(job)]
-        found = max(waits, key=lambda wait: wait[0])[1] if waits else _slow_machine(job)
-    return found and replace(found, text=one_line(found.text))
+    main_cause = _memory(job)
+    if main_cause is None and job.seconds >= WAIT_MIN_S:
+        charges = [*_script(job), *_slow_task(job), *_links(job), *_install(job)]
+        main_cause = max(charges, key=lambda wait: wait[0])[1] if charges else _slow_machine(job)
+    return main_cause and replace(main_cause, text=one_line(main_cause.text))
 
 
 def notable_tasks(trace: JobTrace) -> NotableTasks:
@@ -166,7 +166,7 @@ class _Job:
 
 def _script(job: _Job) -> _Charges:
     """Charge the script with the time in which it ran alone and was not downloading anything."""
-    runs: dict[str, float] = defaultdict(float)
+    seconds_by_leader: dict[str, float] = defaultdict(float)
     for lane in job.trace.lanes:
         steps = [
             (lane, span)
@@ -175,14 +175,21 @@ def _script(job: _Job) -> _Charges:
         ]
         if steps:
             downloads = lane.spans(kinds.DOWNLOAD)
-            runs[lane.peer] += job.total(job.profile(steps), unless=job.profile(downloads))
+            seconds_by_leader[lane.peer] += job.total(
+                job.profile(steps), unless=job.profile(downloads)
+            )
     # Each new leader runs the script again. The longest run shows what the script costs by itself,
     # and the others are the cost of the takeovers.
-    longest_s, all_s = max(runs.values(), default=0.0), sum(runs.values())
+    longest_s, all_s = max(seconds_by_leader.values(), default=0.0), sum(seconds_by_leader.values())
     if job.matters(longest_s, repeated_s=all_s - longest_s):
         percent = min(all_s / job.seconds, 1) * 100
         text = f"the script itself ran alone for {percent:.0f} % of the time ({job.share(all_s)})"
-        yield longest_s, Advice("serial_script", text, max(runs, key=runs.__getitem__))
+        yield (
+            longest_s,
+            Advice(
+                "serial_script", text, max(seconds_by_leader, key=seconds_by_leader.__getitem__)
+            ),
+        )
 
 
 def _slow_task(job: _Job) -> _Charges:
@@ -208,14 +215,16 @@ def _slow_task(job: _Job) -> _Charges:
         for lane, span in job.trace.spans(kinds.STOPPED)
         if (span.stage, span.first) == task and not span.failed
     ]
-    own = job.profile_of(periods)
-    alone_s = job.total(own, unless=(max(0, a - b) for a, b in zip(job.working, own, strict=True)))
+    task_profile = job.profile_of(periods)
+    alone_s = job.total(
+        task_profile, unless=(max(0, a - b) for a, b in zip(job.working, task_profile, strict=True))
+    )
     if job.matters(alone_s):
         took = "has taken" if slowest.state == kinds.RUNNING else "took"
         call = job.call(slowest.peer, task, slowest.function)
         task_s, repeats = slowest.seconds, ""
         if alone_s > task_s + 1:
-            task_s, repeats = job.total(own), ", in several runs"
+            task_s, repeats = job.total(task_profile), ", in several runs"
         text = f"one task {took} {job.share(task_s)}{repeats}: {call}"
         yield alone_s, Advice("slow_task", text, slowest.peer, task)
 
@@ -258,25 +267,25 @@ def _long_transfers(trace: JobTrace, kind: str) -> dict[str, _Transfers]:
 
     The key is "" if the trace does not say which machine sent a result.
     """
-    found: dict[str, _Transfers] = defaultdict(list)
+    by_helper: dict[str, _Transfers] = defaultdict(list)
     wait_min_us = BACKLOG_MIN_S * 1e6 if kind == kinds.UPLOAD else 0
     spans = (each for each in trace.spans(kind) if each[1].wait_us >= wait_min_us)
     for series in _series(spans, TRANSFER_MIN_S):
         lane, span = series[0]
-        found[_sender(lane, span) if kind == kinds.RESULTS else lane.peer] += series
-    return found
+        by_helper[_sender(lane, span) if kind == kinds.RESULTS else lane.peer] += series
+    return by_helper
 
 
 def _series(transfers: _Spans, least_s: float) -> Iterator[_Transfers]:
     """Yield the series of transfers that go on for `least_s` without a pause."""
-    found: list[_Transfers] = []
-    end = None
+    all_series: list[_Transfers] = []
+    previous_end = None
     for lane, span in transfers:
-        if end != (lane.peer, span.track, span.start_us):
-            found.append([])
-        found[-1].append((lane, span))
-        end = lane.peer, span.track, span.end_us
-    for series in found:
+        if previous_end != (lane.peer, span.track, span.start_us):
+            all_series.append([])
+        all_series[-1].append((lane, span))
+        previous_end = lane.peer, span.track, span.end_us
+    for series in all_series:
         busy_us = sum(span.busy_us for _, span in series)
         # A merged span may consist of short transfers with pauses in between.
         is_dense = busy_us >= DENSE_SHARE * (series[-1][1].end_us - series[0][1].start_us)
@@ -297,32 +306,38 @@ def _idle_s(job: _Job, peer: str, transfers: _Transfers) -> float:
     If the machine has no lane, the time counts only while no task ran anywhere.
     """
     # A transfer from a dead leader hangs until the takeover, which is not the link's fault.
-    moving = [*map(min, job.profile(transfers), job.led)]
+    transfer_profile = [*map(min, job.profile(transfers), job.led)]
     lanes = [lane for lane in job.trace.lanes if lane.peer == peer]
     if not lanes:
-        return job.total(moving, unless=job.working)
-    work = [each for lane in lanes for each in lane.spans(*kinds.ROW_KINDS)]
-    rows = len({span.track for _, span in work}) or 1
+        return job.total(transfer_profile, unless=job.working)
+    task_spans = [each for lane in lanes for each in lane.spans(*kinds.ROW_KINDS)]
+    worker_count = len({span.track for _, span in task_spans}) or 1
     # Workers whose results only queue up behind earlier ones are as good as idle.
-    queued = job.profile(
+    backlog_profile = job.profile(
         (lane, span)
         for series in _series(transfers, QUEUE_MIN_S)
         if sum(span.count for _, span in series) > 1
         for lane, span in series
         if span.kind != kinds.DOWNLOAD
     )
-    levels = zip(job.profile(work), queued, strict=True)
-    return job.total(moving, unless=(level / rows * (1 - share) for level, share in levels))
+    levels = zip(job.profile(task_spans), backlog_profile, strict=True)
+    return job.total(
+        transfer_profile, unless=(level / worker_count * (1 - share) for level, share in levels)
+    )
 
 
 def _link_advice(job: _Job, peers: list[str], spans: _Transfers) -> Advice:
     """Describe the slow transfers `spans` of the helpers `peers`: direction, time and rate."""
-    moving = job.profile(spans)
-    leads = {
-        lane.peer: job.total(map(min, moving, job.profile([(lane, span)])))
+    transfer_profile = job.profile(spans)
+    seconds_by_leader = {
+        lane.peer: job.total(map(min, transfer_profile, job.profile([(lane, span)])))
         for lane, span in job.trace.spans(kinds.LEAD)
     }
-    leader = max((peer for peer in leads if leads[peer]), key=leads.__getitem__, default=None)
+    leader = max(
+        (peer for peer in seconds_by_leader if seconds_by_leader[peer]),
+        key=seconds_by_leader.__getitem__,
+        default=None,
+    )
     is_download = spans[0][1].kind == kinds.DOWNLOAD
     leaders = [leader] if leader else []
     receivers = peers if is_download else leaders
@@ -332,18 +347,18 @@ def _link_advice(job: _Job, peers: list[str], spans: _Transfers) -> Advice:
     text = "sending arguments and files" if is_download else "sending results"
     for word, machines in ("from", senders), ("to", receivers):
         text += f" {word} {listed([*map(job.name, machines)])}" if machines else ""
-    text += f" took {job.share(job.total(moving))}"
+    text += f" took {job.share(job.total(transfer_profile))}"
     # The size of a transfer is known only once it has succeeded. The rate is that of these
     # transfers, which may have shared the link with others. Another leader had another link.
-    ended = [
+    complete_spans = [
         (lane, span)
         for lane, span in spans
         if span.size and (span.kind != kinds.RESULTS or lane.peer == leader)
     ]
-    if ended_s := job.total(job.profile(ended)):
-        moved = sum(span.size for _, span in ended)
-        rate = _rounded(moved * 8 / 1e6 / ended_s)
-        text += f": the link carried {format_size(moved)} of them at {rate} Mbit/s"
+    if complete_s := job.total(job.profile(complete_spans)):
+        moved_bytes = sum(span.size for _, span in complete_spans)
+        rate = _rounded(moved_bytes * 8 / 1e6 / complete_s)
+        text += f": the link carried {format_size(moved_bytes)} of them at {rate} Mbit/s"
     # If several machines wait, the end that they have in common is the likely cause.
     return Advice("slow_link", text, peers[0] if len(peers) == 1 and peers[0] else leader)
 
@@ -361,19 +376,21 @@ def _install(job: _Job) -> _Charges:
 
 def _memory(job: _Job) -> Advice | None:
     """Name the largest growth of memory, or else a task that ran out of memory."""
-    ended = {row.key: row for row in job.tasks if _OUT_OF_MEMORY.search(row.error)}
+    out_of_memory = {row.key: row for row in job.tasks if _OUT_OF_MEMORY.search(row.error)}
     stop_reason = "ran out of memory"
-    found = max(growths(job.trace, SHARE_MIN), key=lambda each: each.to_bytes, default=None)
-    if found is not None:
-        sizes = f"from {format_size(found.from_bytes)} to {format_size(found.to_bytes)}"
-        grew = f"grew in memory {sizes} within {format_duration(found.seconds)}"
-        if found.task is None:
-            worker = f"a worker on {job.name(found.peer)}"
-            return Advice("memory", f"{worker} {grew}, over calls of {found.function}", found.peer)
-        grew += f", and {stop_reason}" if found.task in ended else ""
-        call = job.call(found.peer, found.task, found.function)
-        return Advice("memory", f"one task {grew}: {call}", found.peer, found.task)
-    for task, row in ended.items():
+    growth = max(growths(job.trace, SHARE_MIN), key=lambda each: each.to_bytes, default=None)
+    if growth is not None:
+        sizes = f"from {format_size(growth.from_bytes)} to {format_size(growth.to_bytes)}"
+        growth_text = f"grew in memory {sizes} within {format_duration(growth.seconds)}"
+        if growth.task is None:
+            worker = f"a worker on {job.name(growth.peer)}"
+            return Advice(
+                "memory", f"{worker} {growth_text}, over calls of {growth.function}", growth.peer
+            )
+        growth_text += f", and {stop_reason}" if growth.task in out_of_memory else ""
+        call = job.call(growth.peer, growth.task, growth.function)
+        return Advice("memory", f"one task {growth_text}: {call}", growth.peer, growth.task)
+    for task, row in out_of_memory.items():
         peak = f", at {format_size(row.peak_bytes)}" if row.peak_bytes else ""
         call = job.call(row.peer, task, row.function)
         return Advice("memory", f"a task {stop_reason}{peak}: {call}", row.peer, task)

@@ -218,8 +218,8 @@ class Client:
             ) from None
         except OSError:
             connection.close()
-            known = os.path.exists(os.path.join(os.fspath(home), "membership"))
-            if known:
+            has_joined = os.path.exists(os.path.join(os.fspath(home), "membership"))
+            if has_joined:
                 _check_membership(home)
                 if os.path.exists(os.path.join(home, DISPLACED)):
                     raise NoPeer(*DISPLACED_TEXT) from None

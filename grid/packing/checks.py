@@ -107,16 +107,16 @@ def check_absolute(collector: FileCollector, notes: Notes) -> None:
 
 def check_variables(collector: FileCollector, options: JobOptions, notes: Notes) -> None:
     """Add a note about the environment variables that the script reads but the job won't have."""
-    given = {*options["env"], *locale.variables(), *GIVEN_VARIABLES}
+    job_variables = {*options["env"], *locale.variables(), *GIVEN_VARIABLES}
     if options.get("network"):
-        given |= {*proxies.proxies(os.environ), *proxies.CERTIFICATES}
-    named = [
+        job_variables |= {*proxies.proxies(os.environ), *proxies.CERTIFICATES}
+    read_variables = [
         name
         for word in collector.variables
         for name in sorted(os.environ)
         if name == word or _begins(word, name)
     ]
-    if unsent := [name for name in dict.fromkeys(named) if name not in given]:
+    if unsent := [name for name in dict.fromkeys(read_variables) if name not in job_variables]:
         notes.append(
             "the script reads environment variables that are set here but not for the job: "
             f"{', '.join(unsent)}; to send them, add {' '.join(f'--env {name}' for name in unsent)}"

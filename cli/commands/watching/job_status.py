@@ -43,7 +43,9 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
         lines += remarks
     if notify_record := notification.load(home.path / notification.FOLDER / job):
         what = one_line(notify_record.failure) or NOTIFY_STATES.get(notify_record.state)
-        lines.append([(f"the command of --notify {what}", "yellow" if notify_record.failure else "dim")])
+        lines.append(
+            [(f"the command of --notify {what}", "yellow" if notify_record.failure else "dim")]
+        )
     if width:
         lines = [part for line in unfolded(lines) for part in wrap_line(line, width - 1)]
     runs, failed = _table_rows(tasks)
@@ -53,8 +55,14 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
         [(f"  {what:<22}", "dim"), (command, "")]
         for what, command in _next_commands(description, runs[:1] + failed[:1])
     ]
-    notified = Notified(notify_record and notify_record.state, notify_record.failure if notify_record else "")
-    return [OfJob(job), show_answer, explain_answer, findings, tasks, notified], [*lines, [], *steps]
+    notified = Notified(
+        notify_record and notify_record.state, notify_record.failure if notify_record else ""
+    )
+    return [OfJob(job), show_answer, explain_answer, findings, tasks, notified], [
+        *lines,
+        [],
+        *steps,
+    ]
 
 
 def state_lines(
@@ -73,7 +81,9 @@ def _table_rows(notable: NotableTasks) -> tuple[list[TaskRun], list[TaskRun]]:
     longest = [row.key for row in notable.tasks if row.state == "running"][:1]
     keys = [*dict.fromkeys(notable.slow_tasks + notable.copied_tasks)][:TASKS_MAX] or longest
     runs = [row for key in keys for row in notable.tasks if row.key == key][:TASKS_MAX]
-    failed = sorted((row for row in notable.tasks if row.state == "failed"), key=lambda row: row.key)
+    failed = sorted(
+        (row for row in notable.tasks if row.state == "failed"), key=lambda row: row.key
+    )
     return runs, failed[: TASKS_MAX - max(len(runs) - 1, 0)]
 
 

@@ -158,7 +158,9 @@ def _unlisted(trace: JobTrace, state: str, rows: list[TaskRun]) -> str:
     if state == FAILED:
         if failed_count <= listed_count:
             return "" if rows else f"no task has failed in {one_line(job.name)}"
-        limit_note = f": only the first {FAILURES_MAX} are kept" if failed_count > FAILURES_MAX else ""
+        limit_note = (
+            f": only the first {FAILURES_MAX} are kept" if failed_count > FAILURES_MAX else ""
+        )
         return f"not listed: {failed_count - listed_count:,} of {plural(failed_count, 'failed task')}{limit_note}"
     ended_count = failed_count + sum(stage.done for stage in job.stages)
     if ended_count <= listed_count:

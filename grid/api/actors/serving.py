@@ -305,12 +305,17 @@ def _pack_error(error: BaseException, inline_bytes_max: int) -> wire.Parcel:
     BaseException.with_traceback(error, trace)
     lines = traceback.format_exception(error)
     text = "".join(lines)[-TRACEBACK_CHARS_MAX:]
-    about = "raised", type(error).__qualname__, lines[-1].partition(": ")[2][:1000].strip(), text
+    error_fields = (
+        "raised",
+        type(error).__qualname__,
+        lines[-1].partition(": ")[2][:1000].strip(),
+        text,
+    )
     data = serialize.dump_exception(error)
     if len(data) <= inline_bytes_max:
-        return wire.Parcel(data, (), about)
+        return wire.Parcel(data, (), error_fields)
     parcel = parcels.stored([data], len(data), {})
-    return wire.Parcel(parcel.data, parcel.blobs, about)
+    return wire.Parcel(parcel.data, parcel.blobs, error_fields)
 
 
 def _with_text(answer: wire.Parcel, printed: bytes, inline_bytes_max: int) -> wire.Parcel:

@@ -83,14 +83,16 @@ class Guard:
         """Build the checks, with the variables' present values as the baseline.
 
         Wrappers that `around` has already returned use the new baseline too. A change in a part
-        that the script is `sure` to read is an error. If the read is only `possible`, or the change
+        that the script is `sure_paths` to read is an error. If the read is only `possible_paths`, or the change
         is in a library's object or in hidden state, it is a warning.
         """
         names, generators = states[lost_updates.NAME]
-        doubtful, self._marks = states.get(lost_updates.DOUBTFUL, ((), []))
+        warn_only_names, self._marks = states.get(lost_updates.DOUBTFUL, ((), []))
         # A script of an earlier release sends no paths.
-        whole = {name: [(WHOLE,)] for name in (*names, *doubtful)}
-        possible, sure, arguments, named = states.get(lost_updates.PATHS, (whole, {}, {}, ()))
+        whole_paths = {name: [(WHOLE,)] for name in (*names, *warn_only_names)}
+        possible_paths, sure_paths, argument_paths, read_attributes = states.get(
+            lost_updates.PATHS, (whole_paths, {}, {}, ())
+        )
         self._plan = library_updates.GuardPlan(*states.get(library_updates.NAME, ({}, {}, {})))
         self._name = getattr(function, "__name__", type(function).__name__)
         self._function = function
@@ -101,24 +103,30 @@ class Guard:
         self._codes = uses.codes
         self._named = {self._name} | mentioned(uses.codes)
         self._has_warned = False
-        self._arguments = {name: View(paths, named) for name, paths in arguments.items()}
+        self._arguments = {
+            name: View(paths, read_attributes) for name, paths in argument_paths.items()
+        }
         self._generators = [
             (uses.variables[name], _state_hash(uses.variables[name]()))
             for name in generators
             if name in uses.variables and type(uses.variables[name]()) is not LazyImport
         ]
         self._variables: dict[str, list[_Check]] = {}
-        for name, get in uses.values.items():
+        for name, get_value in uses.values.items():
             with warning_on_failure():
-                checks = list(self._hidden(get()))
-                if name in sure:
-                    checks.append(_Check(View(sure[name], ()).watch(get, is_plain=True), _LOST))
-                if name in possible:
-                    checks.append(_of_variable(get, View(possible[name], named)))
+                checks = list(self._hidden(get_value()))
+                if name in sure_paths:
+                    checks.append(
+                        _Check(View(sure_paths[name], ()).watch(get_value, is_plain=True), _LOST)
+                    )
+                if name in possible_paths:
+                    checks.append(
+                        _of_variable(get_value, View(possible_paths[name], read_attributes))
+                    )
                 if ways := self._plan.variables.get(name):
-                    for thing in library_updates.objects_in(get(), attributes=False):
+                    for thing in library_updates.objects_in(get_value(), attributes=False):
                         checks += self._visible(thing, ways)
-                if checks and type(get()) is not LazyImport:
+                if checks and type(get_value()) is not LazyImport:
                     self._variables[name] = checks
         self._watch_lazy_modules()
 
@@ -138,14 +146,18 @@ class Guard:
         self._lazy_modules = modules
         with warning_on_failure():
             reads = reads_through(self._lazy_reads, uses_of(self._function).codes)
-            named = sorted(set(map(plain, reads)))
-            for module, name in itertools.product(modules, named):
-                values = getattr(sys.modules.get(module), "__dict__", {})
-                value = values.get(name)
-                if name in values and type(value) is not LazyImport and not is_cache(name, value):
+            read_names = sorted(set(map(plain, reads)))
+            for module, name in itertools.product(modules, read_names):
+                module_globals = getattr(sys.modules.get(module), "__dict__", {})
+                value = module_globals.get(name)
+                if (
+                    name in module_globals
+                    and type(value) is not LazyImport
+                    and not is_cache(name, value)
+                ):
                     paths = {*reads.get(name, ()), *reads.get(f".{name}", ())}
-                    view = View(lost_updates.distinct(value, paths), named)
-                    get = functools.partial(values.get, name)
+                    view = View(lost_updates.distinct(value, paths), read_names)
+                    get = functools.partial(module_globals.get, name)
                     self._variables[f"{module}.{name}"] = [_of_variable(get, view)]
 
     def seeding(self, call: _Task, seed_of: Callable[[int], int]) -> _Task:

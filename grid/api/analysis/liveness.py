@@ -86,13 +86,13 @@ class Later:
         files = dict.fromkeys(
             [*(key[0] for key, *_ in frames), *(code.co_filename for code in tasks)]
         )
-        active = tuple(dict.fromkeys((key, place) for key, place, *_ in frames))
-        read, by_frame, sure, ways = _names_read(
+        active = tuple(dict.fromkeys((key, position) for key, position, *_ in frames))
+        all_reads, by_frame, sure, summaries = _names_read(
             _parsed(files), active, frozenset(map(_key, tasks))
         )
-        self.paths = read
+        self.paths = all_reads
         """The paths of each variable and attribute, by name."""
-        self.names = ways
+        self.names = summaries
         """The summaries of those paths. An attribute is also listed without its dot, as
         `ATTRIBUTE` or `CALLED`.
         """
@@ -100,20 +100,22 @@ class Later:
         """The current values of those variables and attributes, each with its paths."""
         self.sure: list[tuple[str, Any, set[Path]]] = []
         """The name, the current value and the paths of each variable that is sure to be read."""
-        for names in {id(frame.f_globals): frame.f_globals for _, _, frame, _ in frames}.values():
-            self._add(dict(names), read)
-        for key, place, frame, names in frames:
-            own = by_frame.get((key, place), {})
-            shared = (*frame.f_code.co_cellvars, *frame.f_code.co_freevars)
+        for namespace in {
+            id(frame.f_globals): frame.f_globals for _, _, frame, _ in frames
+        }.values():
+            self._add(dict(namespace), all_reads)
+        for key, position, frame, namespace in frames:
+            frame_reads = by_frame.get((key, position), {})
+            closure_names = (*frame.f_code.co_cellvars, *frame.f_code.co_freevars)
             paths = {
-                name: own.get(f"{name}@", set()).union(
-                    (read if name in shared else own).get(name, ())
+                name: frame_reads.get(f"{name}@", set()).union(
+                    (all_reads if name in closure_names else frame_reads).get(name, ())
                 )
-                for name in names
+                for name in namespace
             }
-            self._add(names, paths)
-            if (key, place) == next(iter(by_frame), None) and not self.sure:
-                values = frame.f_globals | names
+            self._add(namespace, paths)
+            if (key, position) == next(iter(by_frame), None) and not self.sure:
+                values = frame.f_globals | namespace
                 self.sure = [(name, values.get(name), each) for name, each in sure.items()]
 
     @functools.cached_property
@@ -163,20 +165,26 @@ def _user_frames() -> Iterator[_Frame]:
         ]
     for top in tops:
         frame: types.FrameType | None = top
-        inner: tuple[str, Position, Namespace] | None = None
+        comprehension: tuple[str, Position, Namespace] | None = None
         while frame is not None:
             code = frame.f_code
             if is_user_code(frame.f_globals.get("__name__")):
-                first, last, _, column = position_of(code, frame.f_lasti)
-                place = last or frame.f_lineno, column or 0
+                first_line, last_line, _, column = position_of(code, frame.f_lasti)
+                position = last_line or frame.f_lineno, column or 0
                 # From Python 3.12 on, a module's frame holds the variables of its comprehensions.
-                names = locals_of(frame) if code.co_flags & OPTIMIZED or code.co_nlocals else {}
-                if inner and inner[0] == code.co_filename and (first or 0, 0) < inner[1] <= place:
-                    place, names = inner[1], names | inner[2]
-                inner = (
-                    (code.co_filename, place, names) if code.co_name in _COMPREHENSIONS else None
+                variables = locals_of(frame) if code.co_flags & OPTIMIZED or code.co_nlocals else {}
+                if (
+                    comprehension
+                    and comprehension[0] == code.co_filename
+                    and (first_line or 0, 0) < comprehension[1] <= position
+                ):
+                    position, variables = comprehension[1], variables | comprehension[2]
+                comprehension = (
+                    (code.co_filename, position, variables)
+                    if code.co_name in _COMPREHENSIONS
+                    else None
                 )
-                yield _key(code), place, frame, names
+                yield _key(code), position, frame, variables
             frame = frame.f_back
 
 
@@ -213,21 +221,21 @@ def _names_read(
     changed.
     """
     scopes = [((file, each.line, each.name), each) for file, found in files for each in found]
-    bodies: dict[str, list[_Scope]] = {scope.name: [] for _, scope in scopes}
+    unvisited_scopes: dict[str, list[_Scope]] = {scope.name: [] for _, scope in scopes}
     for key, scope in scopes:
         if key not in tasks and key not in dict(active):
-            bodies[scope.name].append(scope)
+            unvisited_scopes[scope.name].append(scope)
     found, pending, overwritten = _Found({}, {}, {}, {}), [*known], set()
-    for key, place in active:
+    for key, position in active:
         for scope in (scope for other, scope in scopes if other == key and key not in tasks):
             if not found.by_frame:
-                found.sure.update(scope.sure_after(place, set(bodies)))
-                overwritten = scope.overwritten_after(place)
-            own = found.by_frame.setdefault((key, place), {})
-            for name, path in scope.read_after(place):
+                found.sure.update(scope.sure_after(position, set(unvisited_scopes)))
+                overwritten = scope.overwritten_after(position)
+            frame_reads = found.by_frame.setdefault((key, position), {})
+            for name, path in scope.read_after(position):
                 if overwritten.isdisjoint((name, *path[:-1])) or path[-1] == STORED:
                     pending.append((name, path))
-                    own.setdefault(name, set()).add(path)
+                    frame_reads.setdefault(name, set()).add(path)
     while pending:
         name, path = pending.pop()
         found.paths.setdefault(name, set()).add(path)
@@ -235,8 +243,8 @@ def _names_read(
         found.names.setdefault(name, set()).update(path if is_call else summary(path))
         if name[0] == "." and path != (STORED,):
             found.names.setdefault(name[1:], set()).add(CALLED if is_call else ATTRIBUTE)
-        for called in (name.strip("."), *(("__repr__", "__str__") if TEXT in path else ())):
-            for scope in bodies.pop(called, ()):
+        for callee in (name.strip("."), *(("__repr__", "__str__") if TEXT in path else ())):
+            for scope in unvisited_scopes.pop(callee, ()):
                 pending += [read[:2] for read in scope.reads if read[0] not in overwritten]
     return found
 
@@ -247,13 +255,13 @@ def locals_of(frame: types.FrameType) -> Namespace:
     Before Python 3.13, reading `f_locals` leaves a dictionary in the frame that would keep the
     values alive. We clear that dictionary if it is safe to do so.
     """
-    found = frame.f_locals
-    copy = dict(found)
-    # The frame, `found` and the argument of `getrefcount` make three references. A higher count
+    frame_locals = frame.f_locals
+    copy = dict(frame_locals)
+    # The frame, `frame_locals` and the argument of `getrefcount` make three references. A higher count
     # means that the script holds the dictionary through `locals()`, in which case the dictionary
     # must stay intact.
-    if type(found) is dict and sys.getrefcount(found) <= 3:
-        found.clear()
+    if type(frame_locals) is dict and sys.getrefcount(frame_locals) <= 3:
+        frame_locals.clear()
     return copy
 
 
@@ -277,7 +285,7 @@ class _Scope:
         self._branches: list[tuple[Span, Span]] = []
         """Each block that may not run, with the alternative that excludes it."""
         self.inner: list[ast.AST] = []
-        reads, local, outer = [], set(), set()
+        reads, local_names, outer_names = [], set(), set()
         pending = list(ast.iter_child_nodes(node))
         for part in pending:
             if isinstance(part, _SCOPES):
@@ -287,23 +295,24 @@ class _Scope:
             self._note_flow(part)
             match part:
                 case ast.Global(names) | ast.Nonlocal(names):
-                    outer.update(names)
+                    outer_names.update(names)
                 case ast.Name(name, ast.Store()) | ast.arg(name) if is_function:
-                    local.add(name)
+                    local_names.add(name)
             if name := _name_of(part):
-                at, found = _takes_effect(part, paths), paths.of(part)
-                if isinstance(part, ast.Name) and found == {(STORED,)}:
-                    self._bindings.append((name, at, end_of(part)))
+                position, access_paths = _takes_effect(part, paths), paths.of(part)
+                if isinstance(part, ast.Name) and access_paths == {(STORED,)}:
+                    self._bindings.append((name, position, end_of(part)))
                 else:
-                    reads += [(name, path, at) for path in found]
-        for each in pending:
-            if isinstance(each, ast.If):
-                in_both = self._bound(each.body) & self._bound(each.orelse)
-                self._bindings += [(name, end_of(each), _inside(each)) for name in in_both]
-        local -= outer
+                    reads += [(name, path, position) for path in access_paths]
+        for child in pending:
+            if isinstance(child, ast.If):
+                in_both = self._bound(child.body) & self._bound(child.orelse)
+                self._bindings += [(name, end_of(child), _inside(child)) for name in in_both]
+        local_names -= outer_names
         in_order = sorted(reads, key=lambda read: read[2])
         self.reads = [
-            (f"{name}@" if name in local else name, path, at) for name, path, at in in_order
+            (f"{name}@" if name in local_names else name, path, position)
+            for name, path, position in in_order
         ]
         """The name, the access path and the position of each read, in the order of the source."""
 
@@ -335,37 +344,41 @@ class _Scope:
         """Yield the name and the path of each read that may follow the call ending at `place`."""
         loops = sorted((loop for loop in self.loops if _within(place, loop[0])), reverse=True)
         excluded = [block for block, other in self._branches if _within(place, other)]
-        for name, path, at in self.reads:
-            bound = name.strip("@")
+        for name, path, position in self.reads:
+            variable = name.strip("@")
             if (
-                at > place
-                and not any(_within(at, block) for block in excluded)
-                and not self._is_rebound(bound, place, at, place, at)
+                position > place
+                and not any(_within(position, block) for block in excluded)
+                and not self._is_rebound(variable, place, position, place, position)
             ):
                 yield name, path
             # The next round of a loop is taken to send another item to its task.
             elif path != (ANY, SENT):
-                for (start, end), once in loops:
-                    repeats = start <= at <= end and not _within(at, once)
-                    if repeats and not self._is_rebound(bound, place, end, start, at):
+                for (start, end), iterable_span in loops:
+                    repeats = start <= position <= end and not _within(position, iterable_span)
+                    if repeats and not self._is_rebound(variable, place, end, start, position):
                         yield name, path
                         break
 
     def sure_after(self, place: Position, functions: set[str]) -> Reads:
         """Return the sure reads after `place`. `functions` names the user's functions."""
         ends = [start for (start, _), _ in self._branches] + self._jumps
-        ends += [at for name, _, at in self.reads if name.strip(".@") in functions]
-        ends += [at for name, at, _ in self._bindings if name == _EVERY_NAME]
-        first = {name: at for name, at, _ in sorted(self._bindings, reverse=True) if at >= place}
-        end = min((at for at in ends if at > place), default=(sys.maxsize, 0))
-        found: Reads = {}
-        for name, path, at in self.reads:
-            bound = name.strip("@")
-            if place < at < end and at <= first.get(bound, at):
-                first[bound] = at
-                if self._is_unavoidable(at, place):
-                    found.setdefault(bound, set()).add(path)
-        return found
+        ends += [position for name, _, position in self.reads if name.strip(".@") in functions]
+        ends += [position for name, position, _ in self._bindings if name == _EVERY_NAME]
+        first_mention = {
+            name: position
+            for name, position, _ in sorted(self._bindings, reverse=True)
+            if position >= place
+        }
+        end = min((position for position in ends if position > place), default=(sys.maxsize, 0))
+        sure_reads: Reads = {}
+        for name, path, position in self.reads:
+            variable = name.strip("@")
+            if place < position < end and position <= first_mention.get(variable, position):
+                first_mention[variable] = position
+                if self._is_unavoidable(position, place):
+                    sure_reads.setdefault(variable, set()).add(path)
+        return sure_reads
 
     def overwritten_after(self, place: Position) -> set[str]:
         """Return the attributes and keys whose first mention after `place` assigns them."""
@@ -384,11 +397,11 @@ class _Scope:
         """
         end = min([end, *(jump for jump in self._jumps if jump > place)])
         return any(
-            (place <= at <= end and self._is_unavoidable(target, place))
-            or (start <= at <= read and self._is_unavoidable(target, read))
-            for bound, at, target in self._bindings
+            (place <= position <= end and self._is_unavoidable(target, place))
+            or (start <= position <= read and self._is_unavoidable(target, read))
+            for variable, position, target in self._bindings
             # The reads in a `return` statement end no later than the statement, but precede it.
-            if bound in (name, _EVERY_NAME) and at != read
+            if variable in (name, _EVERY_NAME) and position != read
         )
 
     def _is_unavoidable(self, at: Position, other: Position) -> bool:
@@ -454,10 +467,10 @@ def _scopes(file: str, source: str) -> tuple[_Scope, ...]:
     try:
         tree = ast.parse(source)
         paths = AccessPaths(tree)
-        found = [_Scope(tree, paths)]
+        scopes = [_Scope(tree, paths)]
     except (SyntaxError, ValueError, RecursionError):
         # A notebook cell may contain commands that are not Python.
         return ()
-    for scope in found:
-        found += [_Scope(node, paths) for node in scope.inner]
-    return tuple(found)
+    for scope in scopes:
+        scopes += [_Scope(node, paths) for node in scope.inner]
+    return tuple(scopes)

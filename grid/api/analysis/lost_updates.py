@@ -147,8 +147,8 @@ def watched(
     """
     uses = uses or uses_of(function)
     with warning_on_failure():
-        found = _watched(function, given, may_refuse, expects_copies, uses)
-        return found | {LOADED: sorted(MODULES.names())} if found and LazyImport else found
+        entries = _watched(function, given, may_refuse, expects_copies, uses)
+        return entries | {LOADED: sorted(MODULES.names())} if entries and LazyImport else entries
     return {NAME: ((), _generators(uses))}
 
 
@@ -166,20 +166,22 @@ def _watched(
         for name, get in uses.values.items()
         if not isinstance(value := get(), _CONSTANT)
     }
-    passed = parts_of(given)
+    argument_parts = parts_of(given)
     # Most calls have only constants, and inputs that hold only scalars.
-    inputs = {id(source) for source in (given, *given) if type(source) in (list, range, tuple)}
+    container_ids = {
+        id(source) for source in (given, *given) if type(source) in (list, range, tuple)
+    }
     may_import = LazyImport and _may_import(uses)
     has_variables = may_import or uses.bound or not uses.scalars.issuperset(values)
-    if not has_variables and inputs.issuperset(map(id, passed)):
+    if not has_variables and container_ids.issuperset(map(id, argument_parts)):
         return {}
     generators = _generators(uses)
     name = getattr(function, "__qualname__", "")
     if generators and name not in _notified:
         _notified.add(name)
-        drawn = ", ".join(sorted(set(map(plain, generators))))
+        generator_names = ", ".join(sorted(set(map(plain, generators))))
         tell(
-            f"{name} draws from {drawn}, which is reseeded for each task, "
+            f"{name} draws from {generator_names}, which is reseeded for each task, "
             "so the random numbers differ from those of a plain loop. "
             "If they must match, give each call its own seed and generator"
         )
@@ -190,28 +192,28 @@ def _watched(
     marks = hidden_state.marks(
         values.values(),
         given,
-        passed,
+        argument_parts,
         reseeded,
         lambda: {name.rpartition(".")[2]} | mentioned(uses.codes),
         later,
     )
-    more = library_updates.plan(values, passed, later)
+    entries = library_updates.plan(values, argument_parts, later)
     if may_import:
-        more[LAZY_READS] = _lazy_reads(later())
+        entries[LAZY_READS] = _lazy_reads(later())
     variables, arguments = _read_later(uses, () if expects_copies else given, later)
     names = (*variables, ARGUMENT) if arguments else tuple(variables)
-    sure = _sure(uses, variables, later()) if variables and may_refuse else {}
+    sure_paths = _sure(uses, variables, later()) if variables and may_refuse else {}
     if names:
-        named = [name for name, ways in later().names.items() if ATTRIBUTE in ways]
-        more[PATHS] = (
+        read_attributes = [name for name, ways in later().names.items() if ATTRIBUTE in ways]
+        entries[PATHS] = (
             variables,
-            sure,
+            sure_paths,
             arguments,
-            sorted(itertools.filterfalse(is_cache_name, named)),
+            sorted(itertools.filterfalse(is_cache_name, read_attributes)),
         )
     if names or marks:
-        more[DOUBTFUL] = tuple(name for name in names if name not in sure), marks
-    return {NAME: (names, generators), **more} if generators or more else {}
+        entries[DOUBTFUL] = tuple(name for name in names if name not in sure_paths), marks
+    return {NAME: (names, generators), **entries} if generators or entries else {}
 
 
 _notified: set[str] = set()
@@ -228,10 +230,12 @@ def _later(uses: Uses) -> Later:
 def _may_import(uses: Uses) -> bool:
     """Return True if the calls name a pending lazy import, or a submodule that may be one."""
     values = [get() for get in uses.values.values()]
-    own = [
+    user_modules = [
         each for each in values if type(each) is types.ModuleType and is_user_code(each.__name__)
     ]
-    return LazyImport in map(type, values) or bool(submodules(own, set(mentioned(uses.codes))))
+    return LazyImport in map(type, values) or bool(
+        submodules(user_modules, set(mentioned(uses.codes)))
+    )
 
 
 def _lazy_reads(later: Later) -> tuple[tuple[str, Path], ...]:
@@ -265,30 +269,35 @@ def _read_later(
     # Changing a numpy view also changes the array that it is based on.
     bases = {id(item): item.base for item in items if type(item).__module__ == "numpy"}
     targets = [*values.values(), *items, *bases.values()]
-    reached: dict[int, set[Path]] = {id(each): set() for each in targets if _is_mutable(each)}
+    paths_by_id: dict[int, set[Path]] = {id(each): set() for each in targets if _is_mutable(each)}
     for value, paths in later().roots:
         for path in paths:
-            _follow(value, path, reached, DEPTH_MAX)
-    read, closed = later().paths, {name for code in uses.codes for name in code.co_freevars}
+            _follow(value, path, paths_by_id, DEPTH_MAX)
+    paths_by_name, closure_names = (
+        later().paths,
+        {name for code in uses.codes for name in code.co_freevars},
+    )
     variables, arguments = {}, _Reads()
     for name, value in sorted(values.items()):
-        paths = read.get(name.rstrip("'"), set()) | reached.get(id(value), set())
-        paths |= read.get(f"{name}@", set()) if name in closed else set()
+        paths = paths_by_name.get(name.rstrip("'"), set()) | paths_by_id.get(id(value), set())
+        paths |= paths_by_name.get(f"{name}@", set()) if name in closure_names else set()
         # The attributes of the user's objects are watched one by one, unless all are read at once.
         if is_cache(name, value) or name not in uses.variables:
             paths = {path for path in paths if path[0] in (LENGTH, TEXT, WHOLE)}
         if not is_iterator(value):
-            found = distinct(value, paths)
+            watched_paths = distinct(value, paths)
         else:
             # An iterator from a `grid.setup` function is meant to be separate in each process.
-            found = [] if id(value) in map(id, own_variables.values.values()) else [(VALUE,)]
-        if found:
-            variables[name] = found
+            watched_paths = (
+                [] if id(value) in map(id, own_variables.values.values()) else [(VALUE,)]
+            )
+        if watched_paths:
+            variables[name] = watched_paths
     for item in items:
-        paths = reached[id(item)] | reached.get(id(bases.get(id(item))), set())
+        paths = paths_by_id[id(item)] | paths_by_id.get(id(bases.get(id(item))), set())
         name = sort_of(item)
-        if found := distinct(item, paths.union(arguments.get(name, ()))):
-            arguments[name] = found
+        if watched_paths := distinct(item, paths.union(arguments.get(name, ()))):
+            arguments[name] = watched_paths
     return variables, arguments
 
 
@@ -314,26 +323,26 @@ def distinct(value: Any, paths: set[Path]) -> list[Path]:
 
     A path whose first step can't be followed becomes `(VALUE,)`, a read of the value itself.
     """
-    found = {
+    read_paths = {
         path if len(path) == 1 or parts_at(value, path[0]) is not None else (VALUE,)
         for path in paths
         if path[-1] != STORED and path[0] not in CALLS
     }
-    return sorted(found, key=repr)
+    return sorted(read_paths, key=repr)
 
 
 def _sure(uses: Uses, variables: Iterable[str], later: Later) -> _Reads:
     """Return the variables whose change can be a certain loss, each with the path to compare."""
-    found: _Reads = {}
+    sure_paths: _Reads = {}
     for name, value, paths in later.sure:
         if name in variables and uses.values[name]() is value and not is_cache(name, value):
             if paths & {(TEXT,), (WHOLE,)} and not is_iterator(value):
-                found[name] = [(TEXT,)]
+                sure_paths[name] = [(TEXT,)]
             elif any(
                 path == (LENGTH,) or (path[0] == ITEMS and type(value) is list) for path in paths
             ):
-                found[name] = [(LENGTH,)]
-    return found
+                sure_paths[name] = [(LENGTH,)]
+    return sure_paths
 
 
 def _sources(given: Iterable[Any]) -> Iterator[Any]:
@@ -342,21 +351,21 @@ def _sources(given: Iterable[Any]) -> Iterator[Any]:
     This also finds collections behind wrappers such as `enumerate`, `zip` and generators, without
     advancing them.
     """
-    left = list(given)
-    for thing in left:
-        if isinstance(thing, dict | list | tuple) or (
-            isinstance(thing, Sized) and type(thing).__module__ in COMPARED_MODULES
+    queue = list(given)
+    for candidate in queue:
+        if isinstance(candidate, dict | list | tuple) or (
+            isinstance(candidate, Sized) and type(candidate).__module__ in COMPARED_MODULES
         ):
-            yield thing
+            yield candidate
             # `zip` keeps its iterators in a tuple.
-            if type(thing) is tuple:
-                left += [part for part in thing[:SOURCES_MAX] if isinstance(part, Iterator)]
+            if type(candidate) is tuple:
+                queue += [part for part in candidate[:SOURCES_MAX] if isinstance(part, Iterator)]
         elif (
-            isinstance(thing, Iterable)
-            and not isinstance(thing, DEFINED)
-            and len(left) < SOURCES_MAX
+            isinstance(candidate, Iterable)
+            and not isinstance(candidate, DEFINED)
+            and len(queue) < SOURCES_MAX
         ):
-            left += gc.get_referents(thing)[:SOURCES_MAX]
+            queue += gc.get_referents(candidate)[:SOURCES_MAX]
 
 
 def _first(collection: Any) -> Any:

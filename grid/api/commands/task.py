@@ -152,7 +152,7 @@ def _create(folder: str, created: list[str]) -> None:
 def _state(path: str) -> tuple[int, ...] | None:
     """Return numbers that change whenever the file does, or None if there is no such file."""
     try:
-        found = os.lstat(path)
+        status = os.lstat(path)
     except OSError:
         return None
-    return found.st_ino, found.st_mode, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+    return status.st_ino, status.st_mode, status.st_size, status.st_mtime_ns, status.st_ctime_ns

@@ -142,23 +142,23 @@ class TaskEffects:
 
 def to_wire(effects: TaskEffects) -> list[Change]:
     """Return the form in which a task's effects are pickled with its result."""
-    found = [
+    records = [
         Change("", DEFERRED if isinstance(text, tuple) else _PRINTED, data=text)
         for text in effects.printed
     ]
-    found += [Change("", _WARNING, data=data) for data in effects.warnings]
-    found += map(file_to_wire, effects.files)
-    found += [Change(each.text, _NOTICE, data=each.machine) for each in effects.notices]
+    records += [Change("", _WARNING, data=data) for data in effects.warnings]
+    records += map(file_to_wire, effects.files)
+    records += [Change(each.text, _NOTICE, data=each.machine) for each in effects.notices]
     for name, version, data in effects.leftovers:
-        found.append(
+        records.append(
             Change(name, _LEFTOVER, 0, data, json.dumps(version).encode() if version else b"")
         )
-    found += [
+    records += [
         Change("", _PRINTED, int(kind), b"", os.fsencode(text)) for kind, text in effects.reads
     ]
     for report, *contents in effects.temporaries:
-        found.append(Change("", _PRINTED, int(Reading.TEMPORARY), contents, os.fsencode(report)))
-    return found
+        records.append(Change("", _PRINTED, int(Reading.TEMPORARY), contents, os.fsencode(report)))
+    return records
 
 
 def file_to_wire(file: FileChange) -> Change:
@@ -174,26 +174,26 @@ def file_to_wire(file: FileChange) -> Change:
 def from_wire(found: Iterable[Change]) -> TaskEffects:
     """Return the effects that `to_wire` has encoded, in this release or an earlier one."""
     effects = TaskEffects()
-    for each in found:
-        if each.kind == _WARNING:
-            effects.warnings.append(each.data)
-        elif each.kind == _NOTICE:
-            is_about_machine = each.name.startswith(MACHINE_PREFIX)
-            effects.notices.append(Notice(each.name, each.data, is_about_machine))
-        elif each.kind == _LEFTOVER:
+    for record in found:
+        if record.kind == _WARNING:
+            effects.warnings.append(record.data)
+        elif record.kind == _NOTICE:
+            is_about_machine = record.name.startswith(MACHINE_PREFIX)
+            effects.notices.append(Notice(record.name, record.data, is_about_machine))
+        elif record.kind == _LEFTOVER:
             # This is imported on demand, because `python job.py` has no sandbox.
             from grid.api.folders.private import Leftover, Version
 
-            version = Version(*json.loads(each.before)) if each.before else None
-            effects.leftovers.append(Leftover(each.name, version, each.data))
-        elif each.name:
-            effects.files.append(_file_from_wire(each))
-        elif each.mode == Reading.TEMPORARY:
-            effects.temporaries.append(Temporary(os.fsdecode(each.before), *each.data))
-        elif each.mode:
-            effects.reads.append(Read(each.mode, os.fsdecode(each.before)))
+            version = Version(*json.loads(record.before)) if record.before else None
+            effects.leftovers.append(Leftover(record.name, version, record.data))
+        elif record.name:
+            effects.files.append(_file_from_wire(record))
+        elif record.mode == Reading.TEMPORARY:
+            effects.temporaries.append(Temporary(os.fsdecode(record.before), *record.data))
+        elif record.mode:
+            effects.reads.append(Read(record.mode, os.fsdecode(record.before)))
         else:
-            effects.printed.append(each.data)
+            effects.printed.append(record.data)
     return effects
 
 

@@ -63,17 +63,19 @@ def explain(function: Any, error: Exception) -> str:
     chain = _search(function, "")
     if not chain:
         return f"something it uses can't be pickled: {error}"
-    code = types.FunctionType | type
-    users = [at for at, (_, part) in enumerate(chain[:-1]) if issubclass(type(part), code)]
-    words = "".join(f"{chain[at][0]}, which uses " for at in users)
+    code_types = types.FunctionType | type
+    code_indexes = [
+        index for index, (_, part) in enumerate(chain[:-1]) if issubclass(type(part), code_types)
+    ]
+    words = "".join(f"{chain[index][0]}, which uses " for index in code_indexes)
     # The step after the last function or class is the variable that the user wrote.
-    place, value = chain[users[-1] + 1 if users else 0]
-    todo = "create it in the task instead"
+    place, value = chain[code_indexes[-1] + 1 if code_indexes else 0]
+    remedy = "create it in the task instead"
     if isinstance(place, _Variable):
-        todo = advice(place.name)
+        remedy = advice(place.name)
         if value is not chain[-1][1]:
-            todo = f"{place.name} is a {type_name(type(value))}; {todo}"
-    return f"it uses {words}{_culprit(chain, error, todo)}{_sharing_hint(chain)}"
+            remedy = f"{place.name} is a {type_name(type(value))}; {remedy}"
+    return f"it uses {words}{_culprit(chain, error, remedy)}{_sharing_hint(chain)}"
 
 
 def _sharing_hint(chain: list[_Step]) -> str:
@@ -105,8 +107,8 @@ def note_argument(error: Exception, arguments: Mapping[str, Any]) -> None:
     for place, value in arguments.items():
         if not isinstance(error, MemoryError) and _failure(value):
             chain = [(place, value), *_search(value, place)]
-            todo = ADVICE + _sharing_hint(chain)
-            add_note(error, f"a task can't be given {_culprit(chain, error, todo)}")
+            remedy = ADVICE + _sharing_hint(chain)
+            add_note(error, f"a task can't be given {_culprit(chain, error, remedy)}")
             return
 
 
@@ -115,12 +117,12 @@ def add_note(error: BaseException, text: str) -> None:
     vars(error).setdefault("__notes__", []).append(f"grid: {text}")
 
 
-def _culprit(chain: list[_Step], error: BaseException, todo: str = ADVICE) -> str:
+def _culprit(chain: list[_Step], error: BaseException, remedy: str = ADVICE) -> str:
     place, value = chain[-1]
     if isinstance(value, Future):
         return f"{place}, which is a future: {FUTURE_ADVICE}"
     why = _failure(value) or error
-    return f"{place}, a {type_name(type(value))}, which can't be pickled ({why}): {todo}"
+    return f"{place}, a {type_name(type(value))}, which can't be pickled ({why}): {remedy}"
 
 
 def _search(value: Any, place: str) -> list[_Step]:
@@ -133,7 +135,7 @@ def _search(value: Any, place: str) -> list[_Step]:
     # Looking at a proxy runs its `__getattr__`, which may raise anything.
     with contextlib.suppress(Exception):
         for _ in range(DEPTH_MAX):
-            found = next(
+            failing_step = next(
                 (
                     step
                     for step in _parts(value, place)
@@ -143,10 +145,10 @@ def _search(value: Any, place: str) -> list[_Step]:
             )
             # A Condition is usually an internal part of a queue or an event. Stop before it, so
             # that the message names the object that the user knows.
-            if found is None or (type(found[1]) is threading.Condition and place):
+            if failing_step is None or (type(failing_step[1]) is threading.Condition and place):
                 break
-            chain.append(found)
-            place, value = str(found[0]), found[1]
+            chain.append(failing_step)
+            place, value = str(failing_step[0]), failing_step[1]
             seen.add(id(value))
     return chain
 

@@ -115,34 +115,38 @@ class Describer:
 
         Return None if there is no time for it. Its stage then can't be reused.
         """
-        found = self._outlined(data, states)
-        if found is not None and self._looking.spend(self._has_temporary_files, otherwise=True):
-            return found._replace(key=found.key._replace(folder=os.urandom(DIGEST_BYTES)))
-        return found
+        description = self._outlined(data, states)
+        if description is not None and self._looking.spend(
+            self._has_temporary_files, otherwise=True
+        ):
+            return description._replace(
+                key=description.key._replace(folder=os.urandom(DIGEST_BYTES))
+            )
+        return description
 
     def _outlined(self, data: bytes, states: States) -> Described | None:
         if (last := self._last) is not None and last[0] == data:
             return last[1]
-        found: Described | None
+        description: Described | None
         if len(unwrap(data)[1]) <= CACHED_BYTES_MAX:
-            found = _describe(data, states)
+            description = _describe(data, states)
         else:
-            found = self._large.spend(lambda: _describe(data, states), otherwise=None)
-        if found is not None:
-            self._last = (data, found) if len(data) <= LAST_BYTES_MAX else None
-        return found
+            description = self._large.spend(lambda: _describe(data, states), otherwise=None)
+        if description is not None:
+            self._last = (data, description) if len(data) <= LAST_BYTES_MAX else None
+        return description
 
 
 def _describe(data: bytes, states: States) -> Described:
     """Compute the key of the function in `data`, which is sent with the process's `states`."""
     steps = [Step(*fields) for fields in states.get("setups", ())]
     outlines = [_outline(unwrap(data)[1]), _outline(states.get("modules"))]
-    packed = [states.get("process")]
+    packed_settings = [states.get("process")]
     for step in steps:
         outlines += _set_up(step.data, step.module)
-        packed.append(step.settings)
-    settings = [_outline(part) for each in packed for part in _parts(each, steps)]
-    plain = (
+        packed_settings.append(step.settings)
+    settings = [_outline(part) for each in packed_settings for part in _parts(each, steps)]
+    other_state = (
         [(step.module, step.variables, step.may_fail) for step in steps],
         {
             # It matters that a call belongs to a pool, but not how many pools came before.
@@ -152,7 +156,7 @@ def _describe(data: bytes, states: States) -> Described:
         },
     )
     digests = b"".join([each.digest for each in (*outlines, *settings)])
-    function_key = digest(_RELEASE, pickle.dumps(plain, 5), digests)
+    function_key = digest(_RELEASE, pickle.dumps(other_state, 5), digests)
     key = Key(function_key, _script(states["main"].rest), *_folder(states.get("folder")))
     return Described(key, outlines, settings)
 
@@ -160,10 +164,10 @@ def _describe(data: bytes, states: States) -> Described:
 @functools.lru_cache(64)
 def _set_up(data: bytes, module: str) -> tuple[Outline, Outline]:
     """Return the outlines of a set-up. It is sent with every stage, and may be large."""
-    around, function = unwrap(data)
+    pickled_states, function = unwrap(data)
     # A set-up that runs during an import is sent as the name of its module.
-    named = f"c{module}\n__name__\n.".encode()
-    return Outline(function or named), _outline(pickle.loads(around).get("modules"))
+    module_pickle = f"c{module}\n__name__\n.".encode()
+    return Outline(function or module_pickle), _outline(pickle.loads(pickled_states).get("modules"))
 
 
 def _parts(settings: bytes | None, steps: list[Step]) -> tuple[bytes | None, ...]:
@@ -204,9 +208,9 @@ def _folder(layers: object) -> list[bytes]:
     """Return `Key.folder` and `Key.subfolders` for the job's folder as `layers` describes it."""
     if not layers or folder.current is None:
         return [bytes(DIGEST_BYTES)] * 2
-    known, *numbers = folder.current.layer_builder.contents
+    hashed_layers, *digests = folder.current.layer_builder.contents
     # Another thread may have added a layer meanwhile. A random digest equals no other.
-    is_known = known == layers
+    is_current = hashed_layers == layers
     return [
-        each.to_bytes(DIGEST_BYTES) if is_known else os.urandom(DIGEST_BYTES) for each in numbers
+        each.to_bytes(DIGEST_BYTES) if is_current else os.urandom(DIGEST_BYTES) for each in digests
     ]

@@ -131,20 +131,24 @@ class _Imported:
         returned. Submodules are left out, because importing a submodule adds it to its package.
         The first use of a lazy import is no change either.
         """
-        now = vars(self.holder)
-        changed = set() if _dump(self.data) == self.pickled else set(map(id, self.data))
-        changed |= {id(value) for value, pickled in self.large if _dump(value) != pickled}
-        found = dict.fromkeys([name for name in self.values if name not in now], _Missing)
-        for name, value in now.items():
+        attributes = vars(self.holder)
+        mutated_ids = set() if _dump(self.data) == self.pickled else set(map(id, self.data))
+        mutated_ids |= {id(value) for value, pickled in self.large if _dump(value) != pickled}
+        new_values = dict.fromkeys(
+            [name for name in self.values if name not in attributes], _Missing
+        )
+        for name, value in attributes.items():
             old = self.values.get(name, _Missing)
-            other = (old is not value and peek(old) is not peek(value)) or id(value) in changed
+            differs = (old is not value and peek(old) is not peek(value)) or id(
+                value
+            ) in mutated_ids
             if (
-                other
+                differs
                 and name[:2] != "__"
                 and sys.modules.get(f"{self.holder.__name__}.{name}", _Missing) is not value
             ):
-                found[name] = value
-        return found
+                new_values[name] = value
+        return new_values
 
 
 def is_constant(value: Any) -> bool:
@@ -212,24 +216,30 @@ class Modules:
             self.on_import(module)
         if source is None and not is_own(getattr(module, "__file__", None)):
             return
-        before = self._imported.get(name)
-        is_reloaded = before is not None and before.holder is module
+        old_snapshot = self._imported.get(name)
+        is_reloaded = old_snapshot is not None and old_snapshot.holder is module
         # Reloading doesn't reset a compiled module, so its first snapshot remains the baseline.
         if is_reloaded and compiled.is_compiled(module):
             return
-        names = [*SOURCES.versions[name].values] if name in SOURCES.versions else []
+        earlier_names = [*SOURCES.versions[name].values] if name in SOURCES.versions else []
         SOURCES.note(module, source)
-        imported = self._imported[name] = _Imported(module)
-        for key, value in imported.values.items():
+        snapshot = self._imported[name] = _Imported(module)
+        for key, value in snapshot.values.items():
             if isinstance(value, type) and value.__module__ == name:
                 self._imported[f"{name}:{key}"] = _Imported(value)
-        if before is not None and is_reloaded and source is None:
+        if old_snapshot is not None and is_reloaded and source is None:
             # A worker still has the names that the reload has dropped, so they count as deleted.
-            imported.values = dict.fromkeys([*before.values, *names]) | imported.values
+            snapshot.values = (
+                dict.fromkeys([*old_snapshot.values, *earlier_names]) | snapshot.values
+            )
         if not is_fresh:
             self._early.add(name)
         self._apply(
-            {at: value for at, value in self._entered.items() if at[0].partition(":")[0] == name}
+            {
+                target: value
+                for target, value in self._entered.items()
+                if target[0].partition(":")[0] == name
+            }
         )
         PROTOTYPES.note(module, is_fresh)
         if self.on_own_import is not None:
@@ -259,27 +269,27 @@ class Modules:
     def capture(self) -> bytes | None:
         """Return a pickle of all changes to the job's modules, or None if there are no changes."""
         changes = self._assigned_early() | _left_behind(self._imported)
-        seen = []
-        for name, imported in list(self._imported.items()):
-            if imported.is_unchanged():
-                seen.append(imported)
+        current_snapshots = []
+        for name, snapshot in list(self._imported.items()):
+            if snapshot.is_unchanged():
+                current_snapshots.append(snapshot)
             else:
-                seen.append(_Imported(imported.holder))
+                current_snapshots.append(_Imported(snapshot.holder))
                 changes.update(
-                    {(name, key): value for key, value in imported.differences().items()}
+                    {(name, key): value for key, value in snapshot.differences().items()}
                 )
         # A worker may have resolved `lazy from a import b` already, so it needs the new `b` too.
-        sent = set(map(id, changes.values()))
-        for name, imported in list(self._imported.items()) if sent and LazyImport else ():
-            for key, value in imported.values.items():
-                if type(value) is LazyImport and id(found := peek(value)) in sent:
-                    changes.setdefault((name, key), found)
+        sent_ids = set(map(id, changes.values()))
+        for name, snapshot in list(self._imported.items()) if sent_ids and LazyImport else ():
+            for key, value in snapshot.values.items():
+                if type(value) is LazyImport and id(resolved_value := peek(value)) in sent_ids:
+                    changes.setdefault((name, key), resolved_value)
         self.changes_compiled |= any(
             compiled.is_compiled(sys.modules.get(owner.partition(":")[0])) for owner, _ in changes
         )
         # Workers of earlier releases look for the source code of reloaded modules here.
         state = self._pickle(changes, dict(SOURCES.reloaded))
-        self._last = state, seen
+        self._last = state, current_snapshots
         return state
 
     def _assigned_early(self) -> Changes:
@@ -288,13 +298,13 @@ class Modules:
             return {}
         from grid.api.settings.attributes import assigned
 
-        found: Changes = {}
+        constants: Changes = {}
         for target in assigned():
             name, _, key = f"{target.imported}.{target.rest}".rpartition(".")
             values = self._imported[name].values if name in self._early else {}
             if key in values and is_constant(values[key]):
-                found[name, key] = values[key]
-        return found
+                constants[name, key] = values[key]
+        return constants
 
     def _pickle(self, changes: Changes, sources: dict[str, bytes]) -> bytes | None:
         if not changes and not sources:
@@ -302,7 +312,7 @@ class Modules:
         from grid.api.pickling.own_variables import to_send
         from grid.api.pickling.pickler import can_send, cloud_dumps
 
-        changes = {at: to_send(*at, value) for at, value in changes.items()}
+        changes = {target: to_send(*target, value) for target, value in changes.items()}
         try:
             return cloud_dumps((changes, sources))
         except Exception:
@@ -310,22 +320,22 @@ class Modules:
             warning = (
                 "tasks see {}.{} as it was when its module was imported, because its new value"
             )
-            sent = {
-                at: value
-                for at, value in changes.items()
-                if can_send(value, warning.format(*at).replace(":", "."))
+            sendable = {
+                target: value
+                for target, value in changes.items()
+                if can_send(value, warning.format(*target).replace(":", "."))
             }
-            return cloud_dumps((sent, sources))
+            return cloud_dumps((sendable, sources))
 
     def changed(self, state: bytes | None) -> bool:
         """Return True if the modules no longer match `state`, an earlier result of `capture`.
 
         A mutation of a large value may go unnoticed here.
         """
-        last, seen = self._last
-        if last == state and len(seen) == len(self._imported):
-            for imported in seen:
-                if not imported.looks_unchanged():
+        last_state, snapshots = self._last
+        if last_state == state and len(snapshots) == len(self._imported):
+            for snapshot in snapshots:
+                if not snapshot.looks_unchanged():
                     break
             else:
                 return False
@@ -336,27 +346,27 @@ class Modules:
     def enter(self, state: bytes | None) -> None:
         """Undo the previous caller's changes, and apply those in `state`, a result of `capture`."""
         for name, key in self._entered:
-            if (imported := self._imported.get(name)) is not None:
-                before = imported.bases.get(key) or imported.values.get(key, _Missing)
-                self._apply({(name, key): before})
+            if (snapshot := self._imported.get(name)) is not None:
+                original = snapshot.bases.get(key) or snapshot.values.get(key, _Missing)
+                self._apply({(name, key): original})
         self._entered = {}
         # The changes may refer to classes that only the new version of a module defines.
         if SOURCES.sent:
             SOURCES.run(SOURCES.sent)
-        entered, reloaded = pickle.loads(state) if state is not None else ({}, {})
+        changes, reloaded = pickle.loads(state) if state is not None else ({}, {})
         SOURCES.run(SOURCES.sent or reloaded)
-        self._entered = entered
-        self._apply(entered)
+        self._entered = changes
+        self._apply(changes)
 
     def review(self) -> Iterator[tuple[bool, list[Any]]]:
         """Yield for each module and class whether tasks have changed it, and those of its values
         that can't be compared. The caller's own changes don't count, since `enter` undoes them.
         """
-        for owner, imported in list(self._imported.items()):
-            compared = set(map(id, (*imported.data, *(value for value, _ in imported.large))))
-            changed = any((owner, name) not in self._entered for name in imported.differences())
-            named = (value for name, value in imported.values.items() if name[:2] != "__")
-            yield changed, [value for value in named if id(value) not in compared]
+        for owner, snapshot in list(self._imported.items()):
+            compared_ids = set(map(id, (*snapshot.data, *(value for value, _ in snapshot.large))))
+            has_changed = any((owner, name) not in self._entered for name in snapshot.differences())
+            values = (value for name, value in snapshot.values.items() if name[:2] != "__")
+            yield has_changed, [value for value in values if id(value) not in compared_ids]
 
     def _apply(self, changes: Changes) -> None:
         for (name, key), value in changes.items():
@@ -374,19 +384,19 @@ def _left_behind(imported: dict[str, _Imported]) -> Changes:
     A worker imports the new value. That is right only if it is equal to the old one, or if
     `%autoreload` has given the old function or class the new code.
     """
-    found: Changes = {}
+    old_values: Changes = {}
     for (name, key), (module, original) in list(SOURCES.borrowed.items()):
         old = vars(SOURCES.versions[name].module).get(key, _Missing)
         new = vars(module).get(original, old)
         has_code = isinstance(old, (type, types.FunctionType))
         if old is not new and (is_outdated(old, new) if has_code else _dump(old) != _dump(new)):
-            found[name, key] = old
+            old_values[name, key] = old
     for owner, snapshot in list(imported.items()) if SOURCES.reloaded else ():
         for base in snapshot.bases.get("__bases__", ()):
             new = getattr(sys.modules.get(base.__module__), base.__name__, base)
             if base.__module__ in SOURCES.reloaded and new is not base and is_outdated(base, new):
-                found[owner, "__bases__"] = snapshot.holder.__bases__
-    return found
+                old_values[owner, "__bases__"] = snapshot.holder.__bases__
+    return old_values
 
 
 MODULES = Modules()
@@ -418,16 +428,16 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
         imported(module)
 
     def exec_module(self: SourceFileLoader, module: types.ModuleType) -> None:
-        own = module.__name__.startswith(
+        is_grid_module = module.__name__.startswith(
             ("grid.api.", "grid.ipc.", "grid.platform.", "grid.worker.")
         )
-        if own:
+        if is_grid_module:
             vars(module)["__builtins__"] = OWN_BUILTINS
         if (source := SOURCES.source_for(module)) is None:
             execute(self, module)
         else:
             SOURCES.execute(module, source)
-        if own:
+        if is_grid_module:
             vars(module).update(
                 {name: copy for name, copy in copies.items() if name in vars(module)}
             )

@@ -81,24 +81,24 @@ def warnings(words: Words, command: Command | None) -> Notes:
     if not words or not FILLERS.isdisjoint(map(os.path.basename, words)):
         return []
     has_items = command is not None and command.items is not None
-    known = {f"^{re.escape(word)}$": text for word, text in SOURCES.items()}
+    advice_by_pattern = {f"^{re.escape(word)}$": text for word, text in SOURCES.items()}
     if has_items:
-        known |= PLACEHOLDERS
+        advice_by_pattern |= PLACEHOLDERS
     elif command:
-        known |= NO_ITEMS
+        advice_by_pattern |= NO_ITEMS
     if command and has_items and command.headings is None:
-        known |= COLUMNS
-    found = []
-    for pattern, text in known.items():
+        advice_by_pattern |= COLUMNS
+    notes = []
+    for pattern, text in advice_by_pattern.items():
         for word in words:
             if match := re.search(pattern, word):
-                found.append(warning_note(f"{match[0]} reaches the command as plain text: {text}"))
+                notes.append(warning_note(f"{match[0]} reaches the command as plain text: {text}"))
                 break
     if has_items and " " in words[0] and not os.path.exists(words[0]):
-        found.append(
+        notes.append(
             warning_note(
                 "the command is one word, and no shell splits it: "
                 """leave out its quotes, or write: sh -c 'PROGRAM "$1"' _ {}"""
             )
         )
-    return found
+    return notes

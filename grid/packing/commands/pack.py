@@ -107,11 +107,11 @@ def pack_command(
     The other arguments are as for `pack`, and `options` must include the job's "name". Raises
     PackError.
     """
-    _, collector, found, code, specs, submission, has_conda, _ = prepare(
+    _, collector, script_imports, code_files, specs, submission, has_conda, _ = prepare(
         command, options, staging, recipient
     )
     program, cwd = command.program, collector.cwd
-    merged, notes = submission.options, submission.notes
+    job_options, notes = submission.options, submission.notes
 
     has_items = command.items is not None
     template = Template(program.words, command.headings, command.named)
@@ -120,69 +120,77 @@ def pack_command(
     if command.lines_file:
         scripts += [row[0] for row in command.items or ()]
     notes += _about_conda("\n".join(scripts), has_conda)
-    if code:
+    if code_files:
         misplaced = [word for word in program.words if word in option_names]
-        checks.check_misplaced(misplaced, code, notes)
+        checks.check_misplaced(misplaced, code_files, notes)
 
     # Divide the shared files between the tarball and the packs (`linked` and `copied`).
-    sent = [*command.sent]
-    in_tarball, large = _choose(collector, specs, code, sent, notes, template.own_paths)
+    sent_labels = [*command.sent]
+    in_tarball, large = _choose(
+        collector, specs, code_files, sent_labels, notes, template.own_paths
+    )
     # A single command gets real copies of its large files, in place of read-only links.
     linked, copied = (large, []) if has_items else ([], [*map(os.path.relpath, large)])
     sizes = tarball.sizes_of(in_tarball + large)
-    bulky = inputs.bulky(sizes, cwd) - {*map(str, code)}
+    bulky = inputs.bulky(sizes, cwd) - {*map(str, code_files)}
     linked += [path for path in in_tarball if path in bulky]
     in_tarball = [path for path in in_tarball if path not in bulky]
     project = add_project(collector, in_tarball, [*large, *bulky], submission)
     in_tarball += project
     checks.check_outside(collector, sizes | project, notes)
     # Build each item's command, and find its own files.
-    own = _OwnFiles({*in_tarball, *linked}, collector.hidden)
-    calls = [*calls_of(command, lambda call, words: own.call(call, [*words, *copied]))]
-    if "after" in merged:
+    own_files = _OwnFiles({*in_tarball, *linked}, collector.hidden)
+    calls = [*calls_of(command, lambda call, words: own_files.call(call, [*words, *copied]))]
+    if "after" in job_options:
         # The earlier jobs may replace or remove any file, so all files lie in the job's folder.
-        linked += map(os.path.abspath, own.files)
-        own.files.clear()
+        linked += map(os.path.abspath, own_files.files)
+        own_files.files.clear()
         calls = [call._replace(files={}) for call in calls]
         # The items of a list that is yet to be written will need these folders too.
-        own.call(calls[0], template.own_paths)
-    copies = databases.Copies([*in_tarball, *linked, *map(os.path.abspath, own.files)], staging)
-    if copies.superseded:
+        own_files.call(calls[0], template.own_paths)
+    database_copies = databases.Copies(
+        [*in_tarball, *linked, *map(os.path.abspath, own_files.files)], staging
+    )
+    if database_copies.superseded:
         for call in calls:
-            for path in [each for each in call.files if os.path.abspath(each) in copies.superseded]:
+            for path in [
+                each for each in call.files if os.path.abspath(each) in database_copies.superseded
+            ]:
                 del call.files[path]
-    if merged.get("stdin") and (size := os.path.getsize(merged["stdin"])):
-        sent.append(f"stdin ({format_size(size)})")
+    if job_options.get("stdin") and (size := os.path.getsize(job_options["stdin"])):
+        sent_labels.append(f"stdin ({format_size(size)})")
     generated = write_plan(command, calls, submission, staging)
-    notes += _about_absolute(own.absolute, program.words[1:])
+    notes += _about_absolute(own_files.absolute, program.words[1:])
 
     # List the files that are not sent, and write the tarball.
-    snapshot = _snapshot(collector, found, own, in_tarball, "after" in merged)
-    linked += copies.into_tarball(snapshot)
-    apart = [*linked, *map(os.path.abspath, own.files), *copies.superseded]
-    own_folders = map(os.path.abspath, own.folders)
-    scan = unsent.Scan(snapshot, [cwd], apart, folders=own_folders, logs=command.logs)
+    snapshot = _snapshot(collector, script_imports, own_files, in_tarball, "after" in job_options)
+    linked += database_copies.into_tarball(snapshot)
+    outside_tarball = [*linked, *map(os.path.abspath, own_files.files), *database_copies.superseded]
+    own_folders = map(os.path.abspath, own_files.folders)
+    scan = unsent.Scan(snapshot, [cwd], outside_tarball, folders=own_folders, logs=command.logs)
     submission.unsent = scan.write(staging)
     item_lists = {os.path.abspath(source.file) for source, _ in command.sources}
-    notes += sent_line.describe(sent, scan, collector, submission, item_lists)
+    notes += sent_line.describe(sent_labels, scan, collector, submission, item_lists)
     add_script(snapshot, staging)
     if plan.RECIPE in generated:
-        snapshot.folders.update(Path(os.path.abspath(path)) for path in own.folders)
+        snapshot.folders.update(Path(os.path.abspath(path)) for path in own_files.folders)
     if program.file in in_tarball and (runnable := runnable_copy(program, staging, notes)):
         snapshot.substitutes[snapshot.name(collector.script)] = runnable
-    job_path.add(snapshot, collector, found, staging)
+    job_path.add(snapshot, collector, script_imports, staging)
     if program.is_python:
         snapshot.hide_header_urls(collector.script, staging)
     snapshot.write(staging / TARBALL)
 
     # Copy all other inputs into packs.
-    names = {plan.input_name(path): os.path.abspath(path) for path in own.files}
-    names |= generated
-    names |= {patterns.manifest_name(f"../{snapshot.name(Path(path))}"): path for path in linked}
+    input_paths = {plan.input_name(path): os.path.abspath(path) for path in own_files.files}
+    input_paths |= generated
+    input_paths |= {
+        patterns.manifest_name(f"../{snapshot.name(Path(path))}"): path for path in linked
+    }
     submission.cwd = snapshot.name(cwd)
     submission.models = inputs.models(specs)
     submission.lay_out = True
-    add_inputs(submission, copies.among_inputs(names), staging, recipient)
+    add_inputs(submission, database_copies.among_inputs(input_paths), staging, recipient)
     return submission
 
 
@@ -279,41 +287,43 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     """
     program, cwd = command.program, Path.cwd()
     script = Path(program.file) if program.file else cwd / SCRIPT.replace("/", "-")
-    collector, found = FileCollector(cwd, script), imports.Imports()
+    collector, script_imports = FileCollector(cwd, script), imports.Imports()
     if "as-is" in options:
         collector.is_withheld = whole_project.is_secret
     text, header = "", script_header.Header(exists=False)
     if program.is_python:
         text, tree = imports.parse(script)
         header = script_header.read(script, text)
-        found = imports.walk(tree, collector, declared_by(header, options))
-        if found.uses_grid:
+        script_imports = imports.walk(tree, collector, declared_by(header, options))
+        if script_imports.uses_grid:
             raise PackError(
                 f"{script.name} imports grid, so it can't run once for each item",
                 "have the script call grid.map, and submit it by itself",
             )
-    merged, specs = with_header(header, options, script.parent)
-    wanted = Wanted(Path(os.path.relpath(script)), header, options, found)
+    job_options, specs = with_header(header, options, script.parent)
+    package_request = Wanted(Path(os.path.relpath(script)), header, options, script_imports)
     if "as-is" in options and not program.is_python:
-        wanted.whole_environment = True
+        package_request.whole_environment = True
         # If the user works in no environment, the packages are instead chosen from the imports of
         # the Python scripts that the command names.
         mentions = FileCollector(cwd, script)
         _collect(command, mentions, lambda word: False)
-        wanted.imports = python_files.foreign_imports(mentions.groups)
+        package_request.imports = python_files.foreign_imports(mentions.groups)
     shipment = pack_packages(
-        wanted, staging, peers_index=recipient.peers_index, show=recipient.show
+        package_request, staging, peers_index=recipient.peers_index, show=recipient.show
     )
 
     argv = _required_by(command)
-    submission = assemble(str(merged["name"]), SCRIPT, argv, merged, shipment, staging)
-    submission.notes += [*found.notes, *_about_environment(program, shipment.lock)]
+    submission = assemble(str(job_options["name"]), SCRIPT, argv, job_options, shipment, staging)
+    submission.notes += [*script_imports.notes, *_about_environment(program, shipment.lock)]
     submission.kind = JobKind.COMMANDS
-    lists = [word for source, _ in command.sources for word in (source.option, *source.texts)]
-    submission.arguments = arguments_text([*program.words[1:], *lists], merged)
+    source_words = [
+        word for source, _ in command.sources for word in (source.option, *source.texts)
+    ]
+    submission.arguments = arguments_text([*program.words[1:], *source_words], job_options)
     submission.needs.append(features.COMMANDS)
-    code = [script, *found.files] if program.file else []
-    return Prepared(text, collector, found, code, specs, submission, shipment.has_conda)
+    code = [script, *script_imports.files] if program.file else []
+    return Prepared(text, collector, script_imports, code, specs, submission, shipment.has_conda)
 
 
 def _collect(
@@ -347,14 +357,18 @@ def _collect(
 def _about_conda(script: str, has_conda: bool) -> Notes:
     """Return a warning if a shell script relies on a conda that other machines lack."""
     script = home.PROVIDED.sub("", script) if has_conda else script
-    found = LOADS_CONDA.search(script) or (not has_conda and ACTIVATES.search(script))
+    conda_line = LOADS_CONDA.search(script) or (not has_conda and ACTIVATES.search(script))
     advice = (
         "remove that line, since the job's conda packages are active already"
         if has_conda
         else "to send the packages with the job, type conda env export --from-history > "
         "environment.yml, and add -r environment.yml"
     )
-    return [warning_note(f"`{found[1]}` needs conda on each machine: {advice}")] if found else []
+    return (
+        [warning_note(f"`{conda_line[1]}` needs conda on each machine: {advice}")]
+        if conda_line
+        else []
+    )
 
 
 def _about_environment(program: Program, lock: str | None) -> Notes:
@@ -374,7 +388,7 @@ def _about_environment(program: Program, lock: str | None) -> Notes:
 
 def _about_absolute(paths: list[str], arguments: Words) -> Notes:
     """Return a note about the first of the absolute `paths`, or of those among the `arguments`."""
-    typed = [
+    absolute_arguments = [
         word
         for word in arguments
         if word.startswith("/") and not word.startswith(auto_files.SYSTEMS)
@@ -383,7 +397,7 @@ def _about_absolute(paths: list[str], arguments: Words) -> Notes:
     return [
         f"not sent because its path is absolute: {path}: "
         "use a relative path, unless each machine shares it (grid set --share)"
-        for path in [*paths, *typed][:1]
+        for path in [*paths, *absolute_arguments][:1]
     ]
 
 
@@ -401,23 +415,25 @@ def _choose(
     A file that a script merely mentions is sent only if it fits. One that matches `own_paths`
     reaches its command anyway. `sent` gets a description of the choice. Raises PackError.
     """
-    given = inputs.find(specs, collector.cwd, notes)
-    sizes = inputs.placed(given)
-    if absolute := [path for path in given.values() if path not in sizes]:
+    explicit_files = inputs.find(specs, collector.cwd, notes)
+    sizes = inputs.placed(explicit_files)
+    if absolute := [path for path in explicit_files.values() if path not in sizes]:
         raise PackError(
             f"a command can't open {absolute[0]} on another machine",
             "give --file a relative path, or share the folder with: grid set --share",
         )
     sizes |= tarball.sizes_of(code)
-    in_tarball, room = tarball.fit(sizes, tarball.BYTES_MAX)
-    chosen, included, omitted = collector.choose(room, sizes)
+    in_tarball, free_bytes = tarball.fit(sizes, tarball.BYTES_MAX)
+    mentioned_files, included, omitted = collector.choose(free_bytes, sizes)
     large = dict.fromkeys(sorted(sizes.keys() - in_tarball))
-    chosen += add_libraries(collector, {*in_tarball, *chosen}, large, included, omitted, notes)
+    mentioned_files += add_libraries(
+        collector, {*in_tarball, *mentioned_files}, large, included, omitted, notes
+    )
     for group in omitted:
         if Path(group.path) in collector.argument_paths:
             large |= dict.fromkeys(inputs.expand(group.path, collector.cwd, notes))
             included.append(group)
-        elif group.is_listed and not given:
+        elif group.is_listed and not explicit_files:
             raise PackError(
                 f"the command names {auto_files.listed([group])}, "
                 "which is too large to send automatically",
@@ -432,7 +448,7 @@ def _choose(
             )
     if included:
         sent.append(auto_files.listed(included))
-    packed = dict.fromkeys([*in_tarball, *chosen])
+    packed = dict.fromkeys([*in_tarball, *mentioned_files])
     return [*packed], [path for path in large if path not in packed]
 
 
@@ -535,5 +551,5 @@ class _OwnFiles:
                 f"the commands name more than {inputs.FILES_MAX:,} input files",
                 "send the files that they share with --file",
             )
-        found = os.stat(path)
-        files[path], self.files[path] = found.st_mode & 0o777 | stat.S_IRUSR, found.st_size
+        status = os.stat(path)
+        files[path], self.files[path] = status.st_mode & 0o777 | stat.S_IRUSR, status.st_size

@@ -87,9 +87,9 @@ def check_own_folder(arrivals: Arrivals, name: str, is_pattern: bool, key: Key) 
     if len(_told) >= TOLD_MAX:
         return
     pattern = name if is_pattern else glob.escape(name)
-    found = glob.iglob(pattern, root_dir=arrivals.root, recursive=True)
+    matches = glob.iglob(pattern, root_dir=arrivals.root, recursive=True)
     # The user's modules are the only files that such a job gets.
-    missed = next((each for each in found if not each.endswith((".py", "__pycache__"))), None)
+    missed = next((each for each in matches if not each.endswith((".py", "__pycache__"))), None)
     folder = patterns.split(pattern)[0]
     if missed is not None and folder not in _told:
         _told.add(folder)

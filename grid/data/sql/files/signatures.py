@@ -96,37 +96,39 @@ def identified(file: grid.File) -> tuple[str, grid.File]:
     """
     with file.open("rb") as data:
         head = data.read(HEAD_BYTES)
-        suffix = _first(_COMPRESSED, head)
-        if suffix:
+        codec_suffix = _first(_COMPRESSED, head)
+        if codec_suffix:
             data.seek(0)
-            head = _inflated_head(file.name, data, formats.CODECS[suffix])
+            head = _inflated_head(file.name, data, formats.CODECS[codec_suffix])
     name = file.stem if formats.codec_of(file) else file.name
-    kind = _first(_READABLE, head)
-    if kind and suffix:
+    format_by_content = _first(_READABLE, head)
+    if format_by_content and codec_suffix:
         raise SqlError(f"{file.name} is compressed as a whole, which only text may be. {_UNPACK}")
-    named = formats.of_path(name, "")
+    format_by_name = formats.of_path(name, "")
     # Programs order the members of a workbook's ZIP archive as they like.
-    if not kind and named == "xlsx" and head.startswith(b"PK"):
-        kind = named
-    if not kind or not named:
-        refuse_unsupported(name, b"" if kind else head, by_suffix=kind in ("", "xlsx"))
-    if formats.CODECS.get(suffix) != formats.codec_of(file):
-        file = StoredFile(name + suffix, *file.extents)
+    if not format_by_content and format_by_name == "xlsx" and head.startswith(b"PK"):
+        format_by_content = format_by_name
+    if not format_by_content or not format_by_name:
+        refuse_unsupported(
+            name, b"" if format_by_content else head, by_suffix=format_by_content in ("", "xlsx")
+        )
+    if formats.CODECS.get(codec_suffix) != formats.codec_of(file):
+        file = StoredFile(name + codec_suffix, *file.extents)
     is_json = re.match(rb"(\xef\xbb\xbf|\xff\xfe|\xfe\xff)?[\s\x00]*[\[{]", head)
     # Many programs export delimited text under a name that ends in .xls.
-    named = "" if named == "xlsx" else named
-    return kind or named or ("json" if is_json else "csv"), file
+    format_by_name = "" if format_by_name == "xlsx" else format_by_name
+    return format_by_content or format_by_name or ("json" if is_json else "csv"), file
 
 
 def refuse_unsupported(name: str, head: bytes, by_suffix: bool = False) -> None:
     """Raise SqlError if the file `name`, which begins with `head`, is in a format that we know but
     can't read. With `by_suffix`, its name counts too.
     """
-    found = [each for each in _UNSUPPORTED if re.match(each[1], head, re.DOTALL)]
+    matches = [each for each in _UNSUPPORTED if re.match(each[1], head, re.DOTALL)]
     if by_suffix:
-        found += [each for each in _UNSUPPORTED if name.lower().endswith(tuple(each[2].split()))]
-    for what, _, _, remedy in found:
-        raise SqlError(f"{name} is {what}, which can't be read as a table. {remedy}")
+        matches += [each for each in _UNSUPPORTED if name.lower().endswith(tuple(each[2].split()))]
+    for format_name, _, _, remedy in matches:
+        raise SqlError(f"{name} is {format_name}, which can't be read as a table. {remedy}")
 
 
 def _first(patterns: dict[str, bytes], head: bytes) -> str:

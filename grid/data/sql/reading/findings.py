@@ -66,36 +66,49 @@ def explained(
     has_commas = "delim = ';'" in layouts or any(
         each.notation in (COMMA, EITHER) for each in readings.values()
     )
-    for column, known in evidence.items():
-        reading, wanted = readings[column], rules[column].kind
-        if wanted not in (None, reading.kind):
-            reason = _reason(column, known, function)
-            raise SqlError(f"the column {column} can't be {sql_type(wanted)}, because {reason}")
-        if wanted is not None or not known.is_text:
+    for column, column_evidence in evidence.items():
+        reading, declared_type = readings[column], rules[column].kind
+        if declared_type not in (None, reading.kind):
+            reason = _reason(column, column_evidence, function)
+            raise SqlError(
+                f"the column {column} can't be {sql_type(declared_type)}, because {reason}"
+            )
+        if declared_type is not None or not column_evidence.is_text:
             continue
         if reading.kind != pa.string():
-            own = [file[column] for file in files if column in file]
-            signs = has_commas or _has_other_decimals(own), "delim = ','" in layouts
+            per_file = [file[column] for file in files if column in file]
+            comma_hints = has_commas or _has_other_decimals(per_file), "delim = ','" in layouts
             doubts = itertools.chain(
                 (
                     _alone(column, file, reading, rules, function)
                     for file in files
                     if column in file
                 ),
-                (_doubt(column, each, reading, function, *signs) for each in (*own, known)),
+                (
+                    _doubt(column, each, reading, function, *comma_hints)
+                    for each in (*per_file, column_evidence)
+                ),
             )
             remarks += [Remark(next(filter(None, doubts), ""), "used", column)]
-            remarks += _merged(column, name, known, reading, function)
-        elif rules[column].is_used_as_text and (why := _kept(column, known, function)):
+            remarks += _merged(column, name, column_evidence, reading, function)
+        elif rules[column].is_used_as_text and (why := _kept(column, column_evidence, function)):
             why_text[column] = why
             remarks.append(Remark(why, "unparsed", column))
         else:
-            why = f"the column {column} is text, because {_reason(column, known, function)}"
+            why = (
+                f"the column {column} is text, because {_reason(column, column_evidence, function)}"
+            )
             why_text[column] = why
-            if known.rivals or (known.resembles_values and not known.sorts_as_text):
-                remarks.append(Remark(why, "used" if known.rivals else "compared", column))
-            if known.invisible:
-                remarks.append(Remark(_invisible(column, known.invisible), "matched", column))
+            if column_evidence.rivals or (
+                column_evidence.resembles_values and not column_evidence.sorts_as_text
+            ):
+                remarks.append(
+                    Remark(why, "used" if column_evidence.rivals else "compared", column)
+                )
+            if column_evidence.invisible:
+                remarks.append(
+                    Remark(_invisible(column, column_evidence.invisible), "matched", column)
+                )
     calls = _calls(function, name, evidence, readings, notes, options)
     remarks += [Remark(call, "described") for call in calls]
     return why_text, tuple(remark for remark in remarks if remark.text)
@@ -117,22 +130,26 @@ def of_folders(partitions: Partitions, spelled: Mapping[str, list[str]]) -> Iter
     """
     for key in filter(spelled.__contains__, partitions):
         values = {t: v for t, v in zip(spelled[key], partitions[key], strict=True) if v is not None}
-        likely = [v for v in values.values() if isinstance(v, str) and notations.resembles_value(v)]
-        if 2 * len(likely) >= len(values) and not notations.are_codes(likely):
-            moment = "TIME" if ":" in likely[0][:3] else "TIMESTAMP"
-            kind = moment if times.resembles(likely[0]) else "DOUBLE"
+        value_like = [
+            v for v in values.values() if isinstance(v, str) and notations.resembles_value(v)
+        ]
+        if 2 * len(value_like) >= len(values) and not notations.are_codes(value_like):
+            time_type = "TIME" if ":" in value_like[0][:3] else "TIMESTAMP"
+            kind = time_type if times.resembles(value_like[0]) else "DOUBLE"
             advice = (
-                f"the column {key} is text, because it comes from folders such as {key}={likely[0]}"
+                f"the column {key} is text, because it comes from folders such as {key}={value_like[0]}"
                 f". To order or compare its values, write try_cast({_as_name(key)} AS {kind})"
             )
             yield Remark(advice, "compared", key)
             # Nobody would spell such a time exactly as its folder does.
-            if kind == "TIMESTAMP" and ":" in likely[0]:
+            if kind == "TIMESTAMP" and ":" in value_like[0]:
                 yield Remark(advice, "matched", key)
-        last = {value: text for text, value in values.items()}
-        if duplicate := next((t for t, v in values.items() if type(v) is int and last[v] != t), ""):
+        last_spelling = {value: text for text, value in values.items()}
+        if duplicate := next(
+            (t for t, v in values.items() if type(v) is int and last_spelling[v] != t), ""
+        ):
             yield Remark(
-                f"the folders {key}={duplicate} and {key}={last[values[duplicate]]} were "
+                f"the folders {key}={duplicate} and {key}={last_spelling[values[duplicate]]} were "
                 "read as one number. "
                 "To tell them apart, use the column that the option filename = true adds",
                 "identified",
@@ -152,17 +169,17 @@ def _alone(
     function: str,
 ) -> str:
     """Return a sentence if the evidence of one `file` doesn't support `reading`, or else ""."""
-    known = file[column]
-    if known.rivals and columns.decided(file, rules)[column].notation != reading.notation:
+    evidence = file[column]
+    if evidence.rivals and columns.decided(file, rules)[column].notation != reading.notation:
         return (
             f"the column {column} was read as the table's other files suggest, but "
-            f"{_reason(column, known, function)}. If the files differ, give each kind its own call "
+            f"{_reason(column, evidence, function)}. If the files differ, give each kind its own call "
             "and join the calls with UNION ALL"
         )
-    if known.best == EITHER and known.example:
+    if evidence.best == EITHER and evidence.example:
         return (
             f"the column {column} has both points and commas in one file, as in "
-            f"{_quoted(known.example)}, and both were read as decimal separators. "
+            f"{_quoted(evidence.example)}, and both were read as decimal separators. "
             f"{_keep(column, function)}, and otherwise the type DOUBLE"
         )
     return ""
@@ -227,12 +244,18 @@ def _doubt(
         return ""
     if isinstance(notation, Calendar) and notation in ORDERS:
         pattern = times.pattern_of(example.text, notation.order)
-        other = "" if known.has_year_last else times.year_first(example.text, notation.order)
+        year_first_pattern = (
+            "" if known.has_year_last else times.year_first(example.text, notation.order)
+        )
         # Versions and part numbers look like this. Of such dates, only 25.12.23 is common.
         is_code = re.fullmatch(r"\d\d[-.]\d\d[-.]\d\d", example.text) and pattern != "%d.%m.%y"
-        if not other and not is_code:
+        if not year_first_pattern and not is_code:
             return ""
-        choice = f", or dateformat = {literal(other)} if the year comes first" if other else ""
+        choice = (
+            f", or dateformat = {literal(year_first_pattern)} if the year comes first"
+            if year_first_pattern
+            else ""
+        )
         return (
             f"the column {column}, with {_quoted(example)}, was read as dates. {keep}, and "
             f"otherwise dateformat = {literal(pattern)}{choice}"
@@ -280,10 +303,10 @@ def _kept(column: str, known: Evidence, function: str) -> str:
     cell = known.culprit or known.example
     if cell is None or known.is_quoted or not known.resembles_values:
         return ""
-    guessed = notations.DATES + (notations.NUMBERS if known.has_unquoted else ())
-    if not (found := notations.parsed(pa.array([cell.text]), guessed)):
+    candidates = notations.DATES + (notations.NUMBERS if known.has_unquoted else ())
+    if not (parses := notations.parsed(pa.array([cell.text]), candidates)):
         return ""
-    kind = next(iter(found.values())).type
+    kind = next(iter(parses.values())).type
     choices = literal({column: "DOUBLE" if kind == pa.int64() else sql_type(kind)})
     return (
         f"the column {column} is kept as text, such as {_quoted(cell)}, because the query "
@@ -295,14 +318,16 @@ def _kept(column: str, known: Evidence, function: str) -> str:
 def _reason(column: str, known: Evidence, function: str) -> str:
     """Return why no type fits a column, and what to do about it."""
     example, culprit = known.example, known.culprit
-    typed = f"{function}(…, types = {literal({column: 'DOUBLE'})})"
+    call_with_type = f"{function}(…, types = {literal({column: 'DOUBLE'})})"
     if known.kinds is not None and example is None:
         return "its values have different types"
     if example is None:
-        return f"it has nothing but markers such as NA. If they stand for numbers, write {typed}"
+        return f"it has nothing but markers such as NA. If they stand for numbers, write {call_with_type}"
     if known.is_quoted:
-        typed = typed.replace("DOUBLE", sql_type(next(iter((known.kinds or {}).values()))))
-        return f"its values are strings, such as {_quoted(example)}. To convert them, write {typed}"
+        call_with_type = call_with_type.replace(
+            "DOUBLE", sql_type(next(iter((known.kinds or {}).values())))
+        )
+        return f"its values are strings, such as {_quoted(example)}. To convert them, write {call_with_type}"
     if known.rivals[:1] == [POINT]:
         gap = " " if " " in example.text else ","
         return (
@@ -316,26 +341,26 @@ def _reason(column: str, known: Evidence, function: str) -> str:
         doubt = f"day and month can't be told apart in {_quoted(example)}"
         return f"{doubt}. Write {choices}"
     culprit = culprit or example
-    has = f"it has {_quoted(culprit)}"
+    finding = f"it has {_quoted(culprit)}"
     if example != culprit:
-        has += f" beside {_quoted(example)}"
+        finding += f" beside {_quoted(example)}"
     if _MONTH.fullmatch(example.text):
-        return f"{has}. {_as_months(example.text, function)}"
+        return f"{finding}. {_as_months(example.text, function)}"
     if re.fullmatch(r"[-+]?\d+", culprit.text) and not times.resembles(example.text):
-        return f"{has}, which a number would not keep as it is. For numbers, write {typed}"
+        return f"{finding}, which a number would not keep as it is. For numbers, write {call_with_type}"
     if times.resembles(culprit.text):
         formatted = f"{function}(…, dateformat = '%d/%m/%Y')"
-        return f"{has}. Correct such cells, or give their format, as in {formatted}"
+        return f"{finding}. Correct such cells, or give their format, as in {formatted}"
     if re.search(r"[%$€£¥]", culprit.text) and notations.resembles_value(culprit.text):
         has_comma = re.search(r",(\d\d?|\d{4,})(?!\d)", culprit.text)
         # Brackets mark a negative amount. They are kept, so that the cast fails on them.
-        kept = f"-0-9(){',' if has_comma else '.'}"
-        digits = f"regexp_replace({_as_name(column)}, '[^{kept}]', '', 'g')"
+        kept_chars = f"-0-9(){',' if has_comma else '.'}"
+        digits = f"regexp_replace({_as_name(column)}, '[^{kept_chars}]', '', 'g')"
         digits = f"replace({digits}, ',', '.')" if has_comma else digits
-        return f"{has}. To drop such symbols, write {digits}::DOUBLE"
+        return f"{finding}. To drop such symbols, write {digits}::DOUBLE"
     kind = "TIMESTAMP" if times.resembles(example.text) else "DOUBLE"
     cast = f"try_cast({_as_name(column)} AS {kind})"
-    remedy = f"{has}. Correct such cells, or write {cast} to make them null"
+    remedy = f"{finding}. Correct such cells, or write {cast} to make them null"
     words = [each.text for each in (culprit, example) if not re.search(r"\d", each.text)]
     if words and function == "read_csv":
         remedy += f", or read_csv(…, nullstr = {literal(shown(words[0]))})"
@@ -352,32 +377,34 @@ def _calls(
 ) -> Iterator[str]:
     """Yield the call of `function`, such as `read_csv`, that would leave nothing to guess."""
     parsed = {column: each for column, each in readings.items() if evidence[column].is_text}
-    fixed: dict[str, Any] = {}
+    explicit_options: dict[str, Any] = {}
     patterns = {
         column: each.notation.pattern or times.pattern_of(cell.text, each.notation.order)
         for column, each in parsed.items()
         if isinstance(each.notation, Calendar) and (cell := evidence[column].example)
     }
     if any(patterns.values()):
-        fixed["dateformat"] = {column: each for column, each in patterns.items() if each}
+        explicit_options["dateformat"] = {column: each for column, each in patterns.items() if each}
     # The separators hold for all columns, so they are given only if they suit all.
     numbers = [
-        known.kinds or {}
-        for known in evidence.values()
-        if any(isinstance(n, Digits) for n in known.kinds or ())
+        column_evidence.kinds or {}
+        for column_evidence in evidence.values()
+        if any(isinstance(n, Digits) for n in column_evidence.kinds or ())
     ]
     for notation, thousands in ((POINT, ","), (COMMA, ".")):
         is_used = any(each.notation == notation for each in parsed.values())
         if is_used and all(notation in kinds for kinds in numbers):
-            fixed |= {"decimal_separator": notation.decimal, "thousands": thousands}
-    fixed["types"] = {
+            explicit_options |= {"decimal_separator": notation.decimal, "thousands": thousands}
+    explicit_options["types"] = {
         column: kind for column, each in parsed.items() if (kind := sql_type(each.kind))
     }
-    fixed |= {key: value for key, value in options.items() if key not in _NOT_REPEATED}
-    rest = "".join(f", {key} = {literal(value)}" for key, value in fixed.items() if value != {})
+    explicit_options |= {key: value for key, value in options.items() if key not in _NOT_REPEATED}
+    options_text = "".join(
+        f", {key} = {literal(value)}" for key, value in explicit_options.items() if value != {}
+    )
     layouts = {note.text: note.file for note in reversed(notes) if note.kind == "layout"}
     if len(layouts) == 1:
-        yield f"the table was read as: {function}({literal(name)}, {next(iter(layouts))}{rest})"
+        yield f"the table was read as: {function}({literal(name)}, {next(iter(layouts))}{options_text})"
         return
     for layout, file in [*layouts.items()][-LAYOUTS_SHOWN:]:
-        yield f"files such as {file} were read as: {function}({literal(file)}, {layout}{rest})"
+        yield f"files such as {file} were read as: {function}({literal(file)}, {layout}{options_text})"

@@ -65,51 +65,60 @@ class Scanner:
             and sum(map(len, self._held)) < 2 * len(self._held[0])
         ):
             return
-        text, at = "".join(self._held), 0
-        while (at := _GAP.match(text, at).end()) < len(text):  # type: ignore[union-attr]
+        text, offset = "".join(self._held), 0
+        while (offset := _GAP.match(text, offset).end()) < len(text):  # type: ignore[union-attr]
             bracket = "]" if self._in_array else "["
-            if text[at] == bracket:
-                self._in_array, self.form, at = not self._in_array, "array", at + 1
+            if text[offset] == bracket:
+                self._in_array, self.form, offset = not self._in_array, "array", offset + 1
                 continue
             try:
-                row, end = self._decode(text, at)
+                row, end = self._decode(text, offset)
             except json.JSONDecodeError as error:
                 # The json module tells its errors apart only by their text.
                 is_cut = error.msg.startswith("Unterminated")
                 if not is_last and (is_cut or error.pos > len(text) - TOKEN_CHARS_MAX):
                     break
-                where, fault = error.pos, f"is not valid JSON ({error.msg.removesuffix(' at')})"
-                if is_cut or (is_last and not text[where:].strip()):
-                    where, fault = at, "begins a row that is cut off by the end of the file"
+                fault_offset, fault = (
+                    error.pos,
+                    f"is not valid JSON ({error.msg.removesuffix(' at')})",
+                )
+                if is_cut or (is_last and not text[fault_offset:].strip()):
+                    fault_offset, fault = (
+                        offset,
+                        "begins a row that is cut off by the end of the file",
+                    )
             except (RecursionError, ValueError, ArithmeticError):
-                where, fault = at, "is nested too deeply, or has a number that is too long"
+                fault_offset, fault = (
+                    offset,
+                    "is nested too deeply, or has a number that is too long",
+                )
             else:
                 if isinstance(row, dict | None):
-                    if self.form == "newline_delimited" and text.find("\n", at, end) >= 0:
+                    if self.form == "newline_delimited" and text.find("\n", offset, end) >= 0:
                         self.form = "unstructured"
                     yield row or {}
-                    at = end
+                    offset = end
                     continue
-                where, fault = at, 'has a row that is not an object such as {"a": 1}'
+                fault_offset, fault = offset, 'has a row that is not an object such as {"a": 1}'
             if not self._ignore_errors or self._in_array:
-                raise self._error(text, at, where, fault)
-            at = text.find("\n", at) + 1 or len(text)
+                raise self._error(text, offset, fault_offset, fault)
+            offset = text.find("\n", offset) + 1 or len(text)
         if is_last and self._in_array:
             raise ValueError("its array is never closed, so the file may have been cut off")
-        self.line += text.count("\n", 0, at)
-        self._held = [text[at:]] if at < len(text) else []
+        self.line += text.count("\n", 0, offset)
+        self._held = [text[offset:]] if offset < len(text) else []
 
     def _object(self, pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        found = dict(pairs)
-        if len(found) < len(pairs):
+        json_object = dict(pairs)
+        if len(json_object) < len(pairs):
             self._tell("duplicate", Counter(key for key, _ in pairs).most_common(1)[0][0])
-        return found
+        return json_object
 
     def _error(self, text: str, row: int, at: int, fault: str) -> ValueError:
-        first, line = (self.line + text.count("\n", 0, end) for end in (row, at))
+        row_line, line = (self.line + text.count("\n", 0, end) for end in (row, at))
         start = max(text.rfind("\n", 0, at) + 1, at - 40)
         excerpt = shown(text[start : at + 80].partition("\n")[0])
-        within = f", in the row that begins in line {first}," if first != line else ""
+        within = f", in the row that begins in line {row_line}," if row_line != line else ""
         remedy = "Correct it"
         if not self._in_array:
             remedy += ", or write read_json(…, ignore_errors = true) to leave out such lines"
@@ -122,26 +131,32 @@ def members(objects: Sequence[Any], names: Sequence[str] = ()) -> dict[str, list
     Keys that differ only in case are one key, unless an object has several of them. `names` fixes
     the keys of the result, if they are known.
     """
-    present = [each for each in objects if each]
-    keys = dict.fromkeys(itertools.chain.from_iterable(present))
+    records = [record for record in objects if record]
+    keys = dict.fromkeys(itertools.chain.from_iterable(records))
     spellings: dict[str, list[str]] = {}
     for key in keys:
         spellings.setdefault(folded(_encodable(key)), []).append(key)
-    groups: dict[str, list[str]] = {name: [] for name in names}
-    known = {folded(name): name for name in reversed(names)}
-    for fold, alike in spellings.items():
-        are_apart = len(alike) > 1 and any(len(each.keys() & alike) > 1 for each in present)
-        for key in alike:
-            name = key if key in groups or are_apart else known.get(fold, alike[0])
-            if name in groups or not names:
-                groups.setdefault(_encodable(name), []).append(key)
+    keys_by_column: dict[str, list[str]] = {name: [] for name in names}
+    names_by_folded = {folded(name): name for name in reversed(names)}
+    for folded_key, variants in spellings.items():
+        are_apart = len(variants) > 1 and any(
+            len(record.keys() & variants) > 1 for record in records
+        )
+        for key in variants:
+            name = (
+                key
+                if key in keys_by_column or are_apart
+                else names_by_folded.get(folded_key, variants[0])
+            )
+            if name in keys_by_column or not names:
+                keys_by_column.setdefault(_encodable(name), []).append(key)
     columns = {}
-    for name, (key, *others) in ((name, group or [name]) for name, group in groups.items()):
-        values = [each.get(key) if each else None for each in objects]
+    for name, (key, *others) in ((name, group or [name]) for name, group in keys_by_column.items()):
+        values = [record.get(key) if record else None for record in objects]
         for other in others:
             values = [
-                each.get(other, value) if each else None
-                for each, value in zip(objects, values, strict=True)
+                record.get(other, value) if record else None
+                for record, value in zip(objects, values, strict=True)
             ]
         columns[name] = values
     return columns
@@ -153,16 +168,16 @@ def array(values: list[Any], kind: Any, tell: Tell) -> Any:
     if kind is not None and not classes:
         return pa.nulls(len(values), kind)
     if kind != pa.string() and classes in ({dict}, {list}):
-        absent = pa.array([each is None for each in values])
+        null_mask = pa.array([each is None for each in values])
         if classes == {list}:
-            ends = itertools.accumulate((len(each or ()) for each in values), initial=0)
+            offsets = itertools.accumulate((len(each or ()) for each in values), initial=0)
             items = [item for each in values if each for item in each]
             inner = array(items, None if kind is None else kind.value_type, tell)
-            return pa.ListArray.from_arrays(pa.array(ends, pa.int32()), inner, mask=absent)
+            return pa.ListArray.from_arrays(pa.array(offsets, pa.int32()), inner, mask=null_mask)
         kinds = {} if kind is None else {each.name: each.type for each in kind}
-        found = members(values, [*kinds]) or {NO_MEMBER: [None] * len(values)}
-        arrays = [array(each, kinds.get(name), tell) for name, each in found.items()]
-        return pa.StructArray.from_arrays(arrays, [*found], mask=absent)
+        member_values = members(values, [*kinds]) or {NO_MEMBER: [None] * len(values)}
+        arrays = [array(each, kinds.get(name), tell) for name, each in member_values.items()]
+        return pa.StructArray.from_arrays(arrays, [*member_values], mask=null_mask)
     kind = _scalar_type(values, classes) if kind is None else kind
     if kind == pa.float64():
         for each in values if int in classes else ():

@@ -123,29 +123,29 @@ def _cursor(database: Database) -> Iterator[Any]:
         with database.connect() as connection, connection.cursor() as cursor:
             yield cursor
     except (Error, OSError, pa.ArrowInvalid) as error:
-        said = " ".join(str(error).partition("Query was")[0].rpartition("] ")[2].split())
-        said = re.sub(r"^.*?\bPGRES_\w+\]: (ERROR|FATAL): ", "", said)
+        message = " ".join(str(error).partition("Query was")[0].rpartition("] ")[2].split())
+        message = re.sub(r"^.*?\bPGRES_\w+\]: (ERROR|FATAL): ", "", message)
         # If libpq can't parse a URL, its error quotes the URL, including the password.
-        said = re.sub(r"password=[^&\s]*", "…", said)
-        how = ""
-        if "password" in said:
-            how = ". Type: grid secret NAME, and end the URL with ?secret=NAME"
+        message = re.sub(r"password=[^&\s]*", "…", message)
+        remedy = ""
+        if "password" in message:
+            remedy = ". Type: grid secret NAME, and end the URL with ?secret=NAME"
         # The drivers tell the following causes apart only in their text.
-        if "no such collation" in said:
-            how = ". Only the file's own program has it. Read the tables behind the view instead"
+        if "no such collation" in message:
+            remedy = ". Only the file's own program has it. Read the tables behind the view instead"
         if (sandbox_info := current().setup.sandbox) is not None and (
-            socket := re.search(r'on socket "(/.*?)/\.s\..*No such', said)
+            socket := re.search(r'on socket "(/.*?)/\.s\..*No such', message)
         ):
-            how = (
+            remedy = (
                 ". The sandbox hides that socket: write localhost as the host, "
                 f"or type {how_to_share(socket[1])}"
             )
         elif sandbox_info is not None and not sandbox_info.network and "://" in str(database):
-            how = (
+            remedy = (
                 ". The sandbox has no network: use grid submit --network, "
                 "or grid.connect(network=True)"
             )
-        raise SqlError(f"can't read {database}: {said.rstrip('.')}{how}") from None
+        raise SqlError(f"can't read {database}: {message.rstrip('.')}{remedy}") from None
 
 
 def store(schema: Any, batches: Any) -> grid.File:

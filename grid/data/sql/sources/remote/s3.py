@@ -37,7 +37,7 @@ def size_and_version(place: Place, url: str) -> tuple[int, str] | None:
     with _client(place, url) as (client, key):
         try:
             # The answer to a HEAD request would not say why it failed.
-            found = client.get(key, options={"range": (0, 1)}).meta
+            metadata = client.get(key, options={"range": (0, 1)}).meta
         except (FileNotFoundError, BaseError) as error:
             # The client library gives S3's error code only as a part of its text.
             if "InvalidRange" in str(error):
@@ -48,7 +48,7 @@ def size_and_version(place: Place, url: str) -> tuple[int, str] | None:
             if isinstance(error, FileNotFoundError) and "NoSuchBucket" not in str(error):
                 return None
             raise
-        return found["size"], found["e_tag"] or ""
+        return metadata["size"], metadata["e_tag"] or ""
 
 
 def _is_listable(client: Any, key: str) -> bool:
@@ -161,15 +161,22 @@ def _connect(bucket: str, endpoint: str, region: str, keys: tuple[str, ...]) -> 
 
 def _explained(error: Exception, url: str, endpoint: str, region: str, signed: bool) -> SqlError:
     """Return an error that says why a request failed, and what to do about it."""
-    said = str(error)
-    found = re.search(r"<Code>(\w+)<|status code: (\d+[\w ]*)(?!.*<Code>)", said, re.DOTALL)
-    code = (found[1] or found[2]) if found else ""
-    wanted = re.search(r"<Region>([\w-]+)<", said)
-    if code in ("NoSuchKey", "InvalidRange") or "Precondition" in said:
+    error_text = str(error)
+    code_match = re.search(
+        r"<Code>(\w+)<|status code: (\d+[\w ]*)(?!.*<Code>)", error_text, re.DOTALL
+    )
+    code = (code_match[1] or code_match[2]) if code_match else ""
+    region_match = re.search(r"<Region>([\w-]+)<", error_text)
+    if code in ("NoSuchKey", "InvalidRange") or "Precondition" in error_text:
         return failures.changed(url)
-    if code in ("AuthorizationHeaderMalformed", "InvalidRegion") or "redirect" in said.lower():
-        right = wanted[1] if wanted and wanted[1] != region else "REGION"
-        why = f"the bucket is not in the region {region}. Add ?region={right} or set AWS_REGION"
+    if (
+        code in ("AuthorizationHeaderMalformed", "InvalidRegion")
+        or "redirect" in error_text.lower()
+    ):
+        suggested_region = (
+            region_match[1] if region_match and region_match[1] != region else "REGION"
+        )
+        why = f"the bucket is not in the region {region}. Add ?region={suggested_region} or set AWS_REGION"
     elif code == "NoSuchBucket":
         why = f"{endpoint} has no bucket {_bucket(url)}"
     elif re.search("Denied|Forbidden|Unauthorized|Key|Signature|Token", code):
@@ -184,5 +191,5 @@ def _explained(error: Exception, url: str, endpoint: str, region: str, signed: b
     elif code:
         why = f"{endpoint} answered {code}"
     else:
-        why = f"{endpoint}: {failures.of_connection(said)}"
+        why = f"{endpoint}: {failures.of_connection(error_text)}"
     return SqlError(f"can't read {url}: {why}")

@@ -62,7 +62,7 @@ def open_table(name: str, given: list[Place], query: str, reader: Reader) -> Tab
     `grid.data.sql.tables.resolve`. Raises FileNotFoundError if a place has no objects, and SqlError
     if the table can't be read.
     """
-    found: list[listing.Found] = []
+    data_files: list[listing.Found] = []
     with tagged(objects.tags(*given)):
         for place in given:
             objects.check_machine(place)
@@ -73,23 +73,23 @@ def open_table(name: str, given: list[Place], query: str, reader: Reader) -> Tab
                 access.check_package(kind, name)
                 return _snapshot(kind, place, files, reader.takes_parts)
             if place.kind == "web":
-                found += [listing.Found(file, files.url, ()) for file in files.values()]
-            elif travel := [key for key in urls.TRAVEL if key in place.options]:
+                data_files += [listing.Found(file, files.url, ()) for file in files.values()]
+            elif time_travel := [key for key in urls.TRAVEL if key in place.options]:
                 raise SqlError(
                     f"{place.path} is not the folder of a Delta or Iceberg table, "
-                    f"so it has no {travel[0]}"
+                    f"so it has no {time_travel[0]}"
                 )
             else:
-                found += listing.data_among(place.path, files.pattern, [*files.values()])
-        return of_files(name, found, query, reader)
+                data_files += listing.data_among(place.path, files.pattern, [*files.values()])
+        return of_files(name, data_files, query, reader)
 
 
 def _snapshot(kind: str, place: Place, files: Folder, takes_parts: bool) -> Table:
     """Return the version of a Delta or Iceberg table that `place` names."""
     url, _, query = place.path.partition("?")
     options = place.options | urls.options_of(query.split("&"))
-    travel = {key: options[key] for key in urls.TRAVEL if key in options}
-    lake = checked_lake(Place(kind, files.url, url[len(files.url) :].strip("/"), travel))
+    time_travel = {key: options[key] for key in urls.TRAVEL if key in options}
+    lake = checked_lake(Place(kind, files.url, url[len(files.url) :].strip("/"), time_travel))
     try:
         if kind == "delta":
             return delta.snapshot(lake, files)
@@ -105,13 +105,13 @@ def _snapshot(kind: str, place: Place, files: Folder, takes_parts: bool) -> Tabl
 
 
 def _file(place: Place, url: str) -> grid.File:
-    found = s3.size_and_version(place, url) if place.kind == "s3" else web.look_up(place, url)
-    if found is None:
+    answer = s3.size_and_version(place, url) if place.kind == "s3" else web.look_up(place, url)
+    if answer is None:
         raise FileNotFoundError(f"no object matches {url}")
     return (
-        found
-        if isinstance(found, grid.File)
-        else Object(place, url, found[1], objects.tags(place)).file(found[0])
+        answer
+        if isinstance(answer, grid.File)
+        else Object(place, url, answer[1], objects.tags(place)).file(answer[0])
     )
 
 
@@ -120,8 +120,8 @@ def _list_bucket(place: Place) -> tuple[str, Folder]:
 
     The URL is tried as an object, as a folder and as a pattern, since `a[1]` could be any of them.
     """
-    named = _METADATA.fullmatch(place.path)
-    files = Folder(place, url := named[1] if named else place.path.rstrip("/"))
+    metadata_match = _METADATA.fullmatch(place.path)
+    files = Folder(place, url := metadata_match[1] if metadata_match else place.path.rstrip("/"))
     if "*" not in url:
         if url.count("/") > 2 and url == place.path:
             with contextlib.suppress(FileNotFoundError):
@@ -130,7 +130,9 @@ def _list_bucket(place: Place) -> tuple[str, Folder]:
                     files[file.name] = file
                     return "files", files
         _add_matches(files, url, "**")
-        if named or any(_METADATA.fullmatch(f"/{path}") and path.count("/") == 1 for path in files):
+        if metadata_match or any(
+            _METADATA.fullmatch(f"/{path}") and path.count("/") == 1 for path in files
+        ):
             return "iceberg", files
         if any(path.startswith(_LOG) for path in files):
             return "delta", files
@@ -156,8 +158,8 @@ def _add_matches(files: Folder, folder: str, pattern: str) -> None:
 def _probe_server(place: Place) -> tuple[str, Folder]:
     """Return the kind of table at a web URL, and its file or else the files of its metadata."""
     url = place.path.partition("?")[0]
-    if named := _METADATA.fullmatch(url):
-        return "iceberg", Folder(place, named[1])
+    if metadata_match := _METADATA.fullmatch(url):
+        return "iceberg", Folder(place, metadata_match[1])
     files = Folder(place, url.rstrip("/"))
     if "*" in files.url:
         raise SqlError(
