@@ -81,7 +81,8 @@ def command_of(
                 f"{first_word} is not a file"
                 if os.path.exists(first_word)
                 else f"no such script: {first_word}",
-                f"to run the program {first_word}, type: grid submit [OPTIONS] -- {first_word} [ARGS]",
+                f"to run the program {first_word}, type: "
+                f"grid submit [OPTIONS] -- {first_word} [ARGS]",
             )
         # Packing the script reports that it is missing.
         return words

@@ -70,7 +70,10 @@ def tasks(
     for note in filter(None, (_unlisted(trace, state, rows), trace.missing_text())):
         console.say(note, "dim" if rows else "")
     if first_failure := next((row for row in rows if row.state == FAILED), None):
-        hint = f"a task's output and traceback: grid logs {short(job_id)} --task {task_name(first_failure)}"
+        hint = (
+            f"a task's output and traceback: "
+            f"grid logs {short(job_id)} --task {task_name(first_failure)}"
+        )
         if COMMANDS in trace.job.needs:
             hint = f"the commands' output: grid logs {short(job_id)}"
         console.note(f"to see {hint}")
@@ -161,11 +164,14 @@ def _unlisted(trace: JobTrace, state: str, rows: list[TaskRun]) -> str:
         limit_note = (
             f": only the first {FAILURES_MAX} are kept" if failed_count > FAILURES_MAX else ""
         )
-        return f"not listed: {failed_count - listed_count:,} of {plural(failed_count, 'failed task')}{limit_note}"
+        return (
+            f"not listed: {failed_count - listed_count:,} of "
+            f"{plural(failed_count, 'failed task')}{limit_note}"
+        )
     ended_count = failed_count + sum(stage.done for stage in job.stages)
     if ended_count <= listed_count:
         return "" if rows else "the job has not run any task"
     return (
-        f"not listed: {plural(ended_count - listed_count, 'task')}. Short tasks are only counted, and each "
-        f"machine keeps its {SLOWEST_MAX} slowest and its first {FAILURES_MAX} failures"
+        f"not listed: {plural(ended_count - listed_count, 'task')}. Short tasks are only counted, "
+        f"and each machine keeps its {SLOWEST_MAX} slowest and its first {FAILURES_MAX} failures"
     )

@@ -83,7 +83,7 @@ class Guard:
         """Build the checks, with the variables' present values as the baseline.
 
         Wrappers that `around` has already returned use the new baseline too. A change in a part
-        that the script is `sure_paths` to read is an error. If the read is only `possible_paths`, or the change
+        that the script is sure to read is an error. If the read is only possible, or the change
         is in a library's object or in hidden state, it is a warning.
         """
         names, generators = states[lost_updates.NAME]

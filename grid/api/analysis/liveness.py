@@ -257,9 +257,9 @@ def locals_of(frame: types.FrameType) -> Namespace:
     """
     frame_locals = frame.f_locals
     copy = dict(frame_locals)
-    # The frame, `frame_locals` and the argument of `getrefcount` make three references. A higher count
-    # means that the script holds the dictionary through `locals()`, in which case the dictionary
-    # must stay intact.
+    # The frame, `frame_locals` and the argument of `getrefcount` make three references. A higher
+    # count means that the script holds the dictionary through `locals()`, in which case the
+    # dictionary must stay intact.
     if type(frame_locals) is dict and sys.getrefcount(frame_locals) <= 3:
         frame_locals.clear()
     return copy

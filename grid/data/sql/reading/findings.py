@@ -137,7 +137,8 @@ def of_folders(partitions: Partitions, spelled: Mapping[str, list[str]]) -> Iter
             time_type = "TIME" if ":" in value_like[0][:3] else "TIMESTAMP"
             kind = time_type if times.resembles(value_like[0]) else "DOUBLE"
             advice = (
-                f"the column {key} is text, because it comes from folders such as {key}={value_like[0]}"
+                f"the column {key} is text, because it comes from folders such as "
+                f"{key}={value_like[0]}"
                 f". To order or compare its values, write try_cast({_as_name(key)} AS {kind})"
             )
             yield Remark(advice, "compared", key)
@@ -169,17 +170,17 @@ def _alone(
     function: str,
 ) -> str:
     """Return a sentence if the evidence of one `file` doesn't support `reading`, or else ""."""
-    evidence = file[column]
-    if evidence.rivals and columns.decided(file, rules)[column].notation != reading.notation:
+    known = file[column]
+    if known.rivals and columns.decided(file, rules)[column].notation != reading.notation:
         return (
             f"the column {column} was read as the table's other files suggest, but "
-            f"{_reason(column, evidence, function)}. If the files differ, give each kind its own call "
+            f"{_reason(column, known, function)}. If the files differ, give each kind its own call "
             "and join the calls with UNION ALL"
         )
-    if evidence.best == EITHER and evidence.example:
+    if known.best == EITHER and known.example:
         return (
             f"the column {column} has both points and commas in one file, as in "
-            f"{_quoted(evidence.example)}, and both were read as decimal separators. "
+            f"{_quoted(known.example)}, and both were read as decimal separators. "
             f"{_keep(column, function)}, and otherwise the type DOUBLE"
         )
     return ""
@@ -318,16 +319,21 @@ def _kept(column: str, known: Evidence, function: str) -> str:
 def _reason(column: str, known: Evidence, function: str) -> str:
     """Return why no type fits a column, and what to do about it."""
     example, culprit = known.example, known.culprit
-    call_with_type = f"{function}(…, types = {literal({column: 'DOUBLE'})})"
+    typed_call = f"{function}(…, types = {literal({column: 'DOUBLE'})})"
     if known.kinds is not None and example is None:
         return "its values have different types"
     if example is None:
-        return f"it has nothing but markers such as NA. If they stand for numbers, write {call_with_type}"
+        return (
+            f"it has nothing but markers such as NA. If they stand for numbers, write {typed_call}"
+        )
     if known.is_quoted:
-        call_with_type = call_with_type.replace(
+        typed_call = typed_call.replace(
             "DOUBLE", sql_type(next(iter((known.kinds or {}).values())))
         )
-        return f"its values are strings, such as {_quoted(example)}. To convert them, write {call_with_type}"
+        return (
+            f"its values are strings, such as {_quoted(example)}. "
+            f"To convert them, write {typed_call}"
+        )
     if known.rivals[:1] == [POINT]:
         gap = " " if " " in example.text else ","
         return (
@@ -347,7 +353,7 @@ def _reason(column: str, known: Evidence, function: str) -> str:
     if _MONTH.fullmatch(example.text):
         return f"{finding}. {_as_months(example.text, function)}"
     if re.fullmatch(r"[-+]?\d+", culprit.text) and not times.resembles(example.text):
-        return f"{finding}, which a number would not keep as it is. For numbers, write {call_with_type}"
+        return f"{finding}, which a number would not keep as it is. For numbers, write {typed_call}"
     if times.resembles(culprit.text):
         formatted = f"{function}(…, dateformat = '%d/%m/%Y')"
         return f"{finding}. Correct such cells, or give their format, as in {formatted}"
@@ -404,7 +410,13 @@ def _calls(
     )
     layouts = {note.text: note.file for note in reversed(notes) if note.kind == "layout"}
     if len(layouts) == 1:
-        yield f"the table was read as: {function}({literal(name)}, {next(iter(layouts))}{options_text})"
+        yield (
+            f"the table was read as: "
+            f"{function}({literal(name)}, {next(iter(layouts))}{options_text})"
+        )
         return
     for layout, file in [*layouts.items()][-LAYOUTS_SHOWN:]:
-        yield f"files such as {file} were read as: {function}({literal(file)}, {layout}{options_text})"
+        yield (
+            f"files such as {file} were read as: "
+            f"{function}({literal(file)}, {layout}{options_text})"
+        )

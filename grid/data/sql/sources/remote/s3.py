@@ -176,7 +176,10 @@ def _explained(error: Exception, url: str, endpoint: str, region: str, signed: b
         suggested_region = (
             region_match[1] if region_match and region_match[1] != region else "REGION"
         )
-        why = f"the bucket is not in the region {region}. Add ?region={suggested_region} or set AWS_REGION"
+        why = (
+            f"the bucket is not in the region {region}. "
+            f"Add ?region={suggested_region} or set AWS_REGION"
+        )
     elif code == "NoSuchBucket":
         why = f"{endpoint} has no bucket {_bucket(url)}"
     elif re.search("Denied|Forbidden|Unauthorized|Key|Signature|Token", code):
