@@ -79,6 +79,7 @@ class FileList:
 
     def __init__(self, client: Client, job: str, entries: Sequence[File]) -> None:
         self._named = [entry for entry in entries if entry.name != listing.PLACEHOLDER]
+        """The files that the reply lists directly, outside any page."""
         self._pages: list[bytes] = []
         self.names: list[str] = []
         self.size = self._name_chars = 0
@@ -245,6 +246,7 @@ def _fetch(
         )
         raise Failure("file-unavailable", message, hint, status=GRID_FAILED)
     staging.remove()
+    # `grid result --now` has copied files while the job ran. Some may not be in its final output.
     if early_files.versions and not is_early:
         if obsolete_names := sorted(
             filter(early_files.version, early_files.versions.keys() - names)
@@ -388,7 +390,10 @@ class _Download:
     def _maybe_unseen(
         self, files: Iterable[tuple[str, File]], destination: Destination, unavailable: set[str]
     ) -> Iterator[tuple[str, File]]:
-        """Yield the path and entry of each `MAYBE_UNSEEN` file that will replace a file."""
+        """Yield the path and entry of each `MAYBE_UNSEEN` file that will replace a file.
+
+        The job may have written such a file without having the user's version of it.
+        """
         for name, file in files:
             if (
                 unseen_flag(file) != MAYBE_UNSEEN
@@ -404,7 +409,11 @@ class _Download:
                 yield path, file
 
     def _stage(self, files: Iterable[tuple[str, File]], into: str, size: int) -> set[str]:
-        """Get the large blobs that are needed, and return those that no machine could provide."""
+        """Get the large blobs that are needed, and return those that no machine could provide.
+
+        `files` pairs each local name with its entry, and `size` is their total size. The `whole` of
+        an entry is the size of its blob.
+        """
         blobs: dict[str, int] = {}
         large = (each for each in files if _is_staged(each[1]))
         # A group is the files of one pack, or one file that has a blob of its own.

@@ -54,6 +54,7 @@ class LocalNames:
         self.renamed: dict[str, str] = {}
         """The substitute names, by the real path that the original name would have had."""
         self._records: dict[str, set[str]] = {}
+        """By folder, the names that the disk lists in another spelling. They go into `RECORD`."""
         self._needs_trial = functools.cache(_needs_trial)
 
     def choose(self, names: list[str]) -> list[str]:
@@ -106,6 +107,7 @@ class LocalNames:
         for entry, subpaths in subfolders.items():
             local_entry = new_paths.get(entry, entry)
             new_subpaths = self._choose_below(os.path.join(folder, local_entry), subpaths, host)
+            # If the subfolder itself was renamed, every path below it changes.
             for subpath in new_subpaths if local_entry == entry else subpaths:
                 new_paths[f"{entry}/{subpath}"] = (
                     f"{local_entry}/{new_subpaths.get(subpath, subpath)}"
@@ -122,6 +124,10 @@ class LocalNames:
                     recorded_names.add(name)
 
         def take(name: str) -> bool:
+            """Reserve `name`, and return False if the disk refuses it or it collides with
+            another.
+            """
+            # A name that exists without being listed leads to an entry with another spelling.
             is_free = name in existing_names or not os.path.lexists(f"{folder}/{name}")
             if name not in claimed_names and (
                 name in recorded_names or (is_free and _create(trial, name))

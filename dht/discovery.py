@@ -91,9 +91,12 @@ class Discovery:
         self._host, self._port = listening
         self._node = node
         self._tag = hashlib.blake2b(SERVICE.encode(), key=grid, digest_size=10).hexdigest()
+        """The hash of the grid's id, with which the names of its announcements begin."""
         self._name = f"{self._tag}-{secrets.token_hex(6)}"
         self._own: list[Interface] = []
+        """The latest result of `_own_addresses`."""
         self._found = BoundedTable[str, list[Address]](FOUND_MAX)
+        """The addresses of each announced peer, by the name of its announcement, oldest first."""
         self._new_announcement = trio.Event()
 
     async def run(self) -> None:
@@ -217,7 +220,8 @@ class Discovery:
     # ---- scanning the subnet ----
 
     async def _scan(self) -> None:
-        # A founder knows no address when it starts, so the latest contacts count too.
+        """Probe the subnet whenever this peer has no contacts, until cancelled."""
+        # A grid's first peer knows no address when it starts, so the latest contacts count too.
         last_contacts: list[Address] = []
         while True:
             await trio.sleep(ALONE_S)

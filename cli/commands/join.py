@@ -78,6 +78,7 @@ def join(flags: JoinFlags) -> None:
         raise UsageError("--slots must be at least 1", "to run no tasks here, use --no-work")
     invite = _invite_or_code(flags.words)
     code = checked_code(invite)
+    # This says when the started peer prints an invite for the next machine.
     invites = ALWAYS if console.json else IF_ALONE
     options = replace(
         flags.checked(is_service=flags.service),
@@ -135,6 +136,7 @@ def _prepare_for_invite(home: Home, invite: str, new_identity: bool) -> None:
             saved, invite_grid = read(home, identity_of(home)), Invite.decode(invite).grid
             if saved is None:
                 raise
+            # `saved` holds this machine's membership and the addresses of other members.
             if saved[0].grid == invite_grid:
                 message = "this machine is in that grid already, and its peer is running"
                 raise ControlError(error.code, message, "see: grid status") from None
@@ -154,7 +156,10 @@ def _prepare_for_invite(home: Home, invite: str, new_identity: bool) -> None:
 
 
 def _start(place: Home, options: JoinOptions, flags: JoinFlags) -> None:
-    """Run the peer as a service, in the background, or in this process."""
+    """Run the peer as a service, in the background, or in this process.
+
+    `place` is the peer's home.
+    """
     if flags.service:
         from cli.peer_process.service import install
 

@@ -119,6 +119,7 @@ class Job:
     # id must come first on stderr.
     notes: Notes = field(default_factory=list)
     option_names: Sequence[str] = ()
+    """The options of `grid submit`, used to warn if one was typed after the script."""
     command: Command | None = None
     """The command to run, or None if `script` is a Python script that runs as the job's script."""
     module: Runnable | None = None
@@ -163,6 +164,7 @@ def _job_of(flags: SubmitFlags, options: OptionValues, line: Sequence[str]) -> J
 
     # `flags.script` can't serve as the first word, because a Path drops the "./" of "./program".
     word_count = len(flags.arguments or ()) + (1 if flags.script else 0)
+    # `words` are the script or program with its arguments. The word before them may be "--".
     preceding_word, *words = line[-word_count - 1 :]
     job = Job(
         flags.script or Path(),
@@ -246,6 +248,8 @@ def _submit(job: Job, local: int | None, notify: str | None) -> int:
         try:
             client = Client.open(home.path)
         except NoPeer:
+            # A local grid ends with this command and has no earlier jobs. A member whose peer is
+            # stopped gets the error too, because the job was meant for its grid.
             if home.joined or job.detach or job.after or job.reuse is not None:
                 raise
             job.notes.append("this machine isn't on a grid: the job runs on a local grid instead")
@@ -546,6 +550,8 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
             module=job.module,
             recipient=recipient,
         )
+    # The lock lists the job's packages. These two show that it may read PostgreSQL or S3, so it
+    # gets the user's connection settings.
     if "adbc-driver-postgresql" in (submission.lock or ""):
         from grid.data.sql.sources import libpq
 
@@ -605,6 +611,7 @@ def _is_given_input(job: Job) -> bool:
 
 
 def _stdin_file(text: str, staging: Path) -> Path:
+    """Return the file that `--stdin` names. For "-", copy our own stdin into `staging` first."""
     if text != "-":
         if not Path(text).is_file():
             raise UsageError(

@@ -121,11 +121,14 @@ def job_lines(
     labels = {_fitted_label(job, width) for job in shown_jobs}
     hidden_columns = {"submitted", "by"} if width < WIDE else set()
     if hidden_columns:
-        # Ids take the place of the bars if nothing else tells the jobs apart.
+        # Ids take the place of the bars if nothing else tells the jobs apart. The bars' column
+        # has the title "".
         hidden_columns.add("" if ids or len(labels) < len(shown_jobs) else "id")
     rows = []
     for job in shown_jobs:
         id_, name = short(job.id), clean(job.name)
+        # Suggested commands use the name only if it is unique, and would not be read as the keyword
+        # "last" or as an option.
         name_or_id = name if name_counts[name] == 1 and " " not in name else id_
         name_or_id = (
             id_ if name_or_id == "last" or name_or_id.startswith("-") else shlex.quote(name_or_id)

@@ -207,6 +207,7 @@ def _machines(
     ]
     if len(rows) < height:
         return _machine_table(rows, width, height)
+    # A row is (name, machine, remark), and a remark is (text, style).
     notable = [row for row in rows if row[2][0] or row[1].id == own][: max(height // 3, 1)]
     lines = _machine_table(notable, width, height // 2)
     others = [row for row in rows if row not in notable]
@@ -221,6 +222,7 @@ def _machines(
         if line_count <= height - len(lines):
             break
     else:
+        # Even that is too long, so one line is kept for counting the omitted machines.
         line_count = max(height - len(lines) - 1, 1)
     for index in range(line_count):
         line: Line = []
@@ -316,7 +318,7 @@ def joined(*remarks: str) -> str:
 
 
 def _departure(peer: Machine) -> str:
-    """Return a remark on when a borrowed machine leaves, unless its reason for resting says so."""
+    """Say when a machine with `--until` leaves, unless its reason for being idle says so."""
     if not peer.until_s:
         return ""
     text = f"leaves by {in_words(peer.until_s, time.time())}"
@@ -363,7 +365,7 @@ def _condition(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
 def _cores(peer: Machine) -> tuple[int, int]:
     """Return the numbers of busy cores and of all cores that a machine offers.
 
-    A machine that rests offers none. While it lets its tasks finish, their cores count as offered.
+    A machine that takes no tasks offers none, but the cores of its last tasks count as offered.
     """
     return peer.slots.busy, peer.slots.total or peer.slots.busy
 

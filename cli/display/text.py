@@ -36,6 +36,7 @@ CELL_CHARS_MAX = 2_000
 another machine would make every row of the table huge.
 """
 _WORDS = re.compile(r"( *)((?:^|(?<=[: ] ))grid .*|[^ ]+)")
+"""Matches spaces (group 1), and then a word or a `grid` command that ends the line (group 2)."""
 _ESCAPES = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\-_])")
 Cells = dict[str, str | Cell]
 """A row of a table, by the titles of its columns."""
@@ -133,6 +134,7 @@ def table(titles: Sequence[str], rows: Iterable[Sequence[str | Cell]], width: in
         for index in range(len(titles))
     ]
     if width:
+        # Shrink the first column part of the way, then the last, and then the first again.
         for index, min_width in ((0, 2 * COLUMN_LEAST), (-1, COLUMN_LEAST), (0, COLUMN_LEAST)):
             excess = sum(widths) + GAP * (len(widths) - 1) - width
             widths[index] -= min(max(excess, 0), max(widths[index] - min_width, 0))

@@ -181,6 +181,7 @@ def _serve(
 async def _run(
     home: Home, options: JoinOptions, report: Report, on_event: Any
 ) -> JoinOptions | None:
+    """Run the peer once. Return the new options if it has stopped for a restart, or else None."""
     from grid.peer.peer import serve
 
     new_options = None

@@ -52,12 +52,14 @@ def with_items(program: Program, flags: SubmitFlags, line: Sequence[str], notes:
                 "for every combination of the lists, write {1} and {2} in the command"
             )
         )
+    # Each occurrence of an option on the command line takes its next value.
     order = [*(word.partition("=")[0] for word in line), *texts_by_option]
     sources = [
         (option, texts_by_option[option].pop(0)) for option in order if texts_by_option.get(option)
     ]
     lists = [read(option, text, flags) for option, text in sources]
     combinations = items.product([source_items for _, source_items in lists])
+    # As in Slurm, `--array 1-9%2` runs at most two commands at once. 0 is no limit.
     limit = max(items.split_limit(text)[1] if name == "--array" else 0 for name, text in sources)
     if any(source_items is UNWRITTEN for _, source_items in lists):
         return Command(program, UNWRITTEN.rows, limit, sources=lists)

@@ -63,6 +63,7 @@ def command_of(
             "put the pattern in quotes, as in --each '*.txt'",
         )
     is_missing = first_word and _must_be_file(first_word) and not os.path.exists(first_word)
+    # A job that this one waits for may yet build the program.
     if is_missing and flags.has_dependencies and (sources or has_dashes):
         program = programs.Program(words, is_unbuilt=True)
         return (
@@ -196,6 +197,7 @@ class BatchOutputStream(OutputStream):
         super()._show_print(event, body)
 
     def _unseen(self, name: str, offset: int, body: bytes) -> bytes:
+        """Return the part of the job's output `body` that was not shown already as a live copy."""
         self._is_live = False
         new_bytes, shown_bytes = super()._unseen(name, offset, body), self._ahead[name]
         overlap = min(len(new_bytes), len(shown_bytes))

@@ -36,5 +36,6 @@ def top() -> None:
     status, machines = snapshot.status, MachineRows(snapshot, History()).columns()
     console.lines([headline(status.peers, status.jobs)])
     for rows, columns in (by_urgency(status.jobs), JOBS), (status.peers, machines):
+        # The progress bars (the column without a title) and the load graphs are left out.
         cells = [without(columns.cells(row, CELL_CHARS_MAX), ("", "load")) for row in rows]
         console.lines([[], *table_of(cells)])

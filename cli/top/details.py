@@ -84,6 +84,7 @@ class JobPage(_Detail):
             yield Pane(id=stream)
 
     def read(self, client: Client) -> tuple[Lines, list[TaskRun], dict[str, object]]:
+        """Return the lines about the job's state, its tasks, and its output by stream."""
         job, tasks, output = self._job.id, NotableTasks([], [], []), {}
         description = client.ask(Description, "show", job=job)
         if description.state != "pending":

@@ -62,6 +62,7 @@ class Overview(Page):
         self._reader.expire()
 
     def read(self, client: Client) -> tuple[Snapshot, list[JobRow], Line]:
+        """Return the grid's state, its jobs in the order of the table, and the headline."""
         snapshot = self._reader.snapshot(client)
         status = snapshot.status
         rate = self._rate.update(status, time.monotonic())
@@ -76,6 +77,7 @@ class Overview(Page):
         status = self._snapshot.status
         self._history.add(self._snapshot.loads)
         self._jobs.show(jobs, JOBS)
+        # Machines that are not alive come first, unless they have left on purpose.
         machines = sorted(status.peers, key=lambda peer: peer.state == "alive" or bool(peer.left))
         self._machines.show(machines, MachineRows(self._snapshot, self._history).columns())
         news = [overview.news_line(item) for item in reversed(status.news)]

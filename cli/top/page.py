@@ -61,6 +61,7 @@ class Page(Screen[None]):
         super().__init__()
         self._headline = Static("asking this machine's peer", id="headline")
         self._due = threading.Event()
+        """Set this to wake the polling thread before its interval is over."""
         self._is_open = True
 
     def parts(self) -> ComposeResult:
@@ -110,6 +111,7 @@ class Page(Screen[None]):
             self._due.clear()
 
     def _arrived(self, found: Any) -> None:
+        """Display `found`, which is the result of `read` or the exception that it raised."""
         if isinstance(found, ControlError):
             line = [(f"not up to date: {found.message}; {found.hint}".rstrip("; "), "red")]
         elif isinstance(found, Exception):

@@ -111,8 +111,11 @@ class Table(Widget, can_focus=True):
         self.rows: list[Any] = []
         """The rows that match the filter, in the chosen order."""
         self._all: Sequence[Any] | None = None
+        """The unfiltered rows, or None before the first `show`."""
         self._sort, self._is_reversed = "", False
+        """`_sort` is the title of the column to sort by, or "" for the order given to `show`."""
         self._cursor = self._top = 0
+        """The indexes in `rows` of the row under the cursor, and of the first visible row."""
         self._titles: Line = []
 
     @property
@@ -122,6 +125,7 @@ class Table(Widget, can_focus=True):
 
     @property
     def _room(self) -> int:
+        """The number of rows that fit below the titles."""
         return max(self.size.height - 1, 1)
 
     def show(self, rows: Sequence[Any], columns: Columns) -> None:

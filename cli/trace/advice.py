@@ -65,6 +65,7 @@ CALL_WIDTH_MAX: Final = 80
 _OUT_OF_MEMORY: Final = re.compile(rf"^[\w.]*MemoryError\b|{kinds.OUT_OF_MEMORY}", re.MULTILINE)
 _Spans = Iterable[PlacedSpan]
 _Transfers = list[PlacedSpan]
+"""A `PlacedSpan` is a pair (lane, span)."""
 _Charges = Iterator[tuple[float, Advice]]
 """Causes of waiting, each with the seconds for which the job waited for it."""
 
@@ -125,7 +126,10 @@ class _Job:
         """The job's time without the gaps in which it had neither a leader nor a running task."""
 
     def profile(self, spans: _Spans) -> list[float]:
-        """Return the profile of spans. A merged span's activity is spread evenly over it."""
+        """Return the profile of spans. A merged span's activity is spread evenly over it.
+
+        A merged span stands for `count` short activities, which took `busy_us` in all.
+        """
         return self.profile_of(
             (*lane.period(span), span.busy_us / (span.end_us - span.start_us))
             for lane, span in spans
@@ -134,6 +138,8 @@ class _Job:
 
     def profile_of(self, periods: Iterable[tuple[float, float, float]]) -> list[float]:
         """Return the profile of periods, which each have a start, an end and a level."""
+        # `steps` has the change of level at each slice, so its running sum is the profile. A change
+        # within a slice is divided between that slice and the next.
         steps = [0.0] * (SLICES + 2)
         for start_s, end_s, level in periods:
             for at_s, step in (start_s, level), (end_s, -level):
@@ -234,6 +240,7 @@ def _has_comparison(job: _Job, row: TaskRun) -> bool:
 
     The first of several equal tasks would otherwise count as slow, and so would a job's only task.
     """
+    # Used as 0 or 1, this keeps the task itself out of the counts of finished tasks.
     is_done = row.state == kinds.DONE
     stage = next((each for each in job.trace.job.stages if each.index == row.stage), None)
     sums = [function for lane in job.trace.lanes for function in lane.lane.functions]
@@ -297,6 +304,7 @@ def _sender(lane: PlacedLane, span: Span) -> str:
     """Return the id of the machine that sent a transfer, or "" if that is not known."""
     if span.kind == kinds.UPLOAD:
         return lane.peer
+    # A transfer's `track` is an index into the lane's peers. The slice is empty if it is unknown.
     return b"".join(lane.lane.peers[span.track : span.track + 1]).hex()
 
 

@@ -898,6 +898,9 @@ class Preview(FromChild, tag=120, frozen=True):
     It asks for the next `count` recorded maps, at most, that have the function of `stage` and have
     not been replayed. `stage` has sent no `Page` yet. `Reply.text` is a msgpack list of
     `Previewed`, in base64. See `grid.api.stages.previews`.
+
+    A script is rerun (*replayed*) when another peer takes over its job. Calls that the job's log
+    has recorded then get their recorded results.
     """
 
     id: int

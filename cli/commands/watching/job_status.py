@@ -68,7 +68,10 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
 def state_lines(
     client: Client, shown: Description, explanation: Explanation, tasks: NotableTasks
 ) -> Lines:
-    """Say how far a job is and why it waits, or else how it has ended."""
+    """Say how far a job is and why it waits, or else how it has ended.
+
+    `shown` is the peer's answer to `grid show`.
+    """
     if shown.state in LIVE_STATES:
         return [*_live_lines(shown, explanation), *_warnings(tasks, shown)]
     return ending_lines(client, shown.id, shown)
@@ -104,7 +107,7 @@ def _live_lines(job: Description, explanation: Explanation) -> Iterator[Line]:
 
 def _warnings(found: NotableTasks, shown: Description) -> Iterator[Line]:
     """Yield a sentence about the slow tasks, and one about the tasks that have a second copy."""
-    # In place, a task with two runs was stopped before it began again.
+    # With --in-place, a task with two runs was stopped before it began again, so it has no copy.
     copied = [] if shown.in_place else found.copied_tasks
     for keys, remark in (
         (found.slow_tasks, "run far longer than any finished task, and may be hanging"),

@@ -1,4 +1,8 @@
-"""Implements `grid tasks`, which lists the single tasks that a job's trace has recorded."""
+"""Implements `grid tasks`, which lists the single tasks that a job's trace has recorded.
+
+The trace is the timeline of what each machine did. It has a row for each running, slow or failed
+task, and only counts the short ones.
+"""
 
 from __future__ import annotations
 
@@ -121,6 +125,8 @@ def _ask_for_errors(client: Client, trace: JobTrace) -> None:
 def task_summary(error: str) -> str:
     """Return what follows a traceback's frames, on one line. A message may have several lines."""
     last_frame = task_notes.split(error)[0].rpartition("\n  File ")
+    # `last_frame` is (earlier text, separator, last frame and message). A frame's lines are
+    # indented, so the message begins at the first line that is not.
     text = re.split(r"\n(?! )", last_frame[2], maxsplit=1)[-1] if last_frame[1] else last_frame[2]
     return fit(one_line(text), TEXT_CHARS_MAX)
 

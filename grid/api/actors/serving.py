@@ -13,6 +13,8 @@ constructor, fails the task, and the leader decides whether it runs again.
 
 For flow control, the leader gives *credit*: the number of bytes of answers that the actor may send.
 The actor runs no further call while it has exceeded its credit.
+
+A *parcel* is a pickled argument list, answer or snapshot, with the blobs that it refers to.
 """
 
 from __future__ import annotations
@@ -115,7 +117,11 @@ class _Server(open_stages.Stage):
         self._was_restored = False
         """True once a snapshot of the object has been unpickled, which proves that it can be."""
         self._unsaved_s, self._unsaved_bytes, self._save_s = 0.0, 0, 0.0
+        """The run time and the log bytes of the calls since the last snapshot, and the time that
+        making that snapshot took.
+        """
         self._stored_bytes = self._snapshot_bytes = 0
+        """The bytes in blobs of the calls since the last snapshot, and of that snapshot."""
         self._credit_bytes = self._sent_bytes = 0
         """The totals of the leader's credit, and of the answers that count against it. A leader
         of an earlier release gives no credit.
@@ -180,6 +186,8 @@ class _Server(open_stages.Stage):
                 )
                 self._stored_bytes += parcels.stored_bytes(arguments)
                 self._stored_bytes += int(ANSWER_SHARE * parcels.stored_bytes(answer))
+                # A snapshot is due if it saves enough time in a rebuild, room in the log, or room
+                # in blobs. The `SAVE_` constants give the reasons.
                 if self._can_save and (
                     self._unsaved_s > max(SAVE_AFTER_S, self._save_s / SAVE_SHARE)
                     or self._unsaved_bytes
@@ -238,6 +246,7 @@ class _Server(open_stages.Stage):
         return _REPLAYED
 
     def _add(self, answer: wire.Parcel, is_last: bool) -> None:
+        """Buffer an answer. Send the buffer if it is full, or if no call is waiting (`is_last`)."""
         with self._sending:
             self._answers.append(answer)
             self._sent_bytes += len(answer.data) + len(answer.printed)
@@ -299,12 +308,14 @@ def _pack_value(value: Any, inline_bytes_max: int) -> wire.Parcel:
 
 
 def _pack_error(error: BaseException, inline_bytes_max: int) -> wire.Parcel:
+    """Pack a method's exception, without this module's frames at the start of its traceback."""
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_globals is globals():
         trace = trace.tb_next
     BaseException.with_traceback(error, trace)
     lines = traceback.format_exception(error)
     text = "".join(lines)[-TRACEBACK_CHARS_MAX:]
+    # As in `wire.Failure`: the kind, the name of the type, the message and the traceback.
     error_fields = (
         "raised",
         type(error).__qualname__,
@@ -319,6 +330,7 @@ def _pack_error(error: BaseException, inline_bytes_max: int) -> wire.Parcel:
 
 
 def _with_text(answer: wire.Parcel, printed: bytes, inline_bytes_max: int) -> wire.Parcel:
+    """Attach a method's printed text to its answer, in a blob if the text is large."""
     blobs = answer.blobs
     if len(printed) > inline_bytes_max or printed == parcels.STORED:
         blob = bytes.fromhex(current().requests.put([printed], len(printed)))

@@ -7,6 +7,9 @@ would never see that change. `lost_updates.watched` chooses the variables to wat
 and the last task of each bundle (the tasks that a worker receives together). It compares a task's
 arguments before and after that task. The arguments and each variable have a `Budget` of their own,
 so that a large value can't crowd out the checks of a small one.
+
+A *path* says which part of a value the script reads, such as only its length (see
+`access_paths.py`). A `View` compares just those parts. A `Budget` limits the time spent on checks.
 """
 
 from __future__ import annotations
@@ -97,21 +100,26 @@ class Guard:
         self._name = getattr(function, "__name__", type(function).__name__)
         self._function = function
         self._loaded = states.get(lost_updates.LOADED, ())
+        """The job's own modules that the script has imported."""
         self._lazy_reads = states.get(lost_updates.LAZY_READS, ())
         self._lazy_modules: list[str] = []
         uses = uses_of(function, self._loaded)
         self._codes = uses.codes
         self._named = {self._name} | mentioned(uses.codes)
+        """The function's name, and all names that its code mentions."""
         self._has_warned = False
         self._arguments = {
             name: View(paths, read_attributes) for name, paths in argument_paths.items()
         }
+        """The view through which each sort of argument (see `sort_of`) is compared."""
         self._generators = [
             (uses.variables[name], _state_hash(uses.variables[name]()))
             for name in generators
             if name in uses.variables and type(uses.variables[name]()) is not LazyImport
         ]
+        """For each random number generator, its getter and the hash of its original state."""
         self._variables: dict[str, list[_Check]] = {}
+        """The checks of each watched variable, by its name."""
         for name, get_value in uses.values.items():
             with warning_on_failure():
                 checks = list(self._hidden(get_value()))
@@ -208,6 +216,7 @@ class Guard:
         return value
 
     def _of_arguments(self, item: Any) -> Iterator[_Check]:
+        """Yield the checks of one task's arguments, with their present state as the baseline."""
         yield from self._hidden(item)
         # A submitted call's item ends with a dictionary of its keyword arguments.
         match item:
@@ -260,6 +269,7 @@ class Guard:
 
 
 def _of_variable(get: Callable[[], Any], view: View) -> _Check:
+    """Return a check that warns if the value of `get()` changes in the parts that `view` covers."""
     changed, first = view.watch(get), get()
     if is_iterator(first):
         # A task is allowed to replace the script's iterator with a new one of its own.

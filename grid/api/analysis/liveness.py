@@ -67,9 +67,13 @@ Position: TypeAlias = tuple[int, int]
 """A line and a column in a source file."""
 Span: TypeAlias = tuple[Position, Position]
 Reads: TypeAlias = dict[str, set[Path]]
+"""The access paths of each name: `x` for a global, `x@` for a local, `.x` for an attribute, and
+`[x` for the key "x".
+"""
 _Key: TypeAlias = tuple[str, int, str]
 """The file, the first line and the name of a scope."""
 _Frame: TypeAlias = tuple[_Key, Position, types.FrameType, dict[str, Any]]
+"""An active frame's scope, the end of its current call, the frame itself, and its locals."""
 
 
 class Later:
@@ -114,6 +118,7 @@ class Later:
                 for name in namespace
             }
             self._add(namespace, paths)
+            # Only the innermost frame has sure reads.
             if (key, position) == next(iter(by_frame), None) and not self.sure:
                 values = frame.f_globals | namespace
                 self.sure = [(name, values.get(name), each) for name, each in sure.items()]
@@ -124,6 +129,9 @@ class Later:
         return [(value, set().union(*map(summary, paths))) for value, paths in self.roots]
 
     def _add(self, variables: Namespace, reads: Reads) -> None:
+        """Add to `roots` the variables that are read, and the read attributes of the user's
+        objects.
+        """
         for name, value in variables.items():
             if paths := reads.get(name):
                 self.roots.append((value, paths))
@@ -165,6 +173,7 @@ def _user_frames() -> Iterator[_Frame]:
         ]
     for top in tops:
         frame: types.FrameType | None = top
+        # The file, position and locals of the previous user frame, if it is a comprehension's.
         comprehension: tuple[str, Position, Namespace] | None = None
         while frame is not None:
             code = frame.f_code
@@ -228,6 +237,7 @@ def _names_read(
     found, pending, overwritten = _Found({}, {}, {}, {}), [*known], set()
     for key, position in active:
         for scope in (scope for other, scope in scopes if other == key and key not in tasks):
+            # This is the innermost function, the only one that is known to continue next.
             if not found.by_frame:
                 found.sure.update(scope.sure_after(position, set(unvisited_scopes)))
                 overwritten = scope.overwritten_after(position)
@@ -243,6 +253,7 @@ def _names_read(
         found.names.setdefault(name, set()).update(path if is_call else summary(path))
         if name[0] == "." and path != (STORED,):
             found.names.setdefault(name[1:], set()).add(CALLED if is_call else ATTRIBUTE)
+        # Turning a value into text calls these two methods without naming them.
         for callee in (name.strip("."), *(("__repr__", "__str__") if TEXT in path else ())):
             for scope in unvisited_scopes.pop(callee, ()):
                 pending += [read[:2] for read in scope.reads if read[0] not in overwritten]
@@ -304,6 +315,7 @@ class _Scope:
                     self._bindings.append((name, position, end_of(part)))
                 else:
                     reads += [(name, path, position) for path in access_paths]
+        # A name that both arms of an `if` assign counts as assigned by the whole statement.
         for child in pending:
             if isinstance(child, ast.If):
                 in_both = self._bound(child.body) & self._bound(child.orelse)
@@ -317,6 +329,7 @@ class _Scope:
         """The name, the access path and the position of each read, in the order of the source."""
 
     def _bound(self, block: list[ast.stmt]) -> set[str]:
+        """Return the names that are assigned within `block`."""
         span = _span(block)
         return {name for name, at, _ in self._bindings if _within(at, span)}
 
@@ -362,6 +375,7 @@ class _Scope:
 
     def sure_after(self, place: Position, functions: set[str]) -> Reads:
         """Return the sure reads after `place`. `functions` names the user's functions."""
+        # Certainty ends at the next branch, jump, mention of a user's function, or `return`.
         ends = [start for (start, _), _ in self._branches] + self._jumps
         ends += [position for name, _, position in self.reads if name.strip(".@") in functions]
         ends += [position for name, position, _ in self._bindings if name == _EVERY_NAME]

@@ -161,6 +161,7 @@ def _generators(uses: Uses) -> tuple[str, ...]:
 def _watched(
     function: Any, given: Args, may_refuse: bool, expects_copies: bool, uses: Uses
 ) -> dict[str, Any]:
+    """Build the entries for `watched`, which turns a failure of this analysis into a warning."""
     values = {
         name: value
         for name, get in uses.values.items()
@@ -187,6 +188,7 @@ def _watched(
         )
     if os.environ.get(SETTING) == "0":
         return {NAME: ((), generators)} if generators else {}
+    # Finding the script's later reads means parsing its source, so that is done only on demand.
     later = functools.cache(partial(_later, uses))
     reseeded = {id(uses.variables[name]()) for name in generators}
     marks = hidden_state.marks(
@@ -269,6 +271,7 @@ def _read_later(
     # Changing a numpy view also changes the array that it is based on.
     bases = {id(item): item.base for item in items if type(item).__module__ == "numpy"}
     targets = [*values.values(), *items, *bases.values()]
+    # The script may reach an object under another name, so reads are also matched by identity.
     paths_by_id: dict[int, set[Path]] = {id(each): set() for each in targets if _is_mutable(each)}
     for value, paths in later().roots:
         for path in paths:
@@ -279,6 +282,7 @@ def _read_later(
     )
     variables, arguments = {}, _Reads()
     for name, value in sorted(values.items()):
+        # `uses.py` appends ' to tell equal names apart, and `liveness.py` appends @ to locals.
         paths = paths_by_name.get(name.rstrip("'"), set()) | paths_by_id.get(id(value), set())
         paths |= paths_by_name.get(f"{name}@", set()) if name in closure_names else set()
         # The attributes of the user's objects are watched one by one, unless all are read at once.
@@ -332,7 +336,11 @@ def distinct(value: Any, paths: set[Path]) -> list[Path]:
 
 
 def _sure(uses: Uses, variables: Iterable[str], later: Later) -> _Reads:
-    """Return the variables whose change can be a certain loss, each with the path to compare."""
+    """Return the variables whose change can be a certain loss, each with the path to compare.
+
+    Printing a value reveals a change of its text. Counting it, or iterating over a list, is sure to
+    reveal only a change of its length.
+    """
     sure_paths: _Reads = {}
     for name, value, paths in later.sure:
         if name in variables and uses.values[name]() is value and not is_cache(name, value):

@@ -51,10 +51,13 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
     # Adapt the merging of files, `--reuse` and the placement of tasks to shell commands. A conflict
     # is collected instead of raised, so that it fails only its own command.
     conflicts: list[str] = []
+    # `arrivals` merges the files that come with tasks' results into this process's folder.
     arrivals = folder.current.copy.arrivals
     own_files = OwnFiles(lines, arrivals.root)
     arrivals.conflicts, arrivals.inputs = conflicts, own_files.names
     arrivals.check_miss, arrivals.siblings.is_log = own_files.check_miss, own_files.is_log
+    # With `--reuse`, the judge decides which earlier results to keep. It gets two functions: one
+    # returns a command's item, and the other says whether a result is a failure.
     if (judge := current().judge) is not None:
         judge.commands = partial(_item, judge.book), lambda result: result.ended.status != 0
     input_reads.paths_in = _own_files
@@ -125,4 +128,5 @@ def _quoted(text: str) -> str:
     """Return `text` on one line, in a form that bash reads as the same bytes."""
     if text.isprintable() and "'" not in text:
         return shlex.quote(text)
+    # The added double quote makes `repr` use single quotes, and escape those in the text.
     return "$'" + repr(os.fsencode(text) + b'"')[2:-2] + "'"

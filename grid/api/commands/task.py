@@ -98,6 +98,7 @@ def run(settings: plan.Settings, line: str) -> Result:
                 os.rmdir(folder)
     if ended.status:
         why = ended.why or f"exit status {ended.status}"
+        # `task` is (stage, index, attempt), and the first attempt is 0.
         if current().task[2] < settings.retries:
             raise GridError(why)
         current().trace_failure(why)

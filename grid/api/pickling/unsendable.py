@@ -118,6 +118,7 @@ def add_note(error: BaseException, text: str) -> None:
 
 
 def _culprit(chain: list[_Step], error: BaseException, remedy: str = ADVICE) -> str:
+    """Describe the last object of `chain`, why it can't be pickled, and what to do."""
     place, value = chain[-1]
     if isinstance(value, Future):
         return f"{place}, which is a future: {FUTURE_ADVICE}"

@@ -108,7 +108,9 @@ class Describer:
         self._has_temporary_files = has_temporary_files
         self._looking = _Budget(math.inf if is_reusing else LOOKING_S, LOOKING_SHARE)
         self._large = _Budget(math.inf if is_reusing else LARGE_S, LARGE_SHARE)
+        """The budgets for looking for temporary files, and for outlining large functions."""
         self._last: tuple[bytes, Described] | None = None
+        """The latest function's pickle and its description."""
 
     def describe(self, data: bytes, states: States) -> Described | None:
         """Describe a function. `data` is its pickle, wrapped with the process's `states`.
@@ -125,6 +127,9 @@ class Describer:
         return description
 
     def _outlined(self, data: bytes, states: States) -> Described | None:
+        """Return the result of `_describe`, from the cache if possible, or None if time has run
+        out.
+        """
         if (last := self._last) is not None and last[0] == data:
             return last[1]
         description: Described | None
@@ -140,6 +145,7 @@ class Describer:
 def _describe(data: bytes, states: States) -> Described:
     """Compute the key of the function in `data`, which is sent with the process's `states`."""
     steps = [Step(*fields) for fields in states.get("setups", ())]
+    # `unwrap` returns the pickles of the process's states and of the function itself.
     outlines = [_outline(unwrap(data)[1]), _outline(states.get("modules"))]
     packed_settings = [states.get("process")]
     for step in steps:
@@ -194,6 +200,7 @@ _cached = functools.lru_cache(64)(Outline)
 
 @functools.lru_cache(1)
 def _script(pickled: bytes) -> bytes:
+    """Return `Key.script`, given the pickle of the script's definitions and globals."""
     rest = Rest(*pickle.loads(pickled))
     names = repr((rest.imported, rest.submodules, [*rest.values], [*rest.missing]))
     return digest(names.encode(), _definitions(rest.definitions), *rest.values.values())

@@ -196,6 +196,7 @@ class Modules:
         self.changes_compiled = False
         """True once `capture` has found a change in a compiled module."""
         self._imported: dict[str, _Imported] = {}
+        """The snapshot taken at each import, by owner: a module's name or "module:Class"."""
         self._early: set[str] = set()
         """The modules that were imported before `grid`. Their snapshots may include changes."""
         self._last: tuple[bytes | None, list[_Imported]] = None, []
@@ -307,6 +308,7 @@ class Modules:
         return constants
 
     def _pickle(self, changes: Changes, sources: dict[str, bytes]) -> bytes | None:
+        """Pickle the changes and the sources, leaving out with a warning what can't be pickled."""
         if not changes and not sources:
             return None
         from grid.api.pickling.own_variables import to_send

@@ -132,6 +132,8 @@ def pack_command(
     # A single command gets real copies of its large files, in place of read-only links.
     linked, copied = (large, []) if has_items else ([], [*map(os.path.relpath, large)])
     sizes = tarball.sizes_of(in_tarball + large)
+    # The whole tarball is sent again after any change, so bulk data goes into packs even if it
+    # fits.
     bulky = inputs.bulky(sizes, cwd) - {*map(str, code_files)}
     linked += [path for path in in_tarball if path in bulky]
     in_tarball = [path for path in in_tarball if path not in bulky]
@@ -332,6 +334,9 @@ def _collect(
     """Give the collector all text that may name shared files, which is the text that is fixed.
 
     Return the texts of the command's shell scripts.
+
+    The collector finds the files that a text mentions. `varies` is true for a word with a
+    placeholder, which differs among the items.
     """
     program = command.program
     scripts = [*shells.scripts(program.words)]
@@ -345,6 +350,7 @@ def _collect(
         scripts.append(Path(program.file).read_text("utf-8", "replace").replace("\0", ""))
     for script in scripts:
         text = EXPANSION.sub(UNKNOWN, script)
+        # Only a Slurm script has `adjust`.
         text = placeholders.without_outputs(text) if command.adjust else text
         for word in dict.fromkeys(placeholders.paths_in(text)):
             if varies(word):
@@ -543,6 +549,9 @@ class _OwnFiles:
         return call._replace(files=files, folders=[*folders])
 
     def _add(self, path: str, files: dict[str, int]) -> None:
+        """Record an own file's mode in `files` and its size in `self.files`, unless it is
+        shared.
+        """
         if os.path.normpath(os.path.join(self._cwd, path)) in self.shared:
             return
         self._count += 1

@@ -31,6 +31,7 @@ TOLD_MAX: Final = 5
 """The number of files about which a connected process warns."""
 
 _told: set[str] = set()
+"""The folders about which `check_own_folder` has warned."""
 
 
 def in_vain() -> Iterator[Read]:
@@ -40,6 +41,7 @@ def in_vain() -> Iterator[Read]:
     only if there was an attempt to read it.
     """
     for kind, path in list(opens.seen):
+        # SOUGHT is a failed look-up, and UNREAD a failed attempt to read.
         if kind == open_log.SOUGHT:
             if (open_log.REMOVED, path) not in opens.seen and not exists(path):
                 yield Read(Reading.MISSED, path)
@@ -65,7 +67,10 @@ def to_report(reads: Iterable[Read], sent: set[Read]) -> list[Read]:
 
 
 def receive(reads: Iterable[Read], key: Key, arrivals: Arrivals) -> None:
-    """Check the reads of the task at position `key`. Call this before its changes are applied."""
+    """Check the reads of the task at position `key`. Call this before its changes are applied.
+
+    `arrivals` merges tasks' files into the caller's folder. Paths outside that folder are ignored.
+    """
     for kind, text in reads:
         name = text.removeprefix(arrivals.below)
         is_inside = text.startswith(arrivals.below) and ".." not in name.split("/")

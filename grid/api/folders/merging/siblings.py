@@ -5,6 +5,9 @@ folder as it was when the task was submitted. Tasks that share a journal, or tha
 output, therefore compute something else without any error. Only the caller can notice that. Each
 result tells it which files the task has read, missed or listed (see `lookups.py`), and which it has
 changed. Results arrive in any order, so the check is made for whichever of the two comes second.
+
+A *call* is one map or submit. A task's `Key` is (the call's number, the task's index in it). Uses
+are recorded under a *place*: a file's name, a folder's name with a final slash, or `ANY_FILE`.
 """
 
 from __future__ import annotations
@@ -61,6 +64,7 @@ class _Uses:
 
     def add(self, place: str, use: _Use) -> None:
         bucket = self._bucket(place)
+        # An earlier use with the same key and name is replaced.
         uses = [each for each in bucket.pop(place, ()) if each[:2] != use[:2]]
         bucket[place] = [*uses[1 - USES_MAX :], tuple(use)]
         if len(bucket) > BUCKET_NAMES_MAX:
@@ -83,6 +87,7 @@ class Siblings:
         self._writers = _Uses()
         """The keys of both tables are files' names, and folders' names with a final slash."""
         self._told: set[str] = set()
+        """The places that have had their warning."""
         self._is_incomplete = False
         self.is_log: Callable[[str, Key], bool] = lambda name, key: False
         """A function that returns True if the grid itself has written a file for a task."""
@@ -105,6 +110,8 @@ class Siblings:
                 f"map write, such as {self._shown(name)!r}: read such files only in a later call"
             )
         writer = _Use(key, name, next(calls))
+        # A new file concerns the tasks that listed its folder. A change to an existing file
+        # concerns those that may have read any file.
         group = f"{os.path.dirname(name)}/" if is_new else ANY_FILE
         for place in (name, group):
             self._writers.add(place, writer)

@@ -108,6 +108,8 @@ def identified(file: grid.File) -> tuple[str, grid.File]:
     # Programs order the members of a workbook's ZIP archive as they like.
     if not format_by_content and format_by_name == "xlsx" and head.startswith(b"PK"):
         format_by_content = format_by_name
+    # Unless both the content and the name are of a readable format, the file may be one to refuse.
+    # Word documents begin like workbooks, so only the suffix tells them apart.
     if not format_by_content or not format_by_name:
         refuse_unsupported(
             name, b"" if format_by_content else head, by_suffix=format_by_content in ("", "xlsx")
@@ -132,6 +134,7 @@ def refuse_unsupported(name: str, head: bytes, by_suffix: bool = False) -> None:
 
 
 def _first(patterns: dict[str, bytes], head: bytes) -> str:
+    """Return the key of the first pattern that matches `head`, or ""."""
     return next((key for key, each in patterns.items() if re.match(each, head, re.DOTALL)), "")
 
 

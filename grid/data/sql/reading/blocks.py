@@ -1,4 +1,7 @@
-"""Picks the reader for a chunk's format, and explains why a file can't be read."""
+"""Picks the reader for a chunk's format, and explains why a file can't be read.
+
+A chunk is the part of a file that is read in one go. A `Note` is a reader's remark about the file.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,8 @@ def read(chunk: Chunk, schema: Any) -> Iterator[Any]:
             if isinstance(block, Note):
                 yield block
                 continue
-            # People add totals and headers to what they edit, but programs write the other formats.
+            # `ends` keeps the first and last rows, to warn of totals and headers among them. People
+            # add those to CSV and Excel files, whereas programs write the other formats.
             if chunk.kind not in ("json", "arrow") and len(block):
                 ends = foreign_rows.ends(ends, block)
             for key, value in chunk.constants.items():

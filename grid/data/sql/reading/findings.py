@@ -7,6 +7,12 @@ The input comes from `columns.py`: a column's `Evidence` says which types and no
 cells, and its `Reading` is the one that was chosen. A `Note` is a reader's warning about one file.
 The output consists of `Remark`s, which are sentences about the whole table. Throughout, `function`
 is the SQL function to recommend, such as "read_csv".
+
+A *notation* is a way to write numbers or dates: `POINT` reads 1,234.5, `COMMA` reads 1.234,5, and
+`EITHER` takes both signs as decimal separators. `known` is always a column's `Evidence`. Its
+`rivals` are notations that fit equally well but give different values, and its `culprit` is the
+cell that ruled out the last notation. The second argument of a `Remark`, such as "compared", says
+what a query must do with the column for the remark to be printed.
 """
 
 from __future__ import annotations
@@ -77,6 +83,7 @@ def explained(
             continue
         if reading.kind != pa.string():
             per_file = [file[column] for file in files if column in file]
+            # These are the last two arguments of `_doubt`. Only the first doubt is reported.
             comma_hints = has_commas or _has_other_decimals(per_file), "delim = ','" in layouts
             doubts = itertools.chain(
                 (
@@ -133,6 +140,7 @@ def of_folders(partitions: Partitions, spelled: Mapping[str, list[str]]) -> Iter
         value_like = [
             v for v in values.values() if isinstance(v, str) and notations.resembles_value(v)
         ]
+        # At least half look like numbers or dates. Codes of one length sort correctly as text.
         if 2 * len(value_like) >= len(values) and not notations.are_codes(value_like):
             time_type = "TIME" if ":" in value_like[0][:3] else "TIMESTAMP"
             kind = time_type if times.resembles(value_like[0]) else "DOUBLE"
@@ -145,6 +153,7 @@ def of_folders(partitions: Partitions, spelled: Mapping[str, list[str]]) -> Iter
             # Nobody would spell such a time exactly as its folder does.
             if kind == "TIMESTAMP" and ":" in value_like[0]:
                 yield Remark(advice, "matched", key)
+        # Two spellings, such as month=1 and month=01, may have become the same integer.
         last_spelling = {value: text for text, value in values.items()}
         if duplicate := next(
             (t for t, v in values.items() if type(v) is int and last_spelling[v] != t), ""

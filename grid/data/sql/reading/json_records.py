@@ -44,6 +44,7 @@ class Scanner:
         self.form = "newline_delimited"
         """The shape of the text so far, as the option `format` calls it."""
         self._held: list[str] = []
+        """The text that is not parsed yet: the start of an incomplete row, and the later pieces."""
         self._in_array, self._tell, self._ignore_errors = False, tell, ignore_errors
         self._decode = json.JSONDecoder(
             object_pairs_hook=self._object, parse_float=Decimal, parse_constant=Decimal
@@ -115,6 +116,9 @@ class Scanner:
         return json_object
 
     def _error(self, text: str, row: int, at: int, fault: str) -> ValueError:
+        """Describe a fault at the offset `at` of `text`, in the row that begins at the offset
+        `row`.
+        """
         row_line, line = (self.line + text.count("\n", 0, end) for end in (row, at))
         start = max(text.rfind("\n", 0, at) + 1, at - 40)
         excerpt = shown(text[start : at + 80].partition("\n")[0])
@@ -130,6 +134,8 @@ def members(objects: Sequence[Any], names: Sequence[str] = ()) -> dict[str, list
 
     Keys that differ only in case are one key, unless an object has several of them. `names` fixes
     the keys of the result, if they are known.
+
+    For example, `[{"a": 1}, None, {"A": 2}]` gives `{"a": [1, None, 2]}`.
     """
     records = [record for record in objects if record]
     keys = dict.fromkeys(itertools.chain.from_iterable(records))

@@ -176,6 +176,7 @@ def read_table(database: Database, statement: Statement) -> list[grid.File]:
             _as_utf8(batch.rename_columns(schema.names), not_utf8).cast(schema)
             for batch in database.batches(cursor, statement)
         )
+        # Each file takes further batches from the same iterator, so the loop runs once per file.
         files = [store(schema, _one_file(itertools.chain([first], batches))) for first in batches]
     for name, cell in not_utf8.items():
         warn(

@@ -1,8 +1,10 @@
-"""Finds the files of a table at an `s3://` or `https://` URL, and tells lake tables from others.
+"""Finds the files of a table at an `s3://` or `https://` URL, and recognises its format.
 
 In S3, a URL names an object, a folder or a pattern, and the folder's listing shows whether it is a
-Delta or Iceberg table. A web server has no listings. A lake table there is recognised by the files
+Delta or Iceberg table. A web server has no listings. Such a table there is recognised by the files
 that have fixed names, and its other files are looked up when its metadata mentions them.
+
+A `Place` is a location that the user has named, with its options, such as the secret to use.
 """
 
 from __future__ import annotations
@@ -105,6 +107,7 @@ def _snapshot(kind: str, place: Place, files: Folder, takes_parts: bool) -> Tabl
 
 
 def _file(place: Place, url: str) -> grid.File:
+    """Look up the file at `url`. The server's answer is (size, version), a whole file, or None."""
     answer = s3.size_and_version(place, url) if place.kind == "s3" else web.look_up(place, url)
     if answer is None:
         raise FileNotFoundError(f"no object matches {url}")
@@ -123,6 +126,7 @@ def _list_bucket(place: Place) -> tuple[str, Folder]:
     metadata_match = _METADATA.fullmatch(place.path)
     files = Folder(place, url := metadata_match[1] if metadata_match else place.path.rstrip("/"))
     if "*" not in url:
+        # A bare bucket, a URL with a final slash and Iceberg metadata are not single data files.
         if url.count("/") > 2 and url == place.path:
             with contextlib.suppress(FileNotFoundError):
                 # Some programs mark a folder with an empty object.
@@ -215,6 +219,7 @@ def _add_series(files: Folder, template: str, start: int) -> bool:
         return False
     with contextlib.suppress(KeyError):
         for number in range(start, start + OBJECTS_MAX):
+            # The look-up adds the file (see `Folder.__missing__`).
             files[template.format(number)]
         raise SqlError(
             f"{files.url} has over {OBJECTS_MAX:,} versions. "
