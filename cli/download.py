@@ -119,7 +119,10 @@ class FileList:
 def damaged(why: object) -> Failure:
     """Return the error for a list of files that can't be read."""
     return Failure(
-        "output", f"the job's list of files is damaged: {clean(str(why))}", status=GRID_FAILED
+        "output",
+        f"the job's list of files is damaged: {clean(str(why))}",
+        "submit the job again. If that happens again, report it as a bug of peergrid",
+        status=GRID_FAILED,
     )
 
 
@@ -253,7 +256,7 @@ def _fetch(
         ):
             console.warn(
                 f"the job's output lacks {listed(list(map(clean, obsolete_names)))}. "
-                "The copies from --now are still there"
+                "The copies from --now are still there: delete them if you don't need them"
             )
         early_files.remove()
     if startup and not refused:

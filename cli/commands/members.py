@@ -76,9 +76,9 @@ def invite(
     On that machine, type: grid join -d - <<<INVITE
     """
     if list_ and revoke is not None:
-        raise UsageError("--list and --revoke can't be used together")
+        raise UsageError("--list and --revoke can't be used together", "choose one of them")
     if short_ and (list_ or revoke is not None):
-        raise UsageError("--short can't be used with --list or --revoke")
+        raise UsageError("--short can't be used with --list or --revoke", "choose one of them")
     if short_:
         _invite_short(uses, expires, role, same_owner)
     elif list_:

@@ -194,7 +194,10 @@ def checked_until(text: str | None, service: bool) -> float | None:
     if text is None or text == OFF:
         return None
     if service:
-        raise UsageError("--until can't be used with --service, which would start the peer again")
+        raise UsageError(
+            "--until can't be used with --service, which would start the peer again",
+            "use -d in place of --service, or leave out --until",
+        )
     return parse_end(text, time.time(), "--until")
 
 

@@ -115,7 +115,7 @@ class Page(Screen[None]):
         if isinstance(found, ControlError):
             line = [(f"not up to date: {found.message}; {found.hint}".rstrip("; "), "red")]
         elif isinstance(found, Exception):
-            line = [(f"not up to date: {found!r}", "red")]
+            line = [(f"not up to date: {found!r}; if this lasts, report it as a bug", "red")]
         else:
             line = self.show(found)
         self._headline.update(as_text([line]), layout=False)

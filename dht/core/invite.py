@@ -246,7 +246,7 @@ def check_grant(
     if grant.expires_s <= now_s:
         raise MembershipError("the invite expired: ask for a new one")
     if grant.owner and len(grant.owner) != 20:
-        raise MembershipError("the invite does not name a valid owner")
+        raise MembershipError("the invite does not name a valid owner: ask for a new one")
     check_roles(
         grant.roles, Role(inviter.roles), grant.owner or inviter.owner, grant.key, inviter.owner
     )
@@ -254,4 +254,6 @@ def check_grant(
     try:
         verify(inviter.key, GRANT_DOMAIN, payload, grant.signature)
     except BadSignature:
-        raise MembershipError("the invite's terms are forged or damaged") from None
+        raise MembershipError(
+            "the invite's terms are forged or damaged: ask for a new one"
+        ) from None

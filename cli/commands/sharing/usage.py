@@ -51,10 +51,16 @@ def _missing(machines: Sequence[Uncounted]) -> list[str]:
     groups: dict[str, list[str]] = {}
     for machine in machines:
         if machine.reason == "outdated":
-            text = "the hours of {} are missing, because an earlier release doesn't count them"
+            text = (
+                "the hours of {} are missing, because an earlier release doesn't count them. "
+                "To count future hours, upgrade peergrid there"
+            )
         elif machine.counted_until_s is None:
-            text = "{} didn't answer, so any hours there are missing"
+            text = "{} didn't answer, so any hours there are missing. To see why: grid status"
         else:
-            text = "{} didn't answer, so the hours there count as they were last reported"
+            text = (
+                "{} didn't answer, so the hours there count as they were last reported. "
+                "To see why: grid status"
+            )
         groups.setdefault(text, []).append(clean(machine.name))
     return [text.format(listed(names, 8)) for text, names in groups.items()]

@@ -62,7 +62,7 @@ def explain(function: Any, error: Exception) -> str:
     """
     chain = _search(function, "")
     if not chain:
-        return f"something it uses can't be pickled: {error}"
+        return f"something it uses can't be pickled: {error}. Create that object in the task"
     code_types = types.FunctionType | type
     code_indexes = [
         index for index, (_, part) in enumerate(chain[:-1]) if issubclass(type(part), code_types)

@@ -148,4 +148,6 @@ def _inflated_head(name: str, data: IO[bytes], codec: str) -> Any:
             raise SqlError(
                 f"{name} was made with zstd --long. To read it, type: pip install backports.zstd"
             ) from None
-        raise SqlError(f"can't read {name}, a damaged {codec} file: {error}") from None
+        raise SqlError(
+            f"can't read {name}, a damaged {codec} file: {error}. Replace it with an intact copy"
+        ) from None

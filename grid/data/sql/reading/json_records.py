@@ -105,7 +105,10 @@ class Scanner:
                 raise self._error(text, offset, fault_offset, fault)
             offset = text.find("\n", offset) + 1 or len(text)
         if is_last and self._in_array:
-            raise ValueError("its array is never closed, so the file may have been cut off")
+            raise ValueError(
+                "its array is never closed, so the file may have been cut off. "
+                "Get a complete copy, or add the final ]"
+            )
         self.line += text.count("\n", 0, offset)
         self._held = [text[offset:]] if offset < len(text) else []
 

@@ -181,7 +181,7 @@ def _explained(error: Exception, url: str, endpoint: str, region: str, signed: b
             f"Add ?region={suggested_region} or set AWS_REGION"
         )
     elif code == "NoSuchBucket":
-        why = f"{endpoint} has no bucket {_bucket(url)}"
+        why = f"{endpoint} has no bucket {_bucket(url)}. Check its name, or add ?endpoint=URL"
     elif re.search("Denied|Forbidden|Unauthorized|Key|Signature|Token", code):
         why = (
             f"{endpoint} refused the keys ({code}). Check that they are current and may list and "
@@ -192,7 +192,7 @@ def _explained(error: Exception, url: str, endpoint: str, region: str, signed: b
             "AWS_SECRET_ACCESS_KEY from the shell, but a view doesn't"
         )
     elif code:
-        why = f"{endpoint} answered {code}"
+        why = f"{endpoint} answered {code}. Try again later, or ask the server's administrator"
     else:
         why = f"{endpoint}: {failures.of_connection(error_text)}"
     return SqlError(f"can't read {url}: {why}")

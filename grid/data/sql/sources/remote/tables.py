@@ -79,7 +79,7 @@ def open_table(name: str, given: list[Place], query: str, reader: Reader) -> Tab
             elif time_travel := [key for key in urls.TRAVEL if key in place.options]:
                 raise SqlError(
                     f"{place.path} is not the folder of a Delta or Iceberg table, "
-                    f"so it has no {time_travel[0]}"
+                    f"so it has no {time_travel[0]}. Leave that option out of the URL"
                 )
             else:
                 data_files += listing.data_among(place.path, files.pattern, [*files.values()])
