@@ -100,11 +100,11 @@ def _candidates(name: str, folders: Iterable[_Place], needer: Path, cwd: Path) -
         header = _header(path)
         if header.startswith(executables.ELF) and executables.platform_of(header) == platform:
             # The tarball has no symbolic links, so ".." after one would lead elsewhere in it.
-            plain = os.path.normpath(path)
-            is_plain = os.path.exists(plain) and os.path.samefile(path, plain)
+            normalized = os.path.normpath(path)
+            is_same_file = os.path.exists(normalized) and os.path.samefile(path, normalized)
             yield (
-                _Place(plain, is_portable)
-                if is_plain
+                _Place(normalized, is_portable)
+                if is_same_file
                 else _Place(os.path.realpath(path), is_portable=False)
             )
 
@@ -117,8 +117,8 @@ def _is_installed(path: str) -> bool:
 
 def is_compiled(path: str) -> bool:
     """Return whether the file is a program or a shared library in the ELF format."""
-    may_be = bool(LIBRARY.search(path)) or os.access(path, os.X_OK)
-    return may_be and _header(path).startswith(executables.ELF)
+    looks_compiled = bool(LIBRARY.search(path)) or os.access(path, os.X_OK)
+    return looks_compiled and _header(path).startswith(executables.ELF)
 
 
 def neighbours(
@@ -132,21 +132,21 @@ def neighbours(
     """
     sent = set(files)
     compiled = [*filter(is_compiled, sorted(sent))]
-    found, stranded = _search(compiled, cwd)
-    notes += [_warning(path, needer, cwd) for path, needer in stranded.items()]
+    portable_libraries, local_only = _search(compiled, cwd)
+    notes += [_warning(path, needer, cwd) for path, needer in local_only.items()]
     # The tarball turns links into copies, and the loader keeps separate variables for each copy.
-    needed_as = {os.path.realpath(path): path for path in found}
+    needed_by_real_path = {os.path.realpath(path): path for path in portable_libraries}
     for path in compiled:
-        other = needed_as.get(os.path.realpath(path), path)
-        if path in named and other != path:
+        needed_path = needed_by_real_path.get(os.path.realpath(path), path)
+        if path in named and needed_path != path:
             notes.append(
                 warning_note(
                     f"{os.path.relpath(path, cwd)} is sent as a separate copy of the library "
-                    f"{os.path.relpath(other, cwd)}, with its own variables; "
+                    f"{os.path.relpath(needed_path, cwd)}, with its own variables; "
                     "load it by that name instead"
                 )
             )
-    return [path for path in found if path not in sent]
+    return [path for path in portable_libraries if path not in sent]
 
 
 def _search(compiled: list[str], cwd: Path) -> tuple[list[str], dict[str, Path]]:
@@ -157,13 +157,13 @@ def _search(compiled: list[str], cwd: Path) -> tuple[list[str], dict[str, Path]]
     """
     variable = os.environ.get(loader.LIBRARY_PATH, "")
     from_variable = [
-        _Place(str(cwd / each), is_portable=False) for each in variable.split(":") if variable
+        _Place(str(cwd / folder), is_portable=False) for folder in variable.split(":") if variable
     ]
-    found: list[str] = []
-    stranded: dict[str, Path] = {}
+    portable_libraries: list[str] = []
+    local_only: dict[str, Path] = {}
     # Each file waits together with the `rpath` that it inherits. The list grows during the loop.
-    waiting: list[tuple[Path, list[_Place]]] = [(Path(path), []) for path in compiled]
-    for needer, rpath in waiting:
+    queue: list[tuple[Path, list[_Place]]] = [(Path(path), []) for path in compiled]
+    for needer, rpath in queue:
         needs = _read(needer)
         if needs.runpath:
             folders = from_variable + [_place(text, needer, cwd) for text in needs.runpath]
@@ -176,16 +176,18 @@ def _search(compiled: list[str], cwd: Path) -> tuple[list[str], dict[str, Path]]
                 continue
             # The loader takes the first place. A later one may reach the same file by a path that
             # is valid on other machines too.
-            used = places[0].path
+            loaded_path = places[0].path
             portable = [
-                path for path, is_portable in places if is_portable and os.path.samefile(path, used)
+                path
+                for path, is_portable in places
+                if is_portable and os.path.samefile(path, loaded_path)
             ]
             if not portable:
-                stranded.setdefault(used, needer)
-            elif portable[0] not in found:
-                found.append(portable[0])
-                waiting.append((Path(portable[0]), rpath))
-    return found, stranded
+                local_only.setdefault(loaded_path, needer)
+            elif portable[0] not in portable_libraries:
+                portable_libraries.append(portable[0])
+                queue.append((Path(portable[0]), rpath))
+    return portable_libraries, local_only
 
 
 def _warning(library: str, needer: Path, cwd: Path) -> str:
@@ -205,7 +207,9 @@ def platforms(files: Iterable[str | Path]) -> list[str]:
     they are only data, and any machine may run the job.
     """
     headers = (_header(path) for path in files if LIBRARY.search(str(path)))
-    found = {
-        executables.platform_of(each) for each in headers if each.startswith(executables.COMPILED)
+    targets = {
+        executables.platform_of(header)
+        for header in headers
+        if header.startswith(executables.COMPILED)
     }
-    return [] if all(map(executables.why_foreign, found)) else sorted(found)
+    return [] if all(map(executables.why_foreign, targets)) else sorted(targets)

@@ -66,16 +66,16 @@ def pack(path: Sequence[str], python: str, target: Path, *, alone: bool) -> tupl
     """
     notes: Notes = []
     sites = [entry for entry in path if _INSTALLED.search(entry)]
-    wanted, own = _distributions(sites)
+    to_pin, to_send = _distributions(sites)
     if alone:
         lock = f"{REFUSED}the session began before this peer joined\n"
     else:
-        lock = _lock_in_time(wanted, own, python, notes)
+        lock = _lock_in_time(to_pin, to_send, python, notes)
     modules: NamedFiles = {}
     for entry in path:
         if entry not in sites and not _STANDARD.search(entry):
             _add_folder(modules, Path(entry), notes)
-    for distribution in own:
+    for distribution in to_send:
         _add_distribution(modules, distribution)
     _add_libraries(modules, notes)
     _write(modules, target, notes)
@@ -88,17 +88,17 @@ def _distributions(
     """Return two groups of distributions: those installed from a package index, keyed by name, and
     a list of all others.
     """
-    wanted: _Pinned = {}
-    own = []
+    to_pin: _Pinned = {}
+    to_send = []
     for distribution in distributions(path=list(sites)):
         name = canonicalize_name(distribution.metadata["Name"] or "")
-        if not name or name == pinned.OWN_NAME or name in wanted:
+        if not name or name == pinned.OWN_NAME or name in to_pin:
             continue
         if distribution.read_text("direct_url.json"):
-            own.append(distribution)
+            to_send.append(distribution)
         else:
-            wanted[name] = distribution
-    return wanted, own
+            to_pin[name] = distribution
+    return to_pin, to_send
 
 
 def _begin(work: Callable[[], Any]) -> Future[Any]:
@@ -122,8 +122,8 @@ def _ask(url: str) -> None:
 
 
 def _lock_in_time(
-    wanted: _Pinned,
-    own: list[Distribution],
+    to_pin: _Pinned,
+    to_send: list[Distribution],
     python: str,
     notes: Notes,
 ) -> str:
@@ -134,22 +134,22 @@ def _lock_in_time(
     """
     resolver = Resolver(python)
     # The thread gets its own containers, because it may outlive this call.
-    unlisted: list[Distribution] = []
-    said: Notes = []
-    lock = _begin(lambda: _lock(dict(wanted), unlisted, resolver, said))
+    not_on_index: list[Distribution] = []
+    lock_notes: Notes = []
+    lock = _begin(lambda: _lock(dict(to_pin), not_on_index, resolver, lock_notes))
     if wait([lock], CACHED_S).not_done:
         index = without_credentials(resolver.machine.default).rstrip("/")
-        answer = _begin(lambda: _ask(f"{index}/{min(wanted, default='')}/"))
-        wait([lock, answer], ANSWER_S_MAX, "FIRST_COMPLETED")
-        if wait([lock], LOCK_S_MAX if answer.done() else 0).not_done:
+        probe = _begin(lambda: _ask(f"{index}/{min(to_pin, default='')}/"))
+        wait([lock, probe], ANSWER_S_MAX, "FIRST_COMPLETED")
+        if wait([lock], LOCK_S_MAX if probe.done() else 0).not_done:
             notes.append(
                 f"this session's tasks run only on this machine, because the package index {index} "
                 "is slow to answer, and other peers need it for the session's packages: to try "
                 "again, type grid.connect().close() and then grid.connect()"
             )
             return f"{REFUSED}the package index was too slow when the session began\n"
-    own += unlisted
-    notes += said
+    to_send += not_on_index
+    notes += lock_notes
     return str(lock.result())
 
 
@@ -173,14 +173,14 @@ def _lock(
             packages = resolver.resolve(Request(pins, complete=True))
         except PackError as error:
             # The cause is uv's error, which names the unknown packages only in its text.
-            why, said = error.message, str(error.__cause__ or error)
+            why, uv_error = error.message, str(error.__cause__ or error)
         else:
             own += [wanted[each.name] for each in packages if not resolver.is_default(each)]
             return "".join(map(pinned.lock_line, filter(resolver.is_default, packages)))
         unknown = [
             name
             for name in wanted
-            if re.search(rf"(?<![\w.-]){re.escape(name)}(?![\w.-]*\w)", said)
+            if re.search(rf"(?<![\w.-]){re.escape(name)}(?![\w.-]*\w)", uv_error)
         ]
         if not unknown:
             break
@@ -195,13 +195,13 @@ def _add_folder(modules: NamedFiles, folder: Path, notes: Notes) -> None:
     """Add the modules in one folder of `sys.path`, except those that an earlier folder shadows."""
     if not folder.is_dir() or is_peergrid(folder):
         return
-    known = {name.partition("/")[0] for name in modules}
+    shadowed_names = {name.partition("/")[0] for name in modules}
     for entry in sorted(folder.iterdir()):
         top = entry.name.partition(".")[0]
         is_module = entry.suffix in (".py", ".so") or (
             entry.is_dir() and (entry / "__init__.py").exists()
         )
-        if not top.isidentifier() or not is_module or entry.name in known:
+        if not top.isidentifier() or not is_module or entry.name in shadowed_names:
             continue
         try:
             files = imports.module_files(folder, top) if entry.is_dir() else [entry]
@@ -218,19 +218,19 @@ def _add_distribution(modules: NamedFiles, distribution: Distribution) -> None:
         if ".." in file.parts or "__pycache__" in file.parts or not path.is_file():
             continue
         if file.name.startswith("__editable__") and file.suffix == ".py":
-            _add_mapped(modules, path)
+            _add_editable(modules, path)
         elif file.suffix != ".pth":
             modules.setdefault(file.as_posix(), path)
 
 
-def _add_mapped(modules: NamedFiles, finder: Path) -> None:
+def _add_editable(modules: NamedFiles, finder: Path) -> None:
     """Add the packages of an editable install, which setuptools lists in the module `finder`."""
-    found = re.search(
+    mapping = re.search(
         r"^MAPPING[^=]*= (\{.*\})$",
         finder.read_text(encoding="utf-8", errors="replace"),
         re.MULTILINE,
     )
-    for name, place in ast.literal_eval(found[1]).items() if found else ():
+    for name, place in ast.literal_eval(mapping[1]).items() if mapping else ():
         path = Path(place) if Path(place).exists() else Path(f"{place}.py")
         if path.exists():
             top = name.replace(".", "/")

@@ -388,12 +388,12 @@ class Home:
         write_file(self._machine, json.dumps({"machine": machine_id(), **_host()}).encode())
 
     def _check_owner(self) -> None:
-        found = self.path.stat()
-        if not stat.S_ISDIR(found.st_mode):
+        status = self.path.stat()
+        if not stat.S_ISDIR(status.st_mode):
             raise ConfigError(
                 "home-unusable", f"{self.path} is not a folder", "set GRID_HOME to a folder"
             )
-        if found.st_uid != os.getuid():
+        if status.st_uid != os.getuid():
             message = f"the home {self.path} belongs to another user"
             raise ConfigError("home-foreign", message, "set GRID_HOME to a folder of your own")
 
@@ -444,33 +444,33 @@ class Home:
         if save:
             from grid.replication import aside
 
-            found = aside.read(self.path, self.settings, _decode_settings)
+            file_content = aside.read(self.path, self.settings, _decode_settings)
         else:
-            found = _try_reading(self.settings, _decode_settings)
-        saved = found or {}
-        known: _Json = {
+            file_content = _try_reading(self.settings, _decode_settings)
+        saved = file_content or {}
+        values: _Json = {
             name: saved[name]
             for name in SAVED
             if saved.get(name) is not None and name not in options.reset
         }
-        known.update(
+        values.update(
             {name: value for name in SAVED if (value := getattr(options, name)) is not None}
         )
-        if existed and found is None:
-            known.setdefault("keep_s", KEEP_UNKNOWN_S)
-        if save and known != saved:
-            write_file(self.settings, json.dumps(known, default=list).encode())
-        known = {"tags": ()} | {
+        if existed and file_content is None:
+            values.setdefault("keep_s", KEEP_UNKNOWN_S)
+        if save and values != saved:
+            write_file(self.settings, json.dumps(values, default=list).encode())
+        values = {"tags": ()} | {
             name: tuple(value) if isinstance(value, list) else value
-            for name, value in known.items()
+            for name, value in values.items()
         }
-        if "listen" not in known:
-            known |= {"listen": f"[::]:{DEFAULT_PORT}", "listen_is_default": True}
-        known.setdefault("slots", min(capacity.cpus(), known.get("cores") or capacity.cpus()))
-        known.setdefault("name", socket.gethostname().split(".")[0] or "peer")
-        known.setdefault("no_work", False)
-        known.setdefault("discovery", True)
-        return msgspec.structs.replace(options, home=self.path, **known)
+        if "listen" not in values:
+            values |= {"listen": f"[::]:{DEFAULT_PORT}", "listen_is_default": True}
+        values.setdefault("slots", min(capacity.cpus(), values.get("cores") or capacity.cpus()))
+        values.setdefault("name", socket.gethostname().split(".")[0] or "peer")
+        values.setdefault("no_work", False)
+        values.setdefault("discovery", True)
+        return msgspec.structs.replace(options, home=self.path, **values)
 
     def damaged_json(self) -> list[Path]:
         """Check settings.json and machine.json, and return the paths of those that exist but are

@@ -33,13 +33,13 @@ def attach(submission: Submission, staging: Path, show: Show) -> InputPaths:
     The submission gets a note for each model, and the settings that models need.
     `show` receives lines that describe the progress. Raises PackError.
     """
-    wanted: dict[str, dict[str, list[str]]] = {}
+    globs_by_model: dict[str, dict[str, list[str]]] = {}
     for model, revision, pattern in map(urls.parse, submission.models):
-        wanted.setdefault(model, {}).setdefault(revision, []).append(pattern)
+        globs_by_model.setdefault(model, {}).setdefault(revision, []).append(pattern)
     files: NamedFiles = {}
     try:
         with hub.connect() as client:
-            for model, revisions in wanted.items():
+            for model, revisions in globs_by_model.items():
                 folder = patterns.MODELS + "--".join(["models", *model.split("/")])
                 commits = {}
                 for revision, globs in revisions.items():

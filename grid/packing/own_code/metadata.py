@@ -36,16 +36,16 @@ def files(path: ImportPath, code: Collection[Path], folders: Collection[Path]) -
 
     `folders` are the user's own folders on the import path. Raises PackError.
     """
-    found: Texts = {}
+    texts: Texts = {}
     names = set()
     for name, version, text, entry_points in _projects(path, code, folders):
         name = canonicalize_name(name).replace("-", "_")
         if name not in names and re.fullmatch(r"\w+-[\w.!+-]+", f"{name}-{version}"):
             names.add(name)
             folder = f"{name}-{version}.dist-info"
-            found[f"{folder}/METADATA"] = without_credentials(text)
-            found[f"{folder}/{ENTRY_POINTS}"] = entry_points
-    return found
+            texts[f"{folder}/METADATA"] = without_credentials(text)
+            texts[f"{folder}/{ENTRY_POINTS}"] = entry_points
+    return texts
 
 
 def lacking(path: ImportPath, code: Collection[Path], texts: Texts) -> str:
@@ -105,22 +105,26 @@ def _projects(
         for site in environment.sites:
             for folder in sorted(Path(site).glob("*.dist-info")):
                 if (root := editable_root(str(folder))) and has_code(Path(root).resolve()):
-                    yield _described(Distribution.at(folder))
+                    yield _read_project(Distribution.at(folder))
     # `setup.py develop` leaves the metadata beside the code. Only installed copies have a RECORD.
     for folder in filter(has_code, folders):
-        own = (each for each in distributions(path=[str(folder)]) if not each.read_text("RECORD"))
-        yield from sorted(map(_described, own))
+        in_source_tree = (
+            each for each in distributions(path=[str(folder)]) if not each.read_text("RECORD")
+        )
+        yield from sorted(map(_read_project, in_source_tree))
     if path.project is not None and has_code(path.project.root):
         table = path.project.table
         if "name" in table:
             # An unpacked source distribution has a dynamic version in its file PKG-INFO.
             name = str(table["name"])
-            version = str(table.get("version") or _described(Distribution.at(path.project.root))[1])
+            version = str(
+                table.get("version") or _read_project(Distribution.at(path.project.root))[1]
+            )
             text = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
             yield name, version, text, _entry_points(table)
 
 
-def _described(distribution: Distribution) -> tuple[str, str, str, str]:
+def _read_project(distribution: Distribution) -> tuple[str, str, str, str]:
     text = distribution.read_text("METADATA") or distribution.read_text("PKG-INFO") or ""
     name, version = (
         "".join(re.findall(rf"(?m)^{key}: *(\S+)", text)[:1]) for key in ("Name", "Version")
@@ -130,10 +134,10 @@ def _described(distribution: Distribution) -> tuple[str, str, str, str]:
 
 def _entry_points(table: TomlTable) -> str:
     """Return the entry points of a `[project]` table in the format of `entry_points.txt`."""
-    more = table.get("entry-points")
+    other_groups = table.get("entry-points")
     groups = {"console_scripts": table.get("scripts"), "gui_scripts": table.get("gui-scripts")}
-    if isinstance(more, dict):
-        groups |= more
+    if isinstance(other_groups, dict):
+        groups |= other_groups
     lines = []
     for group, points in groups.items():
         if isinstance(points, dict):

@@ -188,17 +188,17 @@ class _Chooser:
         request = Request(named, self._files, installed=solved.provided, caches_files=True)
         pins = [each.pin for each in solved.provided if self._allows(each.name, each.version)]
         try:
-            found = resolver.resolve(replace(request, constraints=pins))
+            packages = resolver.resolve(replace(request, constraints=pins))
         # conda's packages are compiled against each other, so replacing one is the last resort.
         except PackError:
-            found = resolver.resolve(request)
-        has = {each.name: each.version for each in solved.provided}
+            packages = resolver.resolve(request)
+        conda_versions = {each.name: each.version for each in solved.provided}
         notes = [
-            f"{each.name} {each.version} from pip replaces conda's {has[each.name]}"
-            for each in found
-            if each.name in has
+            f"{each.name} {each.version} from pip replaces conda's {conda_versions[each.name]}"
+            for each in packages
+            if each.name in conda_versions
         ]
-        return Choice(resolver, found, notes)
+        return Choice(resolver, packages, notes)
 
     def _without_conda(self) -> Choice:
         """Apply the numbered rules in the module's docstring. Raises PackError.
@@ -218,25 +218,33 @@ class _Chooser:
             )
         for file in self._files:
             settings.text_of(file)
-        if wanted.whole_environment and not self._files and _is_chosen(self._environments[0]):
+        if (
+            wanted.whole_environment
+            and not self._files
+            and _is_users_environment(self._environments[0])
+        ):
             return self._all_of(self._environments[0])
-        is_named = self._named or self._files
-        if not is_named and not self._imports.foreign:
+        names_packages = self._named or self._files
+        if not names_packages and not self._imports.foreign:
             return Choice(resolver)
         resolver.settings = self._settings()
-        packages = self._add_named(self._pins()) if is_named else []
+        packages = self._add_named(self._pins()) if names_packages else []
         if self._files and not header.exists:
-            chosen = next(filter(_is_chosen, self._environments), None)
-            if chosen:
-                packages = self._as_installed(packages, chosen)
+            environment = next(filter(_is_users_environment, self._environments), None)
+            if environment:
+                packages = self._as_installed(packages, environment)
         absent, is_certain = self._absent_from_named(packages)
         # If the job may well run as it is, only an import that is sure to fail adds packages.
         may_run = not is_certain and absent.keys().isdisjoint(self._imports.eager)
-        for part in self._attempts(absent) if absent and not header.exists and not may_run else ():
-            if part and (found := self._from_surroundings(part, is_certain)):
-                packages = self._add_named(found, keep_all=True) if is_named else found
-                rest = {name: absent[name] for name in absent if name not in part}
-                absent = provided.missing(rest, names_in(packages))
+        for modules in (
+            self._module_sets_to_try(absent) if absent and not header.exists and not may_run else ()
+        ):
+            if modules and (providers := self._from_surroundings(modules, is_certain)):
+                packages = (
+                    self._add_named(providers, keep_all=True) if names_packages else providers
+                )
+                other_modules = {name: absent[name] for name in absent if name not in modules}
+                absent = provided.missing(other_modules, names_in(packages))
                 break
         if absent and (may_run or all(name in self._imports.conditional for name in absent)):
             names = series(list(dict.fromkeys(map(top_level, absent))))
@@ -250,7 +258,7 @@ class _Chooser:
             return Choice(resolver, packages, self._notes)
         return Choice(resolver, packages, self._notes, absent, self._private_among(absent))
 
-    def _attempts(self, absent: ImportSites) -> Iterator[ImportSites]:
+    def _module_sets_to_try(self, absent: ImportSites) -> Iterator[ImportSites]:
         """Yield the parts of `absent` to find packages for, with ever fewer conditional modules."""
         yield absent
         required = {name: absent[name] for name in absent if name not in self._imports.conditional}
@@ -264,21 +272,23 @@ class _Chooser:
     def _settings(self) -> TomlTable:
         header = self._wanted.header
         table = header.tool.uv if header.exists else None
-        found = settings.combined(self._project, table, self._script.parent)
+        uv_settings = settings.combined(self._project, table, self._script.parent)
         # A version that the user asks for beats the project's limits.
         for name in settings.LIMITS if table is None else ():
-            if isinstance(limits := found.get(name), list):
-                found[name] = [each for each in limits if name_of(str(each)) not in self._specified]
-        return found
+            if isinstance(limits := uv_settings.get(name), list):
+                uv_settings[name] = [
+                    each for each in limits if name_of(str(each)) not in self._specified
+                ]
+        return uv_settings
 
     def _private_among(self, absent: Collection[str]) -> set[str]:
         """Return the packages of these modules that the user doesn't get from the index."""
         names = set().union(*map(provided.candidates, absent))
-        found = names & settings.sources_of(self._project).keys()
-        for environment in filter(_is_chosen, self._environments):
+        private_names = names & settings.sources_of(self._project).keys()
+        for environment in filter(_is_users_environment, self._environments):
             owners = environment.owners(*absent)
-            found |= names_in(environment.private(owners, self._resolver))
-        return found
+            private_names |= names_in(environment.private(owners, self._resolver))
+        return private_names
 
     # ---- packages that the user has named ----
 
@@ -298,34 +308,34 @@ class _Chooser:
         locked: set[str] = set()
         for source in self._sources(environment, names):
             try:
-                found = source.read()
+                packages = source.read()
             except PackError:
                 # Without the file, a private package's name would be looked up on the public index.
                 words = re.findall(r"[\w.-]+", settings.text_of(source.path))
                 if names & {*map(name_of, words)}:
                     raise
                 continue
-            known = {*pins}
+            pinned_earlier = {*pins}
             if source.is_lock:
-                locked |= names_in(found) - known
-            for package in found:
-                if package.name not in known:
+                locked |= names_in(packages) - pinned_earlier
+            for package in packages:
+                if package.name not in pinned_earlier:
                     pins.setdefault(package.name, []).append(package)
             if names <= pins.keys():
                 break
         pins |= {each.name: [each] for each in self._installed_privately(pins, locked)}
         # A package without a suitable pin still comes from where the project would get it.
-        elsewhere = settings.sources_of(self._project)
-        for name in [name for name in pins if elsewhere.get(name)]:
+        uv_sources = settings.sources_of(self._project)
+        for name in [name for name in pins if uv_sources.get(name)]:
             if not any(self._allows(name, pin.version) for pin in pins[name]):
                 del pins[name]
-        direct = {name_of(text) for text in self._declared if "@" in text}
+        names_with_url = {name_of(text) for text in self._declared if "@" in text}
         self._resolver.settings = {
             **self._resolver.settings,
             "sources": {
                 name: entries
-                for name, entries in elsewhere.items()
-                if entries and name in names - direct and name not in pins
+                for name, entries in uv_sources.items()
+                if entries and name in names - names_with_url and name not in pins
             },
         }
         return [package for versions in pins.values() for package in versions]
@@ -338,7 +348,7 @@ class _Chooser:
         Their dependencies of that kind are included. A package is left out if a lock says where it
         comes from, or if the user or the project asks for another version.
         """
-        for environment in filter(_is_chosen, self._environments):
+        for environment in filter(_is_users_environment, self._environments):
             versions = {each.name: each.version for each in environment.versions()}
             names = {
                 name
@@ -348,8 +358,8 @@ class _Chooser:
                 and self._allows(name, versions[name])
                 and all(pin.version == versions[name] for pin in pins.get(name, ())[-1:])
             }
-            if own := environment.private(names, self._resolver):
-                needed = environment.needed_by(names_in(own))
+            if private_packages := environment.private(names, self._resolver):
+                needed = environment.needed_by(names_in(private_packages))
                 return environment.private(needed - {*locked}, self._resolver)
         return []
 
@@ -366,7 +376,7 @@ class _Chooser:
         """
         resolver = self._resolver
         named = self._named
-        direct = {name_of(text) for text in named if "@" in text}
+        names_with_url = {name_of(text) for text in named if "@" in text}
         private = [each for each in pins if not resolver.is_default(each)]
         if self._wanted.header.exists:
             # The header's own settings say where its packages come from.
@@ -375,18 +385,18 @@ class _Chooser:
             named,
             self._files,
             preferred=[each for each in pins if each.version],
-            constraints=[each.exact for each in private if each.name not in direct],
+            constraints=[each.exact for each in private if each.name not in names_with_url],
         )
-        found = resolver.resolve(request)
+        resolution = resolver.resolve(request)
         chosen: Packages = []
-        for package in found:
+        for package in resolution:
             # The pinned entry knows the package's index, and its files for other platforms.
             pin = next((each for each in private if each.name == package.name), None)
-            if pin is not None and package.name not in direct:
+            if pin is not None and package.name not in names_with_url:
                 marker = {"marker": package.entry["marker"]} if "marker" in package.entry else {}
                 package = pin.changed(**marker)
             chosen.append(package)
-        names = names_in(found)
+        names = names_in(resolution)
         return [*chosen, *(each for each in pins if keep_all and each.name not in names)]
 
     def _absent_from_named(self, packages: Sequence[Package]) -> tuple[ImportSites, bool]:
@@ -417,9 +427,9 @@ class _Chooser:
         resolver.settings = self._settings()
         self._choose_python(environment)
         names = environment.distributions.keys() - self._specified
-        found = environment.packages(names, resolver, required=False)
+        packages = environment.packages(names, resolver, required=False)
         self._notes.append(f"packages come from the environment {environment.environment.prefix}")
-        if lacking := sorted(names - names_in(found)):
+        if lacking := sorted(names - names_in(packages)):
             self._notes.append(
                 warning_note(
                     f"PyPI can't supply {series(lacking)} to the job; "
@@ -427,19 +437,19 @@ class _Chooser:
                 )
             )
         if self._named:
-            found = self._add_named(found, keep_all=True)
-        return Choice(resolver, found, self._notes)
+            packages = self._add_named(packages, keep_all=True)
+        return Choice(resolver, packages, self._notes)
 
     def _from_surroundings(self, absent: ImportSites, is_certain: bool) -> Packages:
         """Return packages that provide the `absent` modules, or [] if none are found."""
-        before = self._resolver.python, self._resolver.interpreter, [*self._notes]
+        saved_state = self._resolver.python, self._resolver.interpreter, [*self._notes]
         try:
-            if found := self._search_surroundings(absent):
-                return found
+            if packages := self._search_surroundings(absent):
+                return packages
         except PackError:
             if is_certain:
                 raise
-        self._resolver.python, self._resolver.interpreter, self._notes = before
+        self._resolver.python, self._resolver.interpreter, self._notes = saved_state
         return []
 
     def _search_surroundings(self, absent: ImportSites) -> Packages:
@@ -450,35 +460,35 @@ class _Chooser:
         """
         environment = self._environment(absent)
         self._choose_python(environment)
-        imported = set().union(*map(provided.candidates, absent))
+        candidate_names = set().union(*map(provided.candidates, absent))
         failure: PackError | None = None
         # An environment shows which of the project's extras the user has chosen.
-        for source in self._sources(environment, imported if environment is None else ()):
+        for source in self._sources(environment, candidate_names if environment is None else ()):
             try:
-                found = source.read()
+                packages = source.read()
             except PackError as error:
                 failure = failure or error
                 continue
             # The project's own code is sent as source files, unless it has to be built.
             assert self._project is not None
             root = sources.declaring(self._project).root
-            found = [
-                each
-                for each in found
-                if each.folder != root or each.name in imported or compiles(root)
+            packages = [
+                package
+                for package in packages
+                if package.folder != root or package.name in candidate_names or compiles(root)
             ]
             # A package that can't be built here may yet provide the module.
             with contextlib.suppress(PackError):
-                if self._absent_from(found, absent, environment):
+                if self._absent_from(packages, absent, environment):
                     continue
             if environment is not None and not source.is_lock:
-                found = self._as_installed(found, environment)
+                packages = self._as_installed(packages, environment)
             self._notes.append(f"packages come from {os.path.relpath(source.path)}")
-            if environment is not None and _is_chosen(environment):
-                self._compare(found, environment)
-            return found
+            if environment is not None and _is_users_environment(environment):
+                self._compare(packages, environment)
+            return packages
         # The packages that happen to lie beside peergrid are no substitute for the project's.
-        if environment is not None and (failure is None or _is_chosen(environment)):
+        if environment is not None and (failure is None or _is_users_environment(environment)):
             return self._from_environment(environment, absent, failure)
         if failure is not None:
             raise failure
@@ -491,12 +501,12 @@ class _Chooser:
             raise environment.not_on_index(sorted(unowned))
         modules = (*self._imports.foreign, *self._imports.mentioned)
         names = environment.needed_by(environment.owners(*modules))
-        found = environment.packages(names - self._specified, self._resolver)
+        packages = environment.packages(names - self._specified, self._resolver)
         self._notes.append(
             f"packages come from the environment {environment.environment.prefix}"
             + (f", because {failure.message}" if failure else "")
         )
-        return found
+        return packages
 
     def _compare(self, found: Sequence[Package], environment: Installed) -> None:
         """Add a warning for each imported package that `python` would run in another version."""
@@ -512,7 +522,7 @@ class _Chooser:
                     )
                 )
 
-    def _as_installed(self, found: Packages, environment: Installed) -> Packages:
+    def _as_installed(self, packages: Packages, environment: Installed) -> Packages:
         """Replace packages by installed ones that have the same names but other code.
 
         A requirements file doesn't tell if the user has installed it with `pip --index-url`, nor
@@ -520,12 +530,12 @@ class _Chooser:
         """
         names = {
             each.name
-            for each in found
+            for each in packages
             if self._resolver.is_default(each) or environment.has_other_commit(each)
         }
-        own = environment.private(names - self._specified, self._resolver)
-        replaced = names_in(own)
-        return [*(each for each in found if each.name not in replaced), *own]
+        private_packages = environment.private(names - self._specified, self._resolver)
+        replaced = names_in(private_packages)
+        return [*(each for each in packages if each.name not in replaced), *private_packages]
 
     def _absent_from(
         self,
@@ -564,33 +574,33 @@ class _Chooser:
 
     def _choose_python(self, installed: Installed | None) -> None:
         """Give the job the Python of the user's environment, or else the project's."""
-        resolver, before = self._resolver, self._resolver.python
+        resolver, default_python = self._resolver, self._resolver.python
         if not self._wanted.any_python:
             return
-        if installed is not None and installed.environment.version != before:
+        if installed is not None and installed.environment.version != default_python:
             version = installed.environment.version
             if sources.is_supported(version):
                 resolver.python, resolver.interpreter = version, str(installed.environment.python)
             else:
                 self._notes.append(
                     warning_note(
-                        f"jobs can't use Python {version}, so this uses {before}; "
+                        f"jobs can't use Python {version}, so this uses {default_python}; "
                         "no action is needed if the script works on that version"
                     )
                 )
         elif self._project:
             try:
-                if found := sources.python_of(self._project, resolver):
-                    resolver.python, resolver.interpreter = found
+                if project_python := sources.python_of(self._project, resolver):
+                    resolver.python, resolver.interpreter = project_python
             except PackError:
                 # The script runs in the user's environment, whatever its project declares.
-                if installed is None or not _is_chosen(installed):
+                if installed is None or not _is_users_environment(installed):
                     raise
-        if resolver.python != before:
+        if resolver.python != default_python:
             self._notes.append(f"the job runs on Python {resolver.python}")
 
 
-def _is_chosen(installed: Installed) -> bool:
+def _is_users_environment(installed: Installed) -> bool:
     """Return whether the user works in an environment, which is not just peergrid's own."""
     prefix = installed.environment.prefix
     active = (os.environ.get("VIRTUAL_ENV"), os.environ.get("CONDA_PREFIX"))
@@ -600,11 +610,11 @@ def _is_chosen(installed: Installed) -> bool:
 
 def _requirements(texts: Sequence[str], folder: Path) -> list[str]:
     """Check requirements, make their paths absolute, and omit peergrid itself. Raises PackError."""
-    found = []
+    requirements = []
     for text in texts:
         is_file = text.endswith((".whl", ".tar.gz", ".zip")) and "@" not in text
         if re.fullmatch(r"[\w+]+://\S+", text) or (name_of(text) and not is_file):
-            found.append(text)
+            requirements.append(text)
             continue
         place, bracket, extras = text.partition("[")
         path = folder / os.path.expanduser(place)
@@ -614,5 +624,5 @@ def _requirements(texts: Sequence[str], folder: Path) -> list[str]:
                 f"no such package: {text}" if is_path else f"{text!r} is not a valid requirement",
                 "write a package's name, as in --with 'numpy>=2', or a wheel's or folder's path",
             )
-        found.append(path.resolve().as_uri() + bracket + extras)
-    return [text for text in found if name_of(text) != OWN_NAME]
+        requirements.append(path.resolve().as_uri() + bracket + extras)
+    return [text for text in requirements if name_of(text) != OWN_NAME]

@@ -130,13 +130,17 @@ class Resolver:
             if path and is_fresh(path):
                 return pinned.read(path.read_text("utf-8"), self.cache)
         self.logins += settings.logins_in(request.files)
-        local = [unquote(url) for text in request.requirements for url in _LOCAL.findall(text)]
-        with without_build_artifacts([*map(Path, local), *(file.parent for file in request.files)]):
-            found = self._resolve_with_pips_indexes(request)
-        _check_hashes(found, request.files)
-        if path and all(map(self.is_default, found)):
-            self.remember(pinned.write(found, self.temporary).read_bytes(), path)
-        return found
+        local_paths = [
+            unquote(url) for text in request.requirements for url in _LOCAL.findall(text)
+        ]
+        with without_build_artifacts(
+            [*map(Path, local_paths), *(file.parent for file in request.files)]
+        ):
+            packages = self._resolve_with_pips_indexes(request)
+        _check_hashes(packages, request.files)
+        if path and all(map(self.is_default, packages)):
+            self.remember(pinned.write(packages, self.temporary).read_bytes(), path)
+        return packages
 
     def export(self, folder: Path, *options: str) -> Packages:
         """Return the packages in a lock file of uv, which `options` select. Raises PackError."""
@@ -159,7 +163,7 @@ class Resolver:
         """
         uv, env = self._uv
         try:
-            done = subprocess.run(
+            process = subprocess.run(
                 [uv, *words, "--project", str(project), "--color", "never"],
                 cwd=cwd or project,
                 stdin=subprocess.DEVNULL,
@@ -178,10 +182,10 @@ class Resolver:
             raise PackError(f"uv can't be started ({uv}): {error.strerror}") from None
         # uv only warns about settings that it can't read, and goes on with the public index.
         # That is harmless only if they name no URL or path.
-        is_unsafe = "during settings discovery" in done.stderr and "/" in repr(self.settings)
-        if done.returncode or is_unsafe:
-            raise PackError(_one_line(done.stderr.replace(f"{project}/", "")))
-        return done.stdout
+        is_unsafe = "during settings discovery" in process.stderr and "/" in repr(self.settings)
+        if process.returncode or is_unsafe:
+            raise PackError(_one_line(process.stderr.replace(f"{project}/", "")))
+        return process.stdout
 
     @contextlib.contextmanager
     def scratch_project(self, dependencies: Iterable[str] = ()) -> Iterator[Path]:
@@ -196,8 +200,8 @@ class Resolver:
             # A workspace of its own keeps uv from looking for one in the folders above.
             table = {**self.settings, "workspace": {"members": []}}
             # uv takes the password of an explicit index, but doesn't search it.
-            if logins and isinstance(known := table.get("index", []), list):
-                table["index"] = [*known, *logins]
+            if logins and isinstance(job_indexes := table.get("index", []), list):
+                table["index"] = [*job_indexes, *logins]
             text = tomli_w.dumps({"project": project, "tool": {"uv": table}})
             Path(name, PYPROJECT).write_text(text, "utf-8")
             yield Path(name).resolve()
@@ -223,34 +227,40 @@ class Resolver:
     def _resolve_with_pips_indexes(self, request: Request) -> Packages:
         """Resolve a request, and search pip's additional indexes if uv has no index at all."""
         variables = self.index_variables
-        if own := settings.default_index_in(request.files):
-            return self._compile(request, variables | {"UV_DEFAULT_INDEX": own})
+        if files_index := settings.default_index_in(request.files):
+            return self._compile(request, variables | {"UV_DEFAULT_INDEX": files_index})
         if not self.machine.pip_extra or settings.names_index(self.settings):
             return self._compile(request, variables)
         # pip takes the highest version on any index, so a stranger could outbid a private package.
         # We take a package from an additional index if that knows its name. Such an index may also
         # be a partial mirror, however. The default index then serves the job better, because it has
         # all versions for all platforms.
-        extra = variables | {"UV_INDEX": " ".join(self.machine.pip_extra)}
+        extra_variables = variables | {"UV_INDEX": " ".join(self.machine.pip_extra)}
         try:
-            found = self._compile(request, extra)
+            packages = self._compile(request, extra_variables)
         except PackError:
-            as_pip = extra | {"UV_INDEX_STRATEGY": "unsafe-best-match"}
-            found = self._compile(request, as_pip)
-            if any(self._is_namesake(each, extra) for each in found if self.is_default(each)):
+            as_pip = extra_variables | {"UV_INDEX_STRATEGY": "unsafe-best-match"}
+            packages = self._compile(request, as_pip)
+            if any(
+                self._is_namesake(each, extra_variables)
+                for each in packages
+                if self.is_default(each)
+            ):
                 raise
-        taken = [package for package in found if package.index and not self.is_default(package)]
-        if taken and self._are_public(taken):
+        from_other_indexes = [
+            package for package in packages if package.index and not self.is_default(package)
+        ]
+        if from_other_indexes and self._are_public(from_other_indexes):
             return self._compile(request, variables)
-        return found
+        return packages
 
     def _is_namesake(self, package: Package, variables: Variables) -> bool:
         """Return whether a private package has a public one's name, under uv's `variables`."""
         try:
-            found = self._compile(Request([package.name], complete=True), variables)
+            packages = self._compile(Request([package.name], complete=True), variables)
         except PackError:
             return False
-        return not all(map(self.is_default, found)) and not self._are_public(found)
+        return not all(map(self.is_default, packages)) and not self._are_public(packages)
 
     def _are_public(self, packages: Sequence[Package]) -> bool:
         """Return whether the default index has the very same files as these packages."""
@@ -282,7 +292,7 @@ class Resolver:
         # uv applies `[tool.uv.sources]` only to a project's dependencies, which must have names.
         named = [text for text in request.requirements if name_of(text)]
         with self.scratch_project(named) as folder:
-            lists = {
+            input_files = {
                 "unnamed.txt": [text for text in request.requirements if text not in named]
                 + ([f"--find-links {folder.as_uri()}"] if request.installed else []),
                 "constraints.txt": request.constraints,
@@ -290,7 +300,7 @@ class Resolver:
             }
             for package in request.installed:
                 _write_stub(package, folder)
-            for name, lines in lists.items():
+            for name, lines in input_files.items():
                 (folder / name).write_text("".join(f"{line}\n" for line in lines), "utf-8")
             words = ["pip", "compile", platforms, "--no-header", "--no-annotate", *request.options]
             words += ["--python", self.interpreter, "--python-version", self.python]
@@ -302,16 +312,20 @@ class Resolver:
             output = pinned.write([*request.preferred, *request.installed], folder)
             try:
                 self.run([*words, "-o", str(output)], folder, variables, cwd=cwd)
-                found = pinned.read(output.read_text("utf-8"), folder)
-                found = [each for each in found if not _is_among(each, request.installed)]
-                origins = {package.name: PYPI for package in found}
-                urls = (file.get("url", "") for package in found for file in package.files)
+                packages = pinned.read(output.read_text("utf-8"), folder)
+                packages = [each for each in packages if not _is_among(each, request.installed)]
+                origins = {package.name: PYPI for package in packages}
+                urls = (file.get("url", "") for package in packages for file in package.files)
                 if not all(url.startswith(PYPI_FILES) for url in urls):
                     # Only uv's other format says which index a package is from.
-                    again = folder / "again.txt"
-                    again.write_text("".join(f"{each.pin}\n" for each in found if each.files))
-                    more = ["-o", str(again), "--emit-index-annotation"]
-                    origins = _origins(self.run([*words, *more], folder, variables, cwd=cwd))
+                    pins_file = folder / "again.txt"
+                    pins_file.write_text(
+                        "".join(f"{each.pin}\n" for each in packages if each.files)
+                    )
+                    annotate_options = ["-o", str(pins_file), "--emit-index-annotation"]
+                    origins = _origins(
+                        self.run([*words, *annotate_options], folder, variables, cwd=cwd)
+                    )
             except PackError as error:
                 names = ", ".join([*request.requirements, *map(os.path.relpath, request.files)])
                 raise PackError(
@@ -323,7 +337,7 @@ class Resolver:
             package.changed(index=origins[package.name])
             if package.files and origins.get(package.name)
             else package
-            for package in found
+            for package in packages
         ]
 
     def _cache_file(self, request: Request) -> Path:
@@ -373,24 +387,27 @@ def without_build_artifacts(folders: Sequence[Path]) -> Iterator[None]:
 
     def present() -> set[Path]:
         return {
-            path for folder in folders for each in BUILD_ARTIFACTS for path in folder.glob(each)
+            path
+            for folder in folders
+            for pattern in BUILD_ARTIFACTS
+            for path in folder.glob(pattern)
         }
 
-    before = present()
+    old_artifacts = present()
     try:
         yield
     finally:
-        for path in sorted(present() - before):
+        for path in sorted(present() - old_artifacts):
             shutil.rmtree(path, ignore_errors=True)
 
 
 def _check_hashes(packages: Iterable[Package], files: Sequence[Path]) -> None:
     """Raise PackError if a package lacks the hashes in requirements files, which uv ignores."""
     allowed = settings.hashes_in(files)
-    for each in packages:
-        if each.hashes and each.hashes.isdisjoint(allowed.get(each.name, each.hashes)):
+    for package in packages:
+        if package.hashes and package.hashes.isdisjoint(allowed.get(package.name, package.hashes)):
             raise PackError(
-                f"{each.name} {each.version} from {each.index or 'the index'} doesn't have the "
+                f"{package.name} {package.version} from {package.index or 'the index'} doesn't have the "
                 f"hashes in {', '.join(map(os.path.relpath, files))}, so it is another package",
                 "name its index in the file: --extra-index-url URL",
             )
@@ -414,11 +431,11 @@ def _is_among(package: Package, others: Iterable[Package]) -> bool:
 
 def _origins(text: str) -> dict[str, str]:
     """Map each package in the output of `--emit-index-annotation` to the URL of its index."""
-    found: dict[str, str] = {}
+    index_urls: dict[str, str] = {}
     for name, url in re.findall(r"(?m)^([\w.-]+)==.*\n\s+# from (.+)$", text):
         # If platforms get a package from different indexes, its index is recorded as "".
-        found[name] = url if found.get(name, url) == url else ""
-    return found
+        index_urls[name] = url if index_urls.get(name, url) == url else ""
+    return index_urls
 
 
 def _one_line(text: str) -> str:

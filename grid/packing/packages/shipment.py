@@ -70,8 +70,8 @@ def pack_packages(
     choice = choose(wanted, cache, show)
     if choice.absent:
         typed = wanted.typed or str(wanted.script)
-        own = misplaced.imports(wanted.script, typed, choice.absent)
-        raise own or provided.undeclared(typed, choice.absent, choice.private)
+        misplaced_error = misplaced.imports(wanted.script, typed, choice.absent)
+        raise misplaced_error or provided.undeclared(typed, choice.absent, choice.private)
     return ship(choice, staging, peers_index)
 
 
@@ -108,52 +108,58 @@ def _ship_python_packages(choice: Choice, staging: Path, peers_index: PeersIndex
     if public != on_pypi and peers_index and peers_index() != resolver.fingerprint:
         public = on_pypi
     private = [each for each in packages if each not in public]
-    made = _made(resolver, private)
-    names = sorted(made)
-    made |= _built_from_source(resolver, [each for each in public if "wheels" not in each.entry])
+    wheels_by_name = _collect_wheels(resolver, private)
+    private_names = sorted(wheels_by_name)
+    wheels_by_name |= _built_from_source(
+        resolver, [each for each in public if "wheels" not in each.entry]
+    )
     shipment = Shipment(resolver.python, "", notes=list(choice.notes))
     lines = []
     for package in sorted(packages, key=lambda each: (each.name, each.version)):
         # A package may be listed with one version for each platform.
-        own = [
+        package_wheels = [
             wheel
-            for wheel in made.get(package.name, ())
+            for wheel in wheels_by_name.get(package.name, ())
             if not package.version or Version(package.version) == Version(_version(wheel))
         ]
-        staged = [_stage(wheel, staging / "wheels") for wheel in own]
+        staged = [_stage(wheel, staging / "wheels") for wheel in package_wheels]
         shipment.wheels += map(str, staged)
-        versioned = package.changed(version=_version(own[0])) if own else package
+        versioned = (
+            package.changed(version=_version(package_wheels[0])) if package_wheels else package
+        )
         lines.append(pinned.lock_line(versioned, map(_sha256, staged)))
     shipment.lock = "".join(lines)
     shipment.wheels = sorted({*shipment.wheels})
-    if names:
-        shown = series(names, NAMES_SHOWN_MAX)
-        are, them = ("are", "them") if len(names) > 1 else ("is", "it")
+    if private_names:
+        shown = series(private_names, NAMES_SHOWN_MAX)
+        are, them = ("are", "them") if len(private_names) > 1 else ("is", "it")
         shipment.notes.append(
             f"{shown} {are} sent with the job, so all members of the grid can read {them}"
         )
     return shipment
 
 
-def _made(resolver: Resolver, packages: Sequence[Package]) -> _Wheels:
+def _collect_wheels(resolver: Resolver, packages: Sequence[Package]) -> _Wheels:
     """Return the wheels of these packages by their names."""
-    made: _Wheels = {}
-    rest = []
+    wheels_by_name: _Wheels = {}
+    to_fetch = []
     for package in packages:
         path = package.entry.get("archive", {}).get("path", "")
         if wheel := package.wheel or (path.endswith(".whl") and Path(path)):
-            made.setdefault(package.name, []).append(wheel)
+            wheels_by_name.setdefault(package.name, []).append(wheel)
         else:
-            rest.append(package)
-    for name, wheel in _fetched(resolver, rest).items():
-        made.setdefault(name, []).append(wheel)
-    for package in rest if sysconfig.get_platform() != "linux-x86_64" else ():
-        if "wheels" in package.entry and not any(map(_is_pure, made.get(package.name, ()))):
+            to_fetch.append(package)
+    for name, wheel in _fetch_wheels(resolver, to_fetch).items():
+        wheels_by_name.setdefault(name, []).append(wheel)
+    for package in to_fetch if sysconfig.get_platform() != "linux-x86_64" else ():
+        if "wheels" in package.entry and not any(
+            map(_is_pure, wheels_by_name.get(package.name, ()))
+        ):
             with contextlib.suppress(PackError):
                 options = ("--no-build", "--python-platform", COMMON_PLATFORM)
-                more = _fetched(resolver, [package], *options).values()
-                made.setdefault(package.name, []).extend(more)
-    return made
+                linux_wheels = _fetch_wheels(resolver, [package], *options).values()
+                wheels_by_name.setdefault(package.name, []).extend(linux_wheels)
+    return wheels_by_name
 
 
 def _built_from_source(resolver: Resolver, packages: Sequence[Package]) -> _Wheels:
@@ -163,15 +169,17 @@ def _built_from_source(resolver: Resolver, packages: Sequence[Package]) -> _Whee
     out, because it may need this machine's libraries. If the build fails here, it may yet succeed
     on a machine that has a compiler.
     """
-    made: _Wheels = {}
+    wheels_by_name: _Wheels = {}
     for package in packages:
         with contextlib.suppress(PackError):
-            built = _fetched(resolver, [package])
-            made |= {name: [wheel] for name, wheel in built.items() if _is_pure(wheel)}
-    return made
+            built = _fetch_wheels(resolver, [package])
+            wheels_by_name |= {name: [wheel] for name, wheel in built.items() if _is_pure(wheel)}
+    return wheels_by_name
 
 
-def _fetched(resolver: Resolver, packages: Sequence[Package], *options: str) -> dict[str, Path]:
+def _fetch_wheels(
+    resolver: Resolver, packages: Sequence[Package], *options: str
+) -> dict[str, Path]:
     return {
         name: wheels.zipped(wheels.files_in(folder), resolver)
         for name, folder in wheels.unpacked(resolver, packages, *options).items()

@@ -144,14 +144,16 @@ class Archive(Mapping[JobId, ArchivedJob]):
         return len(self.entries)
 
     def __getitem__(self, job: JobId) -> ArchivedJob:
-        found = self._loaded.get(job)
-        if found is None:
-            read = self._read(self._path(job)) if job in self else None
-            if read is None:
+        archived_job = self._loaded.get(job)
+        if archived_job is None:
+            contents = self._read(self._path(job)) if job in self else None
+            if contents is None:
                 raise KeyError(job)
-            found = ArchivedJob(job, read[1], read[2], self._folder / job.hex(), read[3])
-        self._cache(found)
-        return found
+            archived_job = ArchivedJob(
+                job, contents[1], contents[2], self._folder / job.hex(), contents[3]
+            )
+        self._cache(archived_job)
+        return archived_job
 
     # ---- starting ----
 
@@ -163,22 +165,25 @@ class Archive(Mapping[JobId, ArchivedJob]):
         """
         self._index.load()
         self._tombstones.load()
-        indexed, changed = {job.hex(): entry for job, entry in self.entries.items()}, []
-        with os.scandir(self._folder) as found:
-            names = sorted(each.name for each in found if each.is_dir())
+        unmatched_entries, changed_paths = (
+            {job.hex(): entry for job, entry in self.entries.items()},
+            [],
+        )
+        with os.scandir(self._folder) as listing:
+            names = sorted(each.name for each in listing if each.is_dir())
         for name in names:
-            path, entry = f"{self._folder}/{name}", indexed.get(name)
+            path, entry = f"{self._folder}/{name}", unmatched_entries.get(name)
             if name.endswith(DELETING_SUFFIX):
                 shutil.rmtree(path, ignore_errors=True)
             elif (stamp := folders.stamp(path)) and _is_current(entry, stamp):
-                del indexed[name]
+                del unmatched_entries[name]
             elif stamp or recover(Path(path)):
-                changed.append(path)
+                changed_paths.append(path)
         # The entries that are left belong to folders that have changed or disappeared.
-        for entry in indexed.values():
+        for entry in unmatched_entries.values():
             self._index.drop(JobId(entry.job))
-        for first in range(0, len(changed), BATCH_JOBS):
-            reads = map(self._read, changed[first : first + BATCH_JOBS])
+        for first in range(0, len(changed_paths), BATCH_JOBS):
+            reads = map(self._read, changed_paths[first : first + BATCH_JOBS])
             self._index.put(self._record(*read) for read in reads if read is not None)
         for job in self.entries:
             self._tombstones.drop(job)
@@ -245,11 +250,11 @@ class Archive(Mapping[JobId, ArchivedJob]):
         since_s = folders.kept_since(path, self._since_s(job, outcome.ended_s))
         row = summary(describe(job, spec, outcome.state, outcome, shown))
         blobs = {file.blob.id: max(0, file.blob.size) for file in outcome.files}
-        reusable = folders.reusable_blobs(path)
-        held = folders.sizes_in(f"{path}/{folders.HELD}")
-        blobs |= held or {}
+        reusable_sizes = folders.reusable_blobs(path)
+        held_sizes = folders.sizes_in(f"{path}/{folders.HELD}")
+        blobs |= held_sizes or {}
         output_blobs = len(blobs)
-        blobs |= reusable or {}
+        blobs |= reusable_sizes or {}
         entry = Entry(
             job,
             spec.owner,
@@ -261,8 +266,8 @@ class Archive(Mapping[JobId, ArchivedJob]):
             blob_bytes=min(sum(blobs.values()), 1 << 62),
             fetched=os.access(f"{path}/{folders.FETCHED}", os.F_OK),
             blobs=tuple(blobs),
-            is_reusable=reusable is not None,
-            is_spread=held is not None,
+            is_reusable=reusable_sizes is not None,
+            is_spread=held_sizes is not None,
             output_blobs=output_blobs,
             has_record=folders.has_record(path, spec, outcome, self._me),
             inputs=inputs_of(spec),
@@ -430,28 +435,28 @@ class Archive(Mapping[JobId, ArchivedJob]):
         The result has up to `count` matches by name, preferring the newest jobs, and up to `count`
         matches by id. Names are compared by their hashes, so the caller must check the real names.
         """
-        wanted, prefix = name_hash(text), text.lower()
-        named = (entry for entry in self.listed() if entry.name_hash == wanted)
-        begun = (entry for entry in self.listed() if entry.job.hex().startswith(prefix))
-        found = (
-            *heapq.nlargest(count, named, key=lambda entry: entry.submitted_s),
-            *islice(begun, count),
+        text_hash, prefix = name_hash(text), text.lower()
+        by_name = (entry for entry in self.listed() if entry.name_hash == text_hash)
+        by_id = (entry for entry in self.listed() if entry.job.hex().startswith(prefix))
+        matches = (
+            *heapq.nlargest(count, by_name, key=lambda entry: entry.submitted_s),
+            *islice(by_id, count),
         )
-        return [JobId(entry.job) for entry in found]
+        return [JobId(entry.job) for entry in matches]
 
     def rows(self, jobs: Iterable[JobId]) -> dict[JobId, JobRow]:
         """Return the row of `grid jobs` for each of `jobs` that is kept or has a tombstone."""
         jobs = list(jobs)
-        found = self._tombstones.details(jobs) | self._index.details(jobs)
+        details = self._tombstones.details(jobs) | self._index.details(jobs)
         # If lines of the index were damaged after it was loaded, rebuild them from the folders.
-        if lost := [job for job in jobs if job in self and job not in found]:
+        if lost := [job for job in jobs if job in self and job not in details]:
             for job in lost:
                 self.refresh(job)
-            found |= self._index.details(lost)
+            details |= self._index.details(lost)
         rows = {
             job: row
             for job in jobs
-            if job in found and (row := answers.valid_row(found[job]["row"]))
+            if job in details and (row := answers.valid_row(details[job]["row"]))
         }
         for job, row in rows.items():
             if job in self:
@@ -463,13 +468,17 @@ def _is_current(entry: Entry | None, stamp: int) -> bool:
     return entry is not None and entry.stamp == stamp and entry.output_blobs >= 0
 
 
-def _tombstone(shown: Description, why: str, notice: Notice | None) -> Tombstone:
+def _tombstone(description: Description, why: str, notice: Notice | None) -> Tombstone:
     row = replace(
-        summary(shown), state=REMOVED, ended_as=shown.state, removed_s=time.time(), files=0
+        summary(description),
+        state=REMOVED,
+        ended_as=description.state,
+        removed_s=time.time(),
+        files=0,
     )
     encoded = codec.encode(notice) if notice is not None else b""
-    kept = encoded.hex() if len(encoded) <= NOTICE_BYTES_MAX else ""
-    return Tombstone(answers.valid_row(row), why, shown.replicas, kept)
+    notice_hex = encoded.hex() if len(encoded) <= NOTICE_BYTES_MAX else ""
+    return Tombstone(answers.valid_row(row), why, description.replicas, notice_hex)
 
 
 def damaged(folder: Path, error: Exception) -> None:

@@ -63,15 +63,18 @@ class AttachedJob(JobRun):
         # The field `base_snapshot` of the setup message normally names the folder with the job's
         # submitted files. For an attached driver, it holds the path of the job's working folder
         # instead, relative to the root of the job's files.
-        name = place.setup.workdir.removeprefix(place.setup.code).strip("/")
+        relative_workdir = place.setup.workdir.removeprefix(place.setup.code).strip("/")
         driver.post(
             msgspec.structs.replace(
-                place.setup, role="driver", workdir=self.caller.workdir, base_snapshot=name
+                place.setup,
+                role="driver",
+                workdir=self.caller.workdir,
+                base_snapshot=relative_workdir,
             )
         )
-        broken = await serve_driver(driver, scheduler, place, nursery, self.extensions)
-        if broken:
-            return Outcome(FAILED, None, broken)
+        error = await serve_driver(driver, scheduler, place, nursery, self.extensions)
+        if error:
+            return Outcome(FAILED, None, error)
         cancelled = scheduler.ledger.has_cancelled
         return Outcome(CANCELLED if cancelled else FINISHED, None if cancelled else 0)
 
@@ -128,8 +131,12 @@ async def run_attached(
         run = AttachedJob(job_id(signed.payload), spec, services, led.connect)
         run.stream = stream
         environment = Environment.caller(str(params["executable"]), path, str(params["prefix"]))
-        wanted = filter(os.path.isabs, str(params.get("library_path", "")).split(os.pathsep))
-        environment = replace(environment, library_path=(*wanted, *environment.library_path))
+        library_folders = filter(
+            os.path.isabs, str(params.get("library_path", "")).split(os.pathsep)
+        )
+        environment = replace(
+            environment, library_path=(*library_folders, *environment.library_path)
+        )
         run.caller = Caller(environment, os.path.join(cwd, "session"), cwd)
         led.start_alone(run, signed, pins)
     except OSError:

@@ -88,11 +88,14 @@ class Detaching:
                 return warning, []
             await report(None)
             warning, remarks = await until_standby(self.candidates, job)
-            held = self.candidates.jobs.hosted.get(job)
-            if warning or held is None or held.output.outcome is not None:
+            hosted_job = self.candidates.jobs.hosted.get(job)
+            if warning or hosted_job is None or hosted_job.output.outcome is not None:
                 return warning, remarks
-            if idle := await self._why_all_idle(held.spec):
-                return "leave this machine on: no other machine will run the job's tasks", idle
+            if idle_reasons := await self._why_all_idle(hosted_job.spec):
+                return (
+                    "leave this machine on: no other machine will run the job's tasks",
+                    idle_reasons,
+                )
             if pair := self._pair(job):
                 await self._hand_over(*pair, stays=stays)
             return "", []

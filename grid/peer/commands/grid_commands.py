@@ -105,26 +105,26 @@ class GridCommands:
             for peer, row in rows.items()
             if peer not in self.members.out or row.state == "alive"
         }
-        own = read_info(self.profile.info(), me)
-        own.address = self.profile.address
-        updates = self.releases.annotate(own, rows)
-        self._add_details(rows | {me: own}, occupancies, unreachable)
+        own_row = read_info(self.profile.info(), me)
+        own_row.address = self.profile.address
+        updates = self.releases.annotate(own_row, rows)
+        self._add_details(rows | {me: own_row}, occupancies, unreachable)
         # A peer reports an ended job as removed once it has deleted its own copy of the job. We
         # leave such jobs out instead of showing that state, which could be wrong. Only the peers
         # that ran the jobs' scripts were asked, and another machine may still have a copy.
-        known = [row for row in jobs if row.state != REMOVED]
+        job_rows = [row for row in jobs if row.state != REMOVED]
         # Running jobs come first. The sort is stable, so each group stays ordered newest first.
-        known.sort(key=lambda row: (row.state in FINAL, row.state == PENDING))
-        owned: list[Machine | JobRow] = [own, *rows.values(), *known]
-        for each in owned:
+        job_rows.sort(key=lambda row: (row.state in FINAL, row.state == PENDING))
+        rows_with_owner: list[Machine | JobRow] = [own_row, *rows.values(), *job_rows]
+        for each in rows_with_owner:
             each.owner_label = self.jobs.owners.label(each.owner, each.owner_name)
         now_s, wall_s = trio.current_time(), self.wall_s()
         return Status(
             grid=self.profile.membership.grid.hex(),
             me=me.hex(),
-            peers=[own, *sorted(rows.values(), key=lambda row: (row.name, row.id))],
-            jobs=known[:STATUS_JOBS_MAX],
-            jobs_known=self.jobs.archived.count_listed({row.id for row in known}),
+            peers=[own_row, *sorted(rows.values(), key=lambda row: (row.name, row.id))],
+            jobs=job_rows[:STATUS_JOBS_MAX],
+            jobs_known=self.jobs.archived.count_listed({row.id for row in job_rows}),
             alone=self.disconnection.why(),
             updates=updates,
             news=[replace(each, at_s=wall_s - (now_s - each.at_s)) for each in self.presence.news],
@@ -234,23 +234,23 @@ class GridCommands:
 
         forget = bool(call.params.get("forget", False))
         strict = forget and not call.params.get("force")
-        alone, attached = self.jobs.stranded(self.mesh.connected())
-        if strict and (alone or attached):
-            names = ", ".join(run.spec.name for run in (*alone, *attached))
+        unreplicated_runs, attached_runs = self.jobs.stranded(self.mesh.connected())
+        if strict and (unreplicated_runs or attached_runs):
+            names = ", ".join(run.spec.name for run in (*unreplicated_runs, *attached_runs))
             hint = (
                 "wait for these jobs to end, have another machine join, or abandon them with: "
                 "grid leave --forget --force"
             )
             raise ControlError("jobs-here", f"no other machine keeps a copy of {names}", hint)
         await self.hand_over_files(call.note, strict)
-        for run in alone:
+        for run in unreplicated_runs:
             end = (
                 "will be lost, because this machine is giving up its membership"
                 if forget
                 else "will continue when this machine joins again"
             )
             await call.note(f"{run.spec.name} is stored only on this machine, so it {end}")
-        for run in attached:
+        for run in attached_runs:
             await call.note(
                 f"{run.spec.name} will end, because a process on this machine runs its script"
             )

@@ -119,8 +119,8 @@ class Commands:
         from grid.worker.processes import indexes, tools
 
         env = tools.uv_variables()
-        found = await trio.to_thread.run_sync(indexes.configured, tools.uv_program(), env)
-        return PackageIndex(found.fingerprint(env))
+        configuration = await trio.to_thread.run_sync(indexes.configured, tools.uv_program(), env)
+        return PackageIndex(configuration.fingerprint(env))
 
     async def submit(self, call: Call) -> None:
         """Create a job from the script and files that `grid submit` has prepared, and stream the
@@ -163,7 +163,7 @@ class Commands:
                 await call.event("copying", Copying(missing))
 
         submission, pins = call.params["submission"], f"submit:{secrets.token_hex(8)}"
-        where, queue = script_on(submission), self.detaching.queue
+        script_machine, queue = script_on(submission), self.detaching.queue
         with _submission_errors():
             spec, signed, blobs, key = await self.submissions.accept(
                 submission, pins, is_detached=True
@@ -171,25 +171,29 @@ class Commands:
         with queue.detaching(job_id(signed.payload)):
             with _submission_errors():
                 job = await self.hosted.found(spec, signed, blobs, pins, key)
-            held = self.hosted.jobs.hosted.get(job)
+            hosted_job = self.hosted.jobs.hosted.get(job)
             await call.event("submitted", Accepted(job.hex()))
-            warning, reasons = await self.detaching.detach(job, progress, stays=where == "here")
+            warning, reasons = await self.detaching.detach(
+                job, progress, stays=script_machine == "here"
+            )
         if warning:
             await call.note(warning)
         copies = [] if warning else [self.presence.name(peer) for peer in self.hosted.copies(job)]
         notes = [*reasons, *self.submissions.notes(spec, submission)]
-        if copies and where == "here":
+        if copies and script_machine == "here":
             notes.append("if you close this machine, the script starts again on another one")
         if spec.options.distrusts_leaders:
             notes += self._leader_warning(job, spec)
         accepted = Accepted(job.hex(), copies, notes, not warning)
-        if held is not None:
-            accepted.status, more = await report(held, where, queue.starts.placer, self.queries)
-            accepted.state, accepted.notes = held.state, [*plain(more), *notes]
-            accepted.warnings = [str(note) for note in more if isinstance(note, WarningNote)]
+        if hosted_job is not None:
+            accepted.status, queue_notes = await report(
+                hosted_job, script_machine, queue.starts.placer, self.queries
+            )
+            accepted.state, accepted.notes = hosted_job.state, [*plain(queue_notes), *notes]
+            accepted.warnings = [str(note) for note in queue_notes if isinstance(note, WarningNote)]
         # The job may have failed while `report` waited for its start.
-        shown = self.hosted.jobs.describe(job)
-        accepted.failure = shown.error if shown.state == FAILED else ""
+        description = self.hosted.jobs.describe(job)
+        accepted.failure = description.error if description.state == FAILED else ""
         await call.event("accepted", accepted)
 
     def _leader_warning(self, job: JobId, spec: JobSpec) -> list[str]:
@@ -287,8 +291,8 @@ class Commands:
         files = await self._files(job)
         self.owner_requests.result_sent(job, files)
         # The command is about to empty its staging folder, so nothing more may be put there.
-        for download, of in self._early.items():
-            if of == job:
+        for download, download_job in self._early.items():
+            if download_job == job:
                 download.listing.cancel()
         return Result(**msgspec.structs.asdict(ending), files=files)
 
@@ -329,22 +333,22 @@ class Commands:
             )
         except msgspec.ValidationError as error:
             raise bad_request(str(error)) from None
-        found = next((file for file in files if file.name == name), None)
-        if found is None:
+        entry = next((file for file in files if file.name == name), None)
+        if entry is None:
             raise ControlError("unknown-file", f"the job has no output file {name!r}")
         holders = Holders(self.queries, self.node, job)
         store, fetcher = self.services.store, self.services.fetcher
-        blob, start, size = BlobId(bytes.fromhex(found.blob)), found.start, found.size
-        owner = f"file:{secrets.token_hex(8)}"
+        blob, start, size = BlobId(bytes.fromhex(entry.blob)), entry.start, entry.size
+        pin_owner = f"file:{secrets.token_hex(8)}"
         try:
             assert fetcher is not None
             # If the local copy is damaged, `ensure` replaces it with another machine's copy.
             await fetcher.ensure(
-                blob, found.whole, holders.connected(), more_holders=holders.search, owner=owner
+                blob, entry.whole, holders.connected(), more_holders=holders.search, owner=pin_owner
             )
-            for at in range(0, size, FILE_BYTES):
-                data = await store.read(blob, start + at, min(FILE_BYTES, size - at))
-                await call.event("data", Piece(at), data)
+            for offset in range(0, size, FILE_BYTES):
+                data = await store.read(blob, start + offset, min(FILE_BYTES, size - offset))
+                await call.event("data", Piece(offset), data)
         except (BlobMissing, BlobUnavailable):
             text = f"no machine that can be reached has an intact copy of the file {name!r}"
             hint = (
@@ -357,8 +361,8 @@ class Commands:
             hint = f"download it directly: grid result {short_id(job)} -o DIR"
             raise ControlError("disk", text, hint) from None
         finally:
-            store.unpin(owner)
-        if start + size == found.whole:
+            store.unpin(pin_owner)
+        if start + size == entry.whole:
             self.owner_requests.blob_sent(job, blob.hex())
 
     async def download_early(self, call: Call) -> None:
@@ -405,9 +409,9 @@ class Commands:
             await call.event("jobs", JobBatch(rows[first : first + BATCH_JOBS]))
         for batch in job_list.rest(rows):
             await call.event("jobs", JobBatch(batch))
-        if (heard := len(answered) + 1) < (members := job_list.count_members()):
+        if (answer_count := len(answered) + 1) < (members := job_list.count_members()):
             await call.note(
-                f"the selection may be incomplete, because only {heard} of {members} machines "
+                f"the selection may be incomplete, because only {answer_count} of {members} machines "
                 "listed all of their jobs. "
                 "To see which machines answer: grid status"
             )
@@ -418,15 +422,15 @@ class Commands:
 
         With the parameter "reach", also find out which machines keep an ended job and its files.
         """
-        shown = await self.queries.show(job_in(call.params))
-        if call.params.get("reach") and shown.state in FINAL:
-            await add_reach(shown, self.holdings, self.hosted.held_files)
+        description = await self.queries.show(job_in(call.params))
+        if call.params.get("reach") and description.state in FINAL:
+            await add_reach(description, self.holdings, self.hosted.held_files)
         # A machine that this one has never met keeps the name that the answering machine gave it.
-        told, shown.names = shown.names or {}, {}
-        for peer in machines_in(shown):
+        remote_names, description.names = description.names or {}, {}
+        for peer in machines_in(description):
             name, id_ = self.presence.name(peer), peer.hex()
-            shown.names[id_] = told.get(id_, name) if name == id_[:8] else name
-        return shown
+            description.names[id_] = remote_names.get(id_, name) if name == id_[:8] else name
+        return description
 
     async def resolve(self, call: Call) -> Resolved:
         """Return the full id of the job whose name, or the start of whose id, is "prefix"."""

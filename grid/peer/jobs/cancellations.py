@@ -47,20 +47,20 @@ class Cancellations:
 
     def __init__(self, path: Path, queries: JobQueries, nursery: Nursery) -> None:
         self._path, self._queries, self._nursery = path, queries, nursery
-        self._is_forced = BoundedTable[bytes, bool](REMEMBERED_MAX)
+        self._force_by_job = BoundedTable[bytes, bool](REMEMBERED_MAX)
         self._asking: set[JobId] = set()
         self._whole_path = path.with_name(f"{path.name}.all")
         self._latest = _read(path)
-        self._is_forced.update(_read(self._whole_path) | self._latest)
+        self._force_by_job.update(_read(self._whole_path) | self._latest)
 
     async def cancel(self, job: JobId, force: bool) -> Cancelled:
         """Cancel a job, and return its state. Raises ControlError."""
-        self._latest[job] = self._is_forced.renew(job, force)
+        self._latest[job] = self._force_by_job.renew(job, force)
         self._save()
         try:
             answer, _ = await self._queries.ask(job, "cancel", {"force": force})
         except ControlError as error:
-            self._note(job, error)
+            self._forget_if_refused(job, error)
             if error.code not in DELAYS:
                 raise
             hint = "this machine will cancel the job as soon as it can. To check: grid show JOB"
@@ -69,21 +69,21 @@ class Cancellations:
 
     def heard_running(self, job: JobId, leader: PeerId) -> None:
         """Handle an announcement that `leader` runs a job, in whichever of its histories."""
-        if job in self._is_forced and job not in self._asking:
+        if job in self._force_by_job and job not in self._asking:
             self._asking.add(job)
-            self._nursery.start_soon(self._ask_again, job, leader, self._is_forced[job])
+            self._nursery.start_soon(self._ask_again, job, leader, self._force_by_job[job])
 
     async def _ask_again(self, job: JobId, leader: PeerId, force: bool) -> None:
         try:
             await self._queries.ask_peer(leader, job, "cancel", {"force": force})
         except ControlError as error:
-            self._note(job, error)
+            self._forget_if_refused(job, error)
         finally:
             self._asking.discard(job)
 
-    def _note(self, job: JobId, error: ControlError) -> None:
+    def _forget_if_refused(self, job: JobId, error: ControlError) -> None:
         if error.code in REFUSALS:
-            self._is_forced.pop(job, None)
+            self._force_by_job.pop(job, None)
             self._latest.pop(job, None)
             self._save()
 
@@ -91,7 +91,7 @@ class Cancellations:
         # A full disk must not keep the user from cancelling the job that has filled it.
         with suppress(OSError):
             if len(self._latest) > LATEST_MAX:
-                write_file(self._whole_path, codec.encode(list(self._is_forced.items())))
+                write_file(self._whole_path, codec.encode(list(self._force_by_job.items())))
                 sync_folder(self._path.parent)
                 self._latest.clear()
             write_file(self._path, codec.encode(list(self._latest.items())))

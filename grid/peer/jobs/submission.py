@@ -128,17 +128,17 @@ class Submissions:
         """
         store, pins = self.store, f"stock:{secrets.token_hex(8)}"
         try:
-            wanted = names_in(await trio.Path(str(call.params["hashes"])).read_bytes())
-            held = [blob for blob in wanted if await self._hold(blob, pins)]
-            needed = call.params["size"] - sum(store.size(blob) or 0 for blob in held)
-            if needed > (room := max(0, store.quota_bytes - store.pins.total_bytes)):
+            expected_packs = names_in(await trio.Path(str(call.params["hashes"])).read_bytes())
+            stored_packs = [blob for blob in expected_packs if await self._hold(blob, pins)]
+            new_bytes = call.params["size"] - sum(store.size(blob) or 0 for blob in stored_packs)
+            if new_bytes > (room := max(0, store.quota_bytes - store.pins.total_bytes)):
                 text = (
-                    f"the job's new input files take {format_size(needed)}, but this machine's "
+                    f"the job's new input files take {format_size(new_bytes)}, but this machine's "
                     f"peer has room for {format_size(room)}"
                 )
                 raise ControlError("disk-full", text, f"{MORE_ROOM}, and restart the peer")
-            store.leave_free(needed + limits.FREE_BYTES_MIN)
-            await call.event("held", body=b"".join(held))
+            store.leave_free(new_bytes + limits.FREE_BYTES_MIN)
+            await call.event("held", body=b"".join(stored_packs))
             await call.reply()
             await trio.sleep_forever()
         except OSError as error:
@@ -202,7 +202,9 @@ class Submissions:
             if submission.get("reuse") and self.reuse is not None:
                 spec, book = await self.reuse(spec, submission, pins)
                 blobs.append(book)
-            spec = await self._place(spec, bool((submission.get("options") or {}).get("here")))
+            spec = await self._choose_replicas(
+                spec, bool((submission.get("options") or {}).get("here"))
+            )
             self.check_owners(spec, self.access)
             # A retry begins as a copy of the old spec. A script that had to stay here still must.
             stays = spec.placement is not None and spec.placement.on == self.mesh.id
@@ -226,22 +228,24 @@ class Submissions:
     def notes(self, spec: JobSpec, submission: dict[str, Any]) -> list[str]:
         """Return notes for the submitter about lowered options and risks to the job."""
         notes = [reason.text for reason in self.access.explain(spec)]
-        asked = job_options(submission.get("options") or {}).replicas
-        if asked > REPLICAS_MAX:
-            notes.append(f"--replicas {asked} was lowered to the maximum of {REPLICAS_MAX}")
-        elif asked < spec.options.replicas:
+        asked_replicas = job_options(submission.get("options") or {}).replicas
+        if asked_replicas > REPLICAS_MAX:
             notes.append(
-                f"--replicas {asked} was raised to {spec.options.replicas}, because the script "
+                f"--replicas {asked_replicas} was lowered to the maximum of {REPLICAS_MAX}"
+            )
+        elif asked_replicas < spec.options.replicas:
+            notes.append(
+                f"--replicas {asked_replicas} was raised to {spec.options.replicas}, because the script "
                 "needs the network and must run on another machine. "
                 f"To run such jobs here, type: {ALLOW_NETWORK}"
             )
         if problem := too_little_memory(spec.options.memory_bytes):
             notes.append(problem)
         hellos = filter(None, map(self.mesh.hello, self.mesh.connected()))
-        if older := sorted(
-            each.name for each in hellos if features.MINIMUM_VERSION not in each.features
+        if outdated_names := sorted(
+            hello.name for hello in hellos if features.MINIMUM_VERSION not in hello.features
         ):
-            notes.append(release.minimum_version_advice(older))
+            notes.append(release.minimum_version_advice(outdated_names))
         if not self.access.trust.policy.sandbox and not self.access.refusal(spec):
             notes.append(
                 "this machine has no sandbox: here the job has all your user's rights. See: grid "
@@ -249,14 +253,14 @@ class Submissions:
             )
         return notes
 
-    async def _place(self, spec: JobSpec, here: bool) -> JobSpec:
+    async def _choose_replicas(self, spec: JobSpec, here: bool) -> JobSpec:
         """Return the spec with `replicas` set to the peers that will store the job's log.
 
         Raises ControlError if no peer may run the job. If `here` is true, the job has to run on
         this machine, so ControlError is also raised if this peer refuses it.
         """
-        if lacking := self.access.missing(self.membership.identity.id, spec):
-            text = f"the job needs {in_words(lacking)}, which this machine's running peer lacks"
+        if missing_features := self.access.missing(self.membership.identity.id, spec):
+            text = f"the job needs {in_words(missing_features)}, which this machine's running peer lacks"
             raise ControlError(
                 Refusal.FEATURE.value,
                 text,
@@ -264,10 +268,10 @@ class Submissions:
             )
         if spec.options.replicas > REPLICAS_MAX:
             spec = replace(spec, options=replace(spec.options, replicas=REPLICAS_MAX))
-        missing = CANDIDATES_ASKED * spec.options.replicas - len(
+        candidate_shortfall = CANDIDATES_ASKED * spec.options.replicas - len(
             self.access.runners(self.mesh.connected(), spec)
         )
-        await self._connect(self.node.contacts(), missing, CANDIDATES_S)
+        await self._connect(self.node.contacts(), candidate_shortfall, CANDIDATES_S)
         # A peer refuses its own job for only one reason: the job asks for the network, and the peer
         # forbids that.
         if self.access.refusal(spec):
@@ -281,13 +285,13 @@ class Submissions:
                 await self.connect_widely()
             if not self.access.runners(self.mesh.connected(), spec):
                 text = "the job asks for the network, which no machine that would run it allows"
-                distrusting = [
-                    each.text
-                    for each in self.access.explain(spec)
-                    if each.code == Refusal.TRUST.value
+                trust_hints = [
+                    reason.text
+                    for reason in self.access.explain(spec)
+                    if reason.code == Refusal.TRUST.value
                 ]
                 hint = ". ".join(
-                    [f"on this machine or another one, type: {ALLOW_NETWORK}", *distrusting]
+                    [f"on this machine or another one, type: {ALLOW_NETWORK}", *trust_hints]
                 )
                 raise ControlError(Refusal.NETWORK.value, text, hint)
             # This peer stores the first replica but can't run the job. Only a peer with a replica
@@ -323,8 +327,10 @@ class Submissions:
         finished. Requiring it would exclude the machines that lack it.
         """
         supports = self.mesh.supports
-        able = [peer for peer in self.mesh.connected() if supports(peer, features.MINIMUM_VERSION)]
-        return all(supports(peer, features.RECORDS) for peer in able)
+        eligible_peers = [
+            peer for peer in self.mesh.connected() if supports(peer, features.MINIMUM_VERSION)
+        ]
+        return all(supports(peer, features.RECORDS) for peer in eligible_peers)
 
     async def _make(
         self, submission: dict[str, Any], pins: str, key: bytes

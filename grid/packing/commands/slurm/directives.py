@@ -132,10 +132,10 @@ class Directives:
         self.exist = False
         """True if the script has a line that sbatch would read."""
         self._places: dict[str, str] = {}
-        has_begun = False
+        has_seen_command = False
         for number, line in enumerate(text.split("\n"), 1):
-            has_begun |= line.strip()[:1] not in ("", "#")
-            if line.startswith(PREFIX) and has_begun:
+            has_seen_command |= line.strip()[:1] not in ("", "#")
+            if line.startswith(PREFIX) and has_seen_command:
                 self.late.append(str(number))
             elif line.startswith(PREFIX):
                 self.exist = True
@@ -153,13 +153,17 @@ class Directives:
             return
         for spelling, value, written in options:
             # A long option may be abbreviated, as long as only one option begins that way.
-            is_cut = spelling not in NAMES and spelling.startswith("--")
-            found = [n for n in NAMES if (n.startswith(spelling) if is_cut else n == spelling)]
+            is_abbreviated = spelling not in NAMES and spelling.startswith("--")
+            matches = [
+                n for n in NAMES if (n.startswith(spelling) if is_abbreviated else n == spelling)
+            ]
             try:
-                if len(found) != 1:
+                if len(matches) != 1:
                     raise PackError("sbatch has no such option", "correct or remove it")
-                if (name := NAMES[found[0]]) and (read := READERS[name](value)) is not None:
-                    self.values[name], self._places[name] = read, f"{place}: {written}"
+                if (name := NAMES[matches[0]]) and (
+                    parsed_value := READERS[name](value)
+                ) is not None:
+                    self.values[name], self._places[name] = parsed_value, f"{place}: {written}"
                 else:
                     self.ignored.append(written)
             except PackError as error:

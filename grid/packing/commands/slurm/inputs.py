@@ -80,31 +80,35 @@ def find(
     collector = FileCollector(Path.cwd(), Path(program.file))
     collector.variables = dict.fromkeys(SHELL_VARIABLE.findall(text))
     # Any text file that the script names may be a list of inputs, or another shell script.
-    readable = [p for p in paths if not p.endswith(".py") and not is_hidden(p, is_file=True)]
-    lists = "\n".join(map(text_of, readable))
-    listed: OrderedSet = {}
-    if lists:
-        listed = dict.fromkeys([*re.split("[\t\n,]", lists), *paths_in(lists)])
-    entries = sorted({os.path.normpath(os.path.join(directory, entry)) for entry in listed})
-    entries = [path for path in entries if not os.path.isabs(path) and os.path.exists(path)]
-    paths += python_files.used_by_shell([*paths, *entries], f"{text}\n{lists}", directory)
+    possible_lists = [p for p in paths if not p.endswith(".py") and not is_hidden(p, is_file=True)]
+    list_texts = "\n".join(map(text_of, possible_lists))
+    listed_words: OrderedSet = {}
+    if list_texts:
+        listed_words = dict.fromkeys([*re.split("[\t\n,]", list_texts), *paths_in(list_texts)])
+    listed_paths = sorted(
+        {os.path.normpath(os.path.join(directory, entry)) for entry in listed_words}
+    )
+    listed_paths = [
+        path for path in listed_paths if not os.path.isabs(path) and os.path.exists(path)
+    ]
+    paths += python_files.used_by_shell([*paths, *listed_paths], f"{text}\n{list_texts}", directory)
     if program.is_python:
         paths += python_files.used_by(program.file, directory)
     # `pack` sends the small files that the script names, but would leave out the large ones.
-    large = [p for p in paths if os.path.isfile(p) and os.path.getsize(p) > TEXT_BYTES_MAX]
-    files = {
+    large_files = [p for p in paths if os.path.isfile(p) and os.path.getsize(p) > TEXT_BYTES_MAX]
+    file_sizes = {
         path: os.path.getsize(path)
-        for path in (*large, *entries)
+        for path in (*large_files, *listed_paths)
         if os.path.isfile(path) and os.access(path, os.R_OK)
         if is_inside(path) and not is_hidden(path, is_file=True)
     }
-    sent = []
-    if files:
-        options["files"] = [*options.get("files", ()), *files]
-        size = format_size(sum(files.values()))
-        sent.append(f"{first_few([*files], SHOWN_MAX)} ({size})")
-    unseen = [word for word in (*words, *listed) if word not in STARTUP_FILES]
-    if absolute := next(filter(ABSOLUTE.fullmatch, unseen), None):
+    summaries = []
+    if file_sizes:
+        options["files"] = [*options.get("files", ()), *file_sizes]
+        size = format_size(sum(file_sizes.values()))
+        summaries.append(f"{first_few([*file_sizes], SHOWN_MAX)} ({size})")
+    checked_words = [word for word in (*words, *listed_words) if word not in STARTUP_FILES]
+    if absolute := next(filter(ABSOLUTE.fullmatch, checked_words), None):
         shown = re.sub(f"[{UNKNOWN}{INDEX}]", "*", absolute)
         notes.append(
             warning_note(
@@ -114,7 +118,7 @@ def find(
             )
         )
     checks.check_variables(collector, {"env": {}} | options, notes)
-    return [*paths, *(path for path in entries if path not in files)], sent
+    return [*paths, *(path for path in listed_paths if path not in file_sizes)], summaries
 
 
 def _words(text: str, arguments: Words) -> Iterator[str]:
@@ -122,21 +126,23 @@ def _words(text: str, arguments: Words) -> Iterator[str]:
 
     Every other expansion is replaced by UNKNOWN, and the words inside it are yielded too.
     """
-    known = {str(number): word for number, word in enumerate(arguments)}
-    known |= {"SLURM_ARRAY_TASK_ID": INDEX, "HOME": "~"}
+    variables = {str(number): word for number, word in enumerate(arguments)}
+    variables |= {"SLURM_ARRAY_TASK_ID": INDEX, "HOME": "~"}
     # A run's temporary folder begins empty, so no path in it is an input.
-    known |= dict.fromkeys(("TMPDIR", "SLURM_TMPDIR"), os.devnull)
+    variables |= dict.fromkeys(("TMPDIR", "SLURM_TMPDIR"), os.devnull)
     for line in text.replace("\\\n", "").split("\n"):
         # Drop comments, and also `mkdir -p logs`, because that folder holds only earlier output.
         rest = re.sub(r"(^|\s)#.*|\bmkdir\s[^;&|]*", "", line)
-        rest = VARIABLE.sub(lambda use: known.get(use[1] or use[2], use[3] or UNKNOWN), rest)
-        parts = []
-        while computed := COMPUTED.findall(rest):
-            parts += computed
+        rest = VARIABLE.sub(lambda use: variables.get(use[1] or use[2], use[3] or UNKNOWN), rest)
+        inner_texts = []
+        while expansions := COMPUTED.findall(rest):
+            inner_texts += expansions
             rest = COMPUTED.sub(UNKNOWN, rest)
         # Values are cut to the length of a path, because lines such as A=$A$A double them.
-        known.update((name, value.strip("\"'")[:4096]) for name, value in ASSIGNMENT.findall(rest))
-        for part in map(without_outputs, (rest, *parts)):
+        variables.update(
+            (name, value.strip("\"'")[:4096]) for name, value in ASSIGNMENT.findall(rest)
+        )
+        for part in map(without_outputs, (rest, *inner_texts)):
             yield from (*paths_in(part), *re.split("[\"']", part)[1::2])
 
 
