@@ -65,7 +65,7 @@ class Reports:
                     notes.append(ALONE_NOTE)
                     break
                 await trio.sleep(LOOK_S)
-        alone = await disconnection.why_at_start()
+        why_alone = await disconnection.why_at_start()
         membership, me = profile.membership, profile.membership.identity.id
         roles = members.directory.roles()
         others = [peer for peer in roles if peer != me and peer not in members.out]
@@ -80,7 +80,7 @@ class Reports:
             address=profile.address,
             metrics=profile.metrics,
             warning=profile.trust.warning,
-            alone=alone,
+            alone=why_alone,
             note="\n".join(filter(None, notes)),
         )
         self._ready.invite = await self._invite(self.options.invites)

@@ -47,11 +47,11 @@ def read(process: int | str = "self") -> list[Mounted]:
     """Return all mounts that a process sees. One that covers another comes after it."""
     if not HAS_PROC:
         return _ask_mount()
-    found = []
+    mounts = []
     for line in read_kernel_file(f"/proc/{process}/mountinfo").splitlines():
         row = [*map(_unescape, line.split(b" "))]
-        found.append(Mounted(row[4], row[-3], row[2], f"{row[5]},{row[-1]}".split(",")))
-    return found
+        mounts.append(Mounted(row[4], row[-3], row[2], f"{row[5]},{row[-1]}".split(",")))
+    return mounts
 
 
 @functools.cache

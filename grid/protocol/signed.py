@@ -255,7 +255,7 @@ def check_grant(
         raise RefusedError("the grant belongs to another job")
     if grant.epoch != epoch:
         raise FencedError(f"the grant is for epoch {grant.epoch}, not {epoch}")
-    covered: dict[int, list[Range]] = {}
+    ranges_by_stage: dict[int, list[Range]] = {}
     for segment in sorted(grant.segments, key=lambda s: (s.stage, s.first)):
         if (
             segment.count <= 0
@@ -266,7 +266,7 @@ def check_grant(
                 f"a segment is empty or out of bounds: it has {segment.count} tasks, "
                 f"starting at task {segment.first}"
             )
-        ranges = covered.setdefault(segment.stage, [])
+        ranges = ranges_by_stage.setdefault(segment.stage, [])
         if ranges and segment.first < ranges[-1][1]:
             raise RefusedError(
                 f"two segments overlap: one covers the tasks {ranges[-1]}, "
@@ -275,10 +275,10 @@ def check_grant(
         ranges.append((segment.first, segment.first + segment.count))
     works = [TaskRange(*work) for work in grant.works]
     for work in works:
-        at = work.lo
-        for lo, hi in covered.get(work.stage, ()):
-            if lo <= at < hi:
-                at = hi
-        if not work.lo < work.hi <= at:
+        covered_until = work.lo
+        for lo, hi in ranges_by_stage.get(work.stage, ()):
+            if lo <= covered_until < hi:
+                covered_until = hi
+        if not work.lo < work.hi <= covered_until:
             raise RefusedError(f"the grant names tasks without their arguments: {work}")
     return grant, works

@@ -195,11 +195,11 @@ class Producer(StageOwner):
 
     def _preview(self, number: int, count: int) -> str:
         """Return the answer to `wire.Preview`."""
-        found: list[wire.Previewed] = []
+        previews: list[wire.Previewed] = []
         if self._replayer is not None and number in self._unopened and not self._nested:
             function = self._functions[self._unopened[number].fn]
-            found = self._replayer.preview(function.same, min(count, PREVIEW_STAGES_MAX))
-        return base64.b64encode(codec.encode(found)).decode()
+            previews = self._replayer.preview(function.same, min(count, PREVIEW_STAGES_MAX))
+        return base64.b64encode(codec.encode(previews)).decode()
 
     def _lacks(self, number: int) -> bool:
         return number not in self._stages and number not in self._unopened
@@ -248,8 +248,10 @@ class Producer(StageOwner):
             function = function._replace(same=blake3(function.same + repr(place).encode()).digest())
         index, submitted = None, message.kind == wire.CALLS
         if self._replayer is not None:
-            own = None if self._nested else message
-            index = self._replayer.open(function.same, message.ordered, parent, first, own)
+            script_message = None if self._nested else message
+            index = self._replayer.open(
+                function.same, message.ordered, parent, first, script_message
+            )
         stage = self._scheduler.open_stage(
             self, function, name, message.ordered, options, parent, index, submitted
         )
@@ -308,12 +310,15 @@ class Producer(StageOwner):
         A job without a log needs no hashes. Unless it may match a recorded one, a single large
         segment is hashed later, in the background.
         """
-        one = len(lengths) == 1
+        is_single_segment = len(lengths) == 1
         if not self._scheduler.recorder.keeps or (
-            self._replayer is None and self._reuser is None and one and isinstance(body, FileSlice)
+            self._replayer is None
+            and self._reuser is None
+            and is_single_segment
+            and isinstance(body, FileSlice)
         ):
             return []
-        if one:
+        if is_single_segment:
             return [payloads.hash_of(body)]
         data = memoryview(payloads.read(body))
         return [
@@ -329,8 +334,8 @@ class Producer(StageOwner):
         Ask it to resume once the work is below half of the limits.
         """
         tasks, size = stage.unsettled, self._scheduler.argument_bytes
-        over = tasks > limits.TASKS_AHEAD_MAX or size > limits.ARGUMENT_BYTES_AHEAD_MAX
-        if over and stage.index not in self._throttled:
+        is_over_limit = tasks > limits.TASKS_AHEAD_MAX or size > limits.ARGUMENT_BYTES_AHEAD_MAX
+        if is_over_limit and stage.index not in self._throttled:
             self._throttled.add(stage.index)
             self._scheduler.throttled[self] = None
             self._post(wire.Throttle(self._numbers[stage.index], hold=True), b"")
@@ -355,8 +360,8 @@ class Producer(StageOwner):
         """Take the outcome of tasks [lo, hi), and send it when order and flow control allow."""
         replayer = self._replayer
         if replayer is not None and not self._nested and not stage.ordered:
-            for index, a, b, each in replayer.in_order(stage.index, lo, hi, item):
-                self._scheduler.deliver(index, a, b, each)
+            for index, a, part_hi, part in replayer.in_order(stage.index, lo, hi, item):
+                self._scheduler.deliver(index, a, part_hi, part)
         else:
             self.deliver(stage.index, lo, hi, item)
 
@@ -433,10 +438,10 @@ class Producer(StageOwner):
             return
         file: SpoolFile = self._scheduler.spool.write("results", b"".join(data))
         file.owners = len(items)
-        at = 0
+        offset = 0
         for item, piece in zip(items, data, strict=True):
-            item.body = FileSlice(file, at, len(piece))
-            at += len(piece)
+            item.body = FileSlice(file, offset, len(piece))
+            offset += len(piece)
         self._result_bytes -= total
 
     def close(self) -> None:
@@ -512,9 +517,9 @@ def post_body(
     if isinstance(body, FileSlice) and body.whole:
         # The file can be handed over only if nothing else uses it. Otherwise the process gets a
         # link to the file.
-        mine = body.file.owned and body.file.owners <= 1
-        path = body.file.path if mine else spool.link(body.file.path)
-        if not mine:
+        is_sole_owner = body.file.owned and body.file.owners <= 1
+        path = body.file.path if is_sole_owner else spool.link(body.file.path)
+        if not is_sole_owner:
             payloads.release(body)
     else:
         path = spool.as_file(body)

@@ -347,13 +347,13 @@ class EventRecorder(Recorder):
         if not self._queue and not isinstance(event, _WAITING):
             self._propose([event], not is_urgent and type(event) in PATIENT)
             return
-        first = not self._queue
+        was_empty = not self._queue
         self._queue.append(event)
         if isinstance(event, _Unstored):
             self._unstored_bytes += event.size
         elif not isinstance(event, (*PATIENT, _Unhashed, _Uncopied)):
             self._urgent += 1
-        if first or not self._gathering:
+        if was_empty or not self._gathering:
             self._wake.unpark_all()
 
     def _propose(self, events: list[JobEvent], patient: bool) -> None:
@@ -405,42 +405,51 @@ class EventRecorder(Recorder):
     def segments(
         self, stage: int, first: int, pieces: Sequence[tuple[int, int, bytes]], data: bytes | None
     ) -> None:
-        short = tuple([(count, size, digest[:DIGEST_BYTES]) for count, size, digest in pieces])
+        table = tuple([(count, size, digest[:DIGEST_BYTES]) for count, size, digest in pieces])
         # If a segment holds only one task, a replay can match it by its hash alone. The bytes
         # aren't needed.
-        alone = max(pieces)[0] == 1
+        hash_suffices = max(pieces)[0] == 1
         # `--reuse` needs them if the task may move into a larger segment of a map, or if they hold
         # the script's code, whose line numbers may change. Those of a stage's first call let a
         # replay name the argument that differs.
         if (
-            alone
+            hash_suffices
             and data is not None
             and len(data) <= min(2 * INLINE_RANGE_BYTES, LONE_BYTES_MAX - self._lone_bytes)
             and (first == 0 or data.startswith(_MAP_HEADS) or b"__main__" in data)
         ):
             self._lone_bytes += len(data)
-            alone = False
-        elif alone and data and data.startswith(_CALLS_HEAD) and len(data) in LONE_CALL_BYTES:
+            hash_suffices = False
+        elif (
+            hash_suffices and data and data.startswith(_CALLS_HEAD) and len(data) in LONE_CALL_BYTES
+        ):
             self._lone_call_bytes += len(data)
-            alone = self._lone_call_bytes > LONE_CALLS_BYTES_MAX
-        if data is None or alone or self._argument_bytes + len(data) > ARGUMENTS_KEPT_BYTES_MAX:
-            self._append(SegmentsCut(stage, first, short))
+            hash_suffices = self._lone_call_bytes > LONE_CALLS_BYTES_MAX
+        if (
+            data is None
+            or hash_suffices
+            or self._argument_bytes + len(data) > ARGUMENTS_KEPT_BYTES_MAX
+        ):
+            self._append(SegmentsCut(stage, first, table))
             return
         size_max = INLINE_RANGE_BYTES
         if pieces[0][0] > 1 and data.startswith(_CALLS_HEAD):
             self._grouped_bytes += len(data)
             if self._grouped_bytes <= GROUPED_BYTES_MAX:
                 size_max = GROUPED_PAGE_BYTES
-        where = self._inline(data, size_max)
-        if where is not None:
-            self._append(SegmentsCut(stage, first, short, where))
+        inline_data = self._inline(data, size_max)
+        if inline_data is not None:
+            self._append(SegmentsCut(stage, first, table, inline_data))
         else:
             self._argument_bytes += len(data)
             may_copy = self._argument_bytes <= ARGUMENTS_COPIED_BYTES_MAX
-            made_s = math.inf if may_copy and data.startswith(_CALLS_HEAD) else 0.0
+            recompute_s = math.inf if may_copy and data.startswith(_CALLS_HEAD) else 0.0
             self._append(
                 _Unstored(
-                    data, len(data), made_s, lambda stored: SegmentsCut(stage, first, short, stored)
+                    data,
+                    len(data),
+                    recompute_s,
+                    lambda stored: SegmentsCut(stage, first, table, stored),
                 )
             )
 
@@ -460,9 +469,11 @@ class EventRecorder(Recorder):
         elapsed_us: int,
         stored: Stored | None = None,
     ) -> None:
-        index, size, made_s = stage.index, payloads.size_of(body), elapsed_us / 1e6
+        index, size, compute_s = stage.index, payloads.size_of(body), elapsed_us / 1e6
         blobs = self._take_blobs(index, lo, hi) if index in self._blobs else ()
-        if blobs and not self._has_room_for([one for _, some in blobs for one in some]):
+        if blobs and not self._has_room_for(
+            [blob for _, task_blobs in blobs for blob in task_blobs]
+        ):
             self._append(RangeDone(index, lo, hi, first, None, peer, elapsed_us))
             return
         if size <= INLINE_RANGE_BYTES and (data := self._inline(payloads.read(body))) is not None:
@@ -474,7 +485,7 @@ class EventRecorder(Recorder):
 
         # A pure task's result is cheap if computing it again is faster than copying it. Beyond the
         # first `CHEAP_BYTES_MAX`, such a result is logged as done, but without its bytes.
-        saved_s = self._saved_s + COPY_S + size / COPY_BYTES_PER_S - made_s
+        saved_s = self._saved_s + COPY_S + size / COPY_BYTES_PER_S - compute_s
         is_cheap = stage.options.pure and saved_s > 0
         if is_cheap and self._cheap_bytes + size <= CHEAP_BYTES_MAX:
             self._cheap_bytes, is_cheap = self._cheap_bytes + size, False
@@ -486,14 +497,14 @@ class EventRecorder(Recorder):
             self._kept(
                 stored.blob,
                 stored.blob_size,
-                made_s,
+                compute_s,
                 [PeerId(holder) for holder in stored.peers if holder != self._me],
             )
             self._append(event(stored))
         else:
             if isinstance(body, FileSlice):
                 body.file.owners += 1
-            self._append(_Unstored(body, size, made_s, event))
+            self._append(_Unstored(body, size, compute_s, event))
 
     def _take_blobs(self, stage: int, lo: int, hi: int) -> TaskBlobs:
         """Remove and return the blobs that the tasks [lo, hi) have stored."""
@@ -611,8 +622,8 @@ class EventRecorder(Recorder):
 
     def add_output(self, fd: int, data: bytes) -> None:
         """Record output that has already passed the checks of `output`."""
-        for at in range(0, len(data), OUTPUT_BYTES_MAX):
-            part = data[at : at + OUTPUT_BYTES_MAX]
+        for offset in range(0, len(data), OUTPUT_BYTES_MAX):
+            part = data[offset : offset + OUTPUT_BYTES_MAX]
             self._append(Output(fd, self.length[fd], part))
             self.length[fd] += len(part)
 
@@ -711,30 +722,30 @@ class EventRecorder(Recorder):
         count, uncopied = len(self._queue), [e for e in self._queue if isinstance(e, _Uncopied)]
         if self.keep is not None:
             await self.keep({blob: size for item in uncopied for blob, size in item.blobs.items()})
-        done = [self._queue.popleft() for _ in range(count)]
+        released_items = [self._queue.popleft() for _ in range(count)]
         self._queue.extendleft(
-            item.event if isinstance(item, _Uncopied) else item for item in reversed(done)
+            item.event if isinstance(item, _Uncopied) else item for item in reversed(released_items)
         )
 
     async def _store_first(self) -> None:
         """Store the bytes of as many queued events as fit into one blob, starting at the head."""
-        chosen: dict[int, _Unstored] = {}
+        batch: dict[int, _Unstored] = {}
         total = 0
-        for at, item in enumerate(self._queue):
+        for position, item in enumerate(self._queue):
             if not isinstance(item, _Unstored):
                 continue
-            if chosen and (item.size >= ALONE_BYTES or total + item.size > SHARED_BLOB_BYTES):
+            if batch and (item.size >= ALONE_BYTES or total + item.size > SHARED_BLOB_BYTES):
                 break
-            chosen[at] = item
+            batch[position] = item
             total += item.size
             if item.size >= ALONE_BYTES:
                 break
         began_s = trio.current_time()
-        places = await self._store_items([*chosen.values()])
+        locations = await self._store_items([*batch.values()])
         self._store_s += (trio.current_time() - began_s - self._store_s) / 4
-        for at, where in zip(chosen, places, strict=True):
-            self._queue[at] = chosen[at].event(where)
-            self._unstored_bytes -= chosen[at].size
+        for position, location in zip(batch, locations, strict=True):
+            self._queue[position] = batch[position].event(location)
+            self._unstored_bytes -= batch[position].size
 
     async def _hash(self, unhashed: _Unhashed) -> SegmentsCut:
         """Hash a large segment and return its event. Workers may be reading it meanwhile."""
@@ -775,8 +786,8 @@ class EventRecorder(Recorder):
         self._kept(blob, total, sum(item.made_s for item in items), [])
         starts = accumulate((item.size for item in items), initial=0)
         return [
-            Stored(blob, total, at, item.size, (self._me,))
-            for item, at in zip(items, starts, strict=False)
+            Stored(blob, total, offset, item.size, (self._me,))
+            for item, offset in zip(items, starts, strict=False)
         ]
 
 

@@ -211,33 +211,39 @@ class Scheduler(Dispatcher):
     def _remove_finished(self) -> None:
         """Remove the finished stages that are retired or old, unless they are still in use."""
         ledger = self.ledger
-        busy = {work.stage for work in self.in_transit()}
+        stages_in_use = {work.stage for work in self.in_transit()}
         # A nested call is identified by the chain of its parents. A parent can be finished while a
         # duplicate run of it still makes calls.
         for stage in ledger.live:
             while stage.parent is not None and stage.parent[0] in ledger:
                 stage = ledger.stage(stage.parent[0])
-                busy.add(stage.index)
-        idle = [stage for stage in ledger.finished if stage.index not in busy]
+                stages_in_use.add(stage.index)
+        unused_stages = [stage for stage in ledger.finished if stage.index not in stages_in_use]
         # Stages with failures have their own allowance, so that successes don't displace them.
         succeeded: list[int] = []
         failed: list[int] = []
-        for stage in idle:
+        for stage in unused_stages:
             if stage.index in ledger.opened:
                 group = failed if stage.failed > 0 else succeeded
                 group.append(stage.index)
-        kept = {*succeeded[-limits.FINISHED_STAGES_KEPT :], *failed[-limits.FINISHED_STAGES_KEPT :]}
-        over = [
+        kept_for_display = {
+            *succeeded[-limits.FINISHED_STAGES_KEPT :],
+            *failed[-limits.FINISHED_STAGES_KEPT :],
+        }
+        removable = [
             stage.index
-            for stage in idle
-            if stage.index not in kept and not self._owners[stage.index].owes(stage.index)
+            for stage in unused_stages
+            if stage.index not in kept_for_display
+            and not self._owners[stage.index].owes(stage.index)
         ]
-        for index in self.runner.remove(over, finished=[stage.index for stage in idle]):
+        for index in self.runner.remove(
+            removable, finished=[stage.index for stage in unused_stages]
+        ):
             if self.replayer is not None:
                 self.replayer.forget(ledger.stage(index))
             self._owners.pop(index).remove(index)
             ledger.remove(index)
-        if over:
+        if removable:
             self.granted.forget(self.is_dropped)
 
     async def watch(self) -> None:

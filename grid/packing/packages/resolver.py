@@ -404,10 +404,10 @@ def without_build_artifacts(folders: Sequence[Path]) -> Iterator[None]:
 def _check_hashes(packages: Iterable[Package], files: Sequence[Path]) -> None:
     """Raise PackError if a package lacks the hashes in requirements files, which uv ignores."""
     allowed = settings.hashes_in(files)
-    for package in packages:
-        if package.hashes and package.hashes.isdisjoint(allowed.get(package.name, package.hashes)):
+    for pin in packages:
+        if pin.hashes and pin.hashes.isdisjoint(allowed.get(pin.name, pin.hashes)):
             raise PackError(
-                f"{package.name} {package.version} from {package.index or 'the index'} doesn't have the "
+                f"{pin.name} {pin.version} from {pin.index or 'the index'} doesn't have the "
                 f"hashes in {', '.join(map(os.path.relpath, files))}, so it is another package",
                 "name its index in the file: --extra-index-url URL",
             )

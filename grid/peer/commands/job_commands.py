@@ -409,9 +409,9 @@ class Commands:
             await call.event("jobs", JobBatch(rows[first : first + BATCH_JOBS]))
         for batch in job_list.rest(rows):
             await call.event("jobs", JobBatch(batch))
-        if (answer_count := len(answered) + 1) < (members := job_list.count_members()):
+        if (replies := len(answered) + 1) < (members := job_list.count_members()):
             await call.note(
-                f"the selection may be incomplete, because only {answer_count} of {members} machines "
+                f"the selection may be incomplete, because only {replies} of {members} machines "
                 "listed all of their jobs. "
                 "To see which machines answer: grid status"
             )

@@ -228,14 +228,12 @@ class Submissions:
     def notes(self, spec: JobSpec, submission: dict[str, Any]) -> list[str]:
         """Return notes for the submitter about lowered options and risks to the job."""
         notes = [reason.text for reason in self.access.explain(spec)]
-        asked_replicas = job_options(submission.get("options") or {}).replicas
-        if asked_replicas > REPLICAS_MAX:
+        replicas = job_options(submission.get("options") or {}).replicas
+        if replicas > REPLICAS_MAX:
+            notes.append(f"--replicas {replicas} was lowered to the maximum of {REPLICAS_MAX}")
+        elif replicas < spec.options.replicas:
             notes.append(
-                f"--replicas {asked_replicas} was lowered to the maximum of {REPLICAS_MAX}"
-            )
-        elif asked_replicas < spec.options.replicas:
-            notes.append(
-                f"--replicas {asked_replicas} was raised to {spec.options.replicas}, because the script "
+                f"--replicas {replicas} was raised to {spec.options.replicas}, because the script "
                 "needs the network and must run on another machine. "
                 f"To run such jobs here, type: {ALLOW_NETWORK}"
             )

@@ -120,10 +120,10 @@ class Inventory:
             )
         tags = sorted(tag for tag in slots.tags if len(tag) <= TEXT_CHARS_MAX)[:TAGS_MAX]
         holders = [_holder(runner, slots) for runner in slots.runners]
-        for reserved in slots.reservations.in_state(State.GRANTED):
-            cpus, memory_bytes, gpus, _ = reserved.needs
-            held_s = trio.current_time() - reserved.granted_s
-            holders.append(Holder(*reserved.party, cpus, memory_bytes, gpus, held_s))
+        for reservation in slots.reservations.in_state(State.GRANTED):
+            cpus, memory_bytes, gpus, _ = reservation.needs
+            held_s = trio.current_time() - reservation.granted_s
+            holders.append(Holder(*reservation.party, cpus, memory_bytes, gpus, held_s))
         holders = [each for each in holders if each.slots or each.gpus or each.queued]
         holders.sort(key=lambda each: (-each.gpus, -each.slots, -each.awaited_slots))
         rests_because = "leaving" if self.profile.leaving else slots.rests_because
@@ -153,14 +153,14 @@ class Inventory:
         """
         with trio.move_on_after(SURVEY_S):
             await self._refresh(self._occupancies, rate, SURVEY_S)
-        found: dict[PeerId, Occupancy | None] = {self.mesh.id: await self._own()}
+        occupancies: dict[PeerId, Occupancy | None] = {self.mesh.id: await self._own()}
         for peer in self._members():
-            found[peer] = occupancy = self._occupancies.get(peer)
+            occupancies[peer] = occupancy = self._occupancies.get(peer)
             if occupancy is not None:
                 age_s = trio.current_time() - self._occupancies.answered_s(peer)
                 holders = [replace(each, held_s=each.held_s + age_s) for each in occupancy.holders]
-                found[peer] = replace(occupancy, holders=tuple(holders))
-        return found
+                occupancies[peer] = replace(occupancy, holders=tuple(holders))
+        return occupancies
 
     async def machines(
         self, run: JobRun | HostedJob, for_progress: bool, runs: Callable[[PeerId, JobSpec], bool]
@@ -187,14 +187,14 @@ class Inventory:
         other machines that run only their own jobs. The number is at least 1. A machine that is
         slow to answer counts as it did the last time.
         """
-        asked = self._members()
+        members_at_start = self._members()
         await self._refresh(self._counts, REQUESTS_PER_S, COUNT_S)
-        total, silent, members = self.profile.slots.working, [], self._members()
+        total, silent_peers, members = self.profile.slots.working, [], self._members()
         # A machine may have been dropped from the members during the wait, for being too slow.
-        for peer in dict.fromkeys([*asked, *members]):
+        for peer in dict.fromkeys([*members_at_start, *members]):
             occupancy = self._counts.get(peer) or self._occupancies.get(peer)
             if occupancy is None and not self.node.has_left(peer):
-                silent.append(peer)
+                silent_peers.append(peer)
             elif (
                 occupancy
                 and peer in members
@@ -202,10 +202,8 @@ class Inventory:
                 and not occupancy.rests_because
             ):
                 total += occupancy.slots
-        if silent:
-            why = (
-                f"{names_or_count(silent, lambda few: series(map(self.name, few)))} did not answer"
-            )
+        if silent_peers:
+            why = f"{names_or_count(silent_peers, lambda few: series(map(self.name, few)))} did not answer"
         elif not self._crawls.get(self.mesh.id):
             why = "the search for the grid's machines has not ended"
         else:
@@ -215,11 +213,11 @@ class Inventory:
     def _members(self) -> dict[PeerId, None]:
         """Return the other members that seem to be running, and that this peer can talk to."""
         contacts = [each.id for each in self.node.contacts()]
-        others = {self.mesh.id, *self.mesh.incompatible()}
+        excluded = {self.mesh.id, *self.mesh.incompatible()}
         return {
             peer: None
             for peer in (*self.mesh.connected(), *contacts, *self._far)
-            if peer not in others and not self.node.has_left(peer)
+            if peer not in excluded and not self.node.has_left(peer)
         }
 
     async def _refresh(self, poll: Poll[Occupancy], rate: float, first_s: float) -> None:
@@ -235,9 +233,9 @@ class Inventory:
 
     async def _crawl(self, me: PeerId) -> bool:
         await self.node.ready.wait()
-        found = await self.node.crawl()
-        near = {me, *(each.id for each in self.node.contacts())}
-        self._far = {each.id: each for each in found if each.id not in near}
+        contacts = await self.node.crawl()
+        known_ids = {me, *(each.id for each in self.node.contacts())}
+        self._far = {each.id: each for each in contacts if each.id not in known_ids}
         return True
 
     # ---- one other machine ----
@@ -303,19 +301,19 @@ def change_of(occupancy: Occupancy) -> MachineChange:
 
 def _devices(ids: Iterable[str]) -> tuple[Device, ...]:
     devices = []
-    for each in ids:
-        if card := card_of(each):
-            devices.append(Device(each, card.name[:TEXT_CHARS_MAX], card.memory_bytes))
+    for device_id in ids:
+        if card := card_of(device_id):
+            devices.append(Device(device_id, card.name[:TEXT_CHARS_MAX], card.memory_bytes))
         else:
-            devices.append(Device(each))
+            devices.append(Device(device_id))
     return tuple(devices)
 
 
 def _holder(runner: Runner, slots: Slots) -> Holder:
     """Return what one job holds and waits for on this machine."""
     used, demands = runner.in_use, runner.demands()
-    largest = min(max((each.needs.cpus for each in demands), default=0), slots.total)
-    is_awaited = largest > slots.free > 0 and not slots.spare
+    largest_task_slots = min(max((each.needs.cpus for each in demands), default=0), slots.total)
+    slots_are_held_back = largest_task_slots > slots.free > 0 and not slots.spare
     queued = sum(each.tasks for each in demands)
     return Holder(
         *runner.party,
@@ -324,5 +322,5 @@ def _holder(runner: Runner, slots: Slots) -> Holder:
         gpus=used.gpus,
         held_s=runner.held_s,
         queued=queued,
-        awaited_slots=largest if is_awaited else 0,
+        awaited_slots=largest_task_slots if slots_are_held_back else 0,
     )

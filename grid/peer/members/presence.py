@@ -123,74 +123,78 @@ class Presence:
                 )
             self._copies[peer] = address, trio.current_time()
         connected = set(self._mesh.connected())
-        reached = connected | {contact.id for contact in self._node.contacts()}
-        gone = self.gone()
-        for peer in sorted(reached.intersection(gone)):
-            if peer in connected or gone[peer] > DHT_MISSES_S:
+        reachable = connected | {contact.id for contact in self._node.contacts()}
+        gone_for_s = self.gone()
+        for peer in sorted(reachable.intersection(gone_for_s)):
+            if peer in connected or gone_for_s[peer] > DHT_MISSES_S:
                 del self._gone_s[peer]
                 self.tell(f"{self.name(peer)} is back")
-        moved = self._moved()
-        lost = {*(self._reached - reached), *(set(moved) - connected - {self._jobs.me})} - set(gone)
-        self._reached = reached
-        self._gone_s |= dict.fromkeys(sorted(lost), trio.current_time())
-        left = {peer for peer in lost if self._node.has_left(peer)}
-        for peer in sorted(left - set(moved)):
+        moves_by_old_leader = self._check_jobs()
+        newly_lost = {
+            *(self._reached - reachable),
+            *(set(moves_by_old_leader) - connected - {self._jobs.me}),
+        } - set(gone_for_s)
+        self._reached = reachable
+        self._gone_s |= dict.fromkeys(sorted(newly_lost), trio.current_time())
+        left_cleanly = {peer for peer in newly_lost if self._node.has_left(peer)}
+        for peer in sorted(left_cleanly - set(moves_by_old_leader)):
             self.tell(f"{self.name(peer)} has left")
-        if quiet := sorted(lost - left - set(moved)):
-            are_gone = f"{self.names(quiet)} {'is' if len(quiet) == 1 else 'are'} gone"
+        if vanished := sorted(newly_lost - left_cleanly - set(moves_by_old_leader)):
+            are_gone = f"{self.names(vanished)} {'is' if len(vanished) == 1 else 'are'} gone"
             self.tell(
-                are_gone if reached else f"lost contact with {self.names(quiet)}", bool(reached)
+                are_gone if reachable else f"lost contact with {self.names(vanished)}",
+                bool(reachable),
             )
-        for peer, jobs in moved.items():
-            what = "has left" if peer in left else "is gone"
-            parts = [f"{self.name(peer)} {what}", *jobs] if peer in lost else jobs
-            self.tell("; ".join(parts), is_loss=peer in lost - left)
+        for peer, job_texts in moves_by_old_leader.items():
+            verb = "has left" if peer in left_cleanly else "is gone"
+            parts = [f"{self.name(peer)} {verb}", *job_texts] if peer in newly_lost else job_texts
+            self.tell("; ".join(parts), is_loss=peer in newly_lost - left_cleanly)
 
-    def _moved(self) -> dict[PeerId, list[str]]:
+    def _check_jobs(self) -> dict[PeerId, list[str]]:
         """Report new and ended jobs, and return the texts about jobs that have a new leader.
 
         The texts are grouped by the job's former leader. If that machine is gone, the caller can
         then report the machine and its jobs in one line.
         """
         entries = self._jobs.board.entries()
-        before = self._leaders
+        previous_leaders = self._leaders
         self._leaders = {job: entry.leader if entry.live else None for job, entry in entries}
-        moved: dict[PeerId, list[str]] = {}
-        if before is None:
-            return moved
+        moves_by_old_leader: dict[PeerId, list[str]] = {}
+        if previous_leaders is None:
+            return moves_by_old_leader
         changed = [
             (job, entry)
             for job, entry in entries
-            if job not in before or before[job] != self._leaders[job]
+            if job not in previous_leaders or previous_leaders[job] != self._leaders[job]
         ]
         for job, entry in changed[:CHANGES_REPORTED_MAX]:
-            old, new = before.get(job), self._leaders[job]
-            if new is None:
+            old_leader, new_leader = previous_leaders.get(job), self._leaders[job]
+            if new_leader is None:
                 self.tell(self._ended(job, entry))
             elif entry.announcement.state == PENDING and entry.announcement.epoch > 1:
                 # Queued jobs get a new leader whenever they wake, which is no news.
                 continue
-            elif old is None:
+            elif old_leader is None:
                 self.tell(
                     f"{entry.spec.name} was submitted on {self.name(first_leader(entry.spec))}"
                 )
             else:
-                where = "here" if new == self._jobs.me else f"on {self.name(new)}"
-                moved.setdefault(old, []).append(
+                where = "here" if new_leader == self._jobs.me else f"on {self.name(new_leader)}"
+                moves_by_old_leader.setdefault(old_leader, []).append(
                     f"{entry.spec.name}{self._progress(job)} continues {where}"
                 )
         if len(changed) > CHANGES_REPORTED_MAX:
             self.tell(f"{len(changed) - CHANGES_REPORTED_MAX} more jobs began or ended")
-        return moved
+        return moves_by_old_leader
 
     def _ended(self, job: JobId, entry: Entry) -> str:
         name, state = entry.spec.name, entry.announcement.state
-        shown = self._jobs.describe(job)
-        if state != FINISHED or not shown.ended_s:
-            ended = f"was {state}" if state == CANCELLED else state
-            return f"{name} {ended}{self._progress(job)}"
-        tasks = sum(stage.done for stage in shown.stages)
-        took_s = shown.ended_s - shown.submitted_s
+        description = self._jobs.describe(job)
+        if state != FINISHED or not description.ended_s:
+            verb = f"was {state}" if state == CANCELLED else state
+            return f"{name} {verb}{self._progress(job)}"
+        tasks = sum(stage.done for stage in description.stages)
+        took_s = description.ended_s - description.submitted_s
         return f"{name} finished in {took_s:.0f} s: {plural(tasks, 'task')}"
 
     def _progress(self, job: JobId) -> str:

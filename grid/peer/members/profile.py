@@ -103,10 +103,13 @@ class Profile:
         An address at which members see this machine comes second. It is the only useful one on a
         cloud VM, and must not be crowded out by those of the machine's other interfaces.
         """
-        own, port = self._own_hosts(), self.listening[1]
-        found = [format_address((each, port)) for each in (own[0], *self.seen_hosts(), *own[1:])]
+        own_hosts, port = self._own_hosts(), self.listening[1]
+        detected = [
+            format_address((host, port))
+            for host in (own_hosts[0], *self.seen_hosts(), *own_hosts[1:])
+        ]
         advertised = map(format_address, self.advertised())
-        return tuple(dict.fromkeys([*advertised, *found]))[:ADDRESSES_OFFERED_MAX]
+        return tuple(dict.fromkeys([*advertised, *detected]))[:ADDRESSES_OFFERED_MAX]
 
     def hello(self) -> HelloInfo:
         """Return the description that is sent to another peer when a connection opens."""

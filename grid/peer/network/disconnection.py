@@ -64,15 +64,16 @@ class Disconnection:
             return f"can't reach {self.links.names(peers)}: {obstacle.why}"
         if self.node.contacts() or not self._errors:
             return ""
-        tried = [
-            f"{format_address(at)} ({brief(error)})" for at, error in sorted(self._errors.items())
+        failures = [
+            f"{format_address(address)} ({brief(error)})"
+            for address, error in sorted(self._errors.items())
         ]
         cause = (
             "the peers there are stopped"
             if self.are_others_stopped()
             else "those machines are off or have moved, or a firewall is in the way"
         )
-        return f"no member answers at {', '.join(tried[:NAMED_MAX])}. Probably {cause}"
+        return f"no member answers at {', '.join(failures[:NAMED_MAX])}. Probably {cause}"
 
     def are_others_stopped(self) -> bool:
         """Return whether each known address leads to a machine on which no peer listens."""
@@ -98,16 +99,16 @@ class Disconnection:
         if self.node.contacts() or self.mesh.connected():
             self._errors = {}
             return
-        known = list(dict.fromkeys(self.node.known))
-        chosen = self.rng.sample(known, min(len(known), KNOCKS_MAX))
-        errors: dict[Address, BaseException] = dict.fromkeys(chosen, TimeoutError("no answer"))
+        addresses = list(dict.fromkeys(self.node.known))
+        sample = self.rng.sample(addresses, min(len(addresses), KNOCKS_MAX))
+        errors: dict[Address, BaseException] = dict.fromkeys(sample, TimeoutError("no answer"))
 
         async def knock(address: Address) -> None:
             if await self.mesh.knock(address, lambda error: errors.update({address: error})):
                 del errors[address]
 
-        await for_each(knock, chosen, KNOCK_S)
-        self._errors = errors if len(errors) == len(chosen) else {}
+        await for_each(knock, sample, KNOCK_S)
+        self._errors = errors if len(errors) == len(sample) else {}
 
     async def run(self) -> None:
         """Probe periodically while this peer is alone, until cancelled."""

@@ -88,8 +88,8 @@ def _ending(held: HostedJob, outcome: Outcome) -> str:
         return "is done" if outcome.state == FINISHED else "was cancelled"
     stderr, lines = held.output.stderr, []
     with suppress(OSError):
-        end = stderr.read(max(0, stderr.length - LAST_LINE_BYTES_MAX), LAST_LINE_BYTES_MAX)
-        lines = end.decode(errors="replace").strip().splitlines()
+        tail = stderr.read(max(0, stderr.length - LAST_LINE_BYTES_MAX), LAST_LINE_BYTES_MAX)
+        lines = tail.decode(errors="replace").strip().splitlines()
     # The grid's own remarks may follow the script's error.
     lines = [line for line in lines if not line.startswith("grid: ")] or lines
     why = outcome.error or ": ".join([f"exit status {outcome.exit_code}", *lines[-1:]])
@@ -101,17 +101,19 @@ def _placement_notes(placer: Placer, spec: JobSpec, script_on: str, *, waits: bo
     if kind_of(spec) is not JobKind.SCRIPT:
         text = "--script-on doesn't say where commands run. To choose a machine, use --tag"
         return [warning_note(text)] if script_on == "here" else []
-    anywhere = replace(spec, placement=Placement())
-    elsewhere = [] if script_on or spec.options.replicas == 1 else placer.fitting(anywhere)
+    unrestricted_spec = replace(spec, placement=Placement())
+    fitting_if_unrestricted = (
+        [] if script_on or spec.options.replicas == 1 else placer.fitting(unrestricted_spec)
+    )
     if spec.placement is None:
-        wanted = in_words(queueing.needs_of(spec)) or "a working slot"
+        resources = in_words(queueing.needs_of(spec)) or "a working slot"
         text = (
-            f"no machine that may run the script has {wanted}, so the script doesn't "
+            f"no machine that may run the script has {resources}, so the script doesn't "
             "queue and gets no reservation. Only its tasks wait for a machine that fits them"
         )
-        has_choice = any(peer != first_leader(spec) for peer in elsewhere)
+        has_choice = any(peer != first_leader(spec) for peer in fitting_if_unrestricted)
         return [warning_note(f"{text}. {ANYWHERE}" if has_choice else text)]
-    if not waits or len(elsewhere) <= len(placer.fitting(spec)):
+    if not waits or len(fitting_if_unrestricted) <= len(placer.fitting(spec)):
         return []
     if spec.placement.on:
         why = (

@@ -91,25 +91,25 @@ class ReuseRequests:
 
     async def answer(self, job: JobId, asker: PeerId) -> bytes:
         """Return the encoded answer for a machine of the job's owner. Raises ControlError."""
-        source, held = self.jobs.get(job), self.jobs.hosted.get(job)
+        source, hosted_job = self.jobs.get(job), self.jobs.hosted.get(job)
         if source is None or self.queries.mesh.owner_of(asker) != source.spec.owner:
-            raise _foreign(job)
+            raise _not_owner_error(job)
         hello = self.queries.mesh.hello(asker)
         if hello and features.OUTPUTS in set(source.describe().needs) - set(hello.features):
             raise ControlError("refused", "reusing this job needs a later release of peergrid")
         folder = self.jobs.folder / job.hex()
-        if held is not None and held.replica is not None:
-            keeping.keep(held.replica, folder, self.membership.identity, self.store)
+        if hosted_job is not None and hosted_job.replica is not None:
+            keeping.keep(hosted_job.replica, folder, self.membership.identity, self.store)
         try:
-            kept = codec.decode(folders.read(folder / folders.REUSABLE), keeping.Kept)
+            reuse_record = codec.decode(folders.read(folder / folders.REUSABLE), keeping.Kept)
             signed = codec.decode(folders.read(folder / "spec"), SignedSpec)
-            key = keeping.env_key(kept, job, self.membership.identity)
-            earlier = await keeping.whole(kept, job, self.store)
-            blob = BlobRef(bytes(await self.store.put(earlier)), len(earlier))
+            key = keeping.env_key(reuse_record, job, self.membership.identity)
+            encoded_stages = await keeping.whole(reuse_record, job, self.store)
+            blob = BlobRef(bytes(await self.store.put(encoded_stages)), len(encoded_stages))
         except (OSError, ValueError, RefusedError, *BLOB_ERRORS):
             code = "no-room" if (folder / folders.REUSABLE_BLOBS).exists() else "too-old"
             raise ControlError(code, f"the results of job {short_id(job)} are not kept") from None
-        return codec.encode(_Answer(signed, blob, kept.env_digest, key))
+        return codec.encode(_Answer(signed, blob, reuse_record.env_digest, key))
 
     async def prepare(
         self, spec: JobSpec, submission: Mapping[str, Any], pins: str
@@ -118,47 +118,55 @@ class ReuseRequests:
 
         Raises ControlError if the earlier job can't be reused.
         """
-        job, kept = JobId(bytes.fromhex(submission["reuse"])), tuple(submission.get("kept") or ())
-        named = await self.find(job, pins)
-        job, holders, old, earlier, digest, key = await self.with_results(named, pins)
-        if old.in_place and not submission.get("retry"):
+        job, kept_functions = (
+            JobId(bytes.fromhex(submission["reuse"])),
+            tuple(submission.get("kept") or ()),
+        )
+        named_job = await self.find(job, pins)
+        job, holders, old_spec, earlier, env_digest, key = await self.with_results(named_job, pins)
+        if old_spec.in_place and not submission.get("retry"):
             text = f"job {short_id(job)} can't be reused, because it was submitted with --in-place"
             raise ControlError("not-reusable", text, f"type: grid retry {short_id(job)}")
-        _check_verified(job, old, spec)
+        _check_verified(job, old_spec, spec)
         if (submission.get("options") or {}).get("seed") is None:
-            spec = replace(spec, seed=old.seed)
+            spec = replace(spec, seed=old_spec.seed)
         # Look for a difference that affects every call.
-        changed = ""
-        if old.python != spec.python or not set(old.wheels) <= set(spec.wheels):
-            changed = book.PACKAGES
-        elif old.env != spec.env or keeping.env_digest(submission.get("env") or {}, key) != digest:
-            changed = book.ENVIRONMENT
-        elif old.seed != spec.seed:
-            changed = book.SEED
-        elif old.after != spec.after:
-            changed = book.FILES
-        # `kept` names the functions whose results are reused despite changes. It comes from
+        global_change = ""
+        if old_spec.python != spec.python or not set(old_spec.wheels) <= set(spec.wheels):
+            global_change = book.PACKAGES
+        elif (
+            old_spec.env != spec.env
+            or keeping.env_digest(submission.get("env") or {}, key) != env_digest
+        ):
+            global_change = book.ENVIRONMENT
+        elif old_spec.seed != spec.seed:
+            global_change = book.SEED
+        elif old_spec.after != spec.after:
+            global_change = book.FILES
+        # `kept_functions` names the functions whose results are reused despite changes. It comes from
         # `--keep-results-of`, or is derived here for `grid retry`.
-        is_same = not changed and (old.code, old.inputs) == (spec.code, spec.inputs)
-        if submission.get("retry") and (is_same or kept):
+        is_same = not global_change and (old_spec.code, old_spec.inputs) == (spec.code, spec.inputs)
+        if submission.get("retry") and (is_same or kept_functions):
             # A Python script's calls are judged one by one, unless the user vouches for them all.
             is_commands = kind_of(spec) is JobKind.COMMANDS
-            names = tuple(stage.name for stage in earlier.stages if kept)
-            kept = (book.EVERY_PROGRAM,) if is_commands else names
+            names = tuple(stage.name for stage in earlier.stages if kept_functions)
+            kept_functions = (book.EVERY_PROGRAM,) if is_commands else names
         else:
-            _check_kept(job, old, spec, earlier, kept)
+            _check_kept(job, old_spec, spec, earlier, kept_functions)
         edited = tuple(submission.get("edited") or ())
-        known = book.Book(job.hex(), earlier, tuple(holders), kept, changed, edited=edited)
+        new_book = book.Book(
+            job.hex(), earlier, tuple(holders), kept_functions, global_change, edited=edited
+        )
         try:
-            known = await self._compare(known, old, spec, pins)
+            new_book = await self._compare(new_book, old_spec, spec, pins)
         except (OSError, ValueError, tarfile.TarError, *BLOB_ERRORS):
-            known = replace(known, changed=changed or book.NOT_KEPT)
-        data = codec.encode(known)
+            new_book = replace(new_book, changed=global_change or book.NOT_KEPT)
+        data = codec.encode(new_book)
         ref = BlobRef(bytes(await self.store.put(data, owner=pins, durable=True)), len(data))
         needs = {*spec.needs}
         if any(part.is_file for stage in earlier.stages for _, part in stage.blobs):
             needs.add(features.OUTPUTS)
-        return replace(spec, reuse=ref, reuses=named.job, needs=tuple(sorted(needs))), ref
+        return replace(spec, reuse=ref, reuses=named_job.job, needs=tuple(sorted(needs))), ref
 
     async def find(self, job: JobId, pins: str) -> Kept:
         """Return what the replicas keep of an ended job of this user. Raises ControlError."""
@@ -182,20 +190,20 @@ class ReuseRequests:
     async def _holders(self, job: JobId) -> list[PeerId]:
         """Return the machines that may keep the job, if it is an ended job of the same owner."""
         try:
-            shown = await self.queries.show(job)
+            description = await self.queries.show(job)
         except ControlError as error:
             hint = WITHOUT if error.code == REMOVED else error.hint
             raise ControlError(error.code, error.message, hint) from None
         name = short_id(job)
-        if shown.owner != self.membership.owner.hex():
-            raise _foreign(job)
-        if shown.state not in FINAL:
+        if description.owner != self.membership.owner.hex():
+            raise _not_owner_error(job)
+        if description.state not in FINAL:
             raise ControlError(
                 "running",
                 f"job {name} is still running, and only an ended job can be reused",
                 f"wait for it with: grid wait {name}. To stop it: grid cancel {name}",
             )
-        replicas = [peer_from_hex(peer) for peer in shown.replicas]
+        replicas = [peer_from_hex(peer) for peer in description.replicas]
         here = [self.jobs.me] if self.jobs.get(job) is not None else []
         others = [peer for peer in (*replicas, *self.queries.replicas(job)) if peer != self.jobs.me]
         connected = self.queries.mesh.connected()
@@ -241,36 +249,40 @@ class ReuseRequests:
         holders = [PeerId(peer) for peer in known.holders]
 
         async def compare(how: Callable[[Path | None, Path | None], T], *refs: BlobRef | None) -> T:
-            one, other = [await self._path(ref, holders, pins) if ref else None for ref in refs]
-            return await trio.to_thread.run_sync(how, one, other)
+            old_path, new_path = [
+                await self._path(ref, holders, pins) if ref else None for ref in refs
+            ]
+            return await trio.to_thread.run_sync(how, old_path, new_path)
 
-        before, after = [await self._path(each.code, holders, pins) for each in (old, new)]
-        differs, sources, has_more = await trio.to_thread.run_sync(
-            differences.in_tarballs, before, old, after, new
+        old_tarball, new_tarball = [
+            await self._path(each.code, holders, pins) for each in (old, new)
+        ]
+        differs, sources, has_more_files = await trio.to_thread.run_sync(
+            differences.in_tarballs, old_tarball, old, new_tarball, new
         )
         if old.inputs != new.inputs:
             in_manifests = partial(differences.in_manifests, with_times=bool(new.after))
             edits, adds = await compare(in_manifests, old.inputs, new.inputs)
-            differs, has_more = differs or edits, has_more or adds
+            differs, has_more_files = differs or edits, has_more_files or adds
         # Any uploaded file may replace one that a dependency has written, even a module.
-        if new.after and (has_more or differs):
+        if new.after and (has_more_files or differs):
             return replace(known, changed=known.changed or book.FILES)
-        inputs = ""
+        input_change = ""
         if old.lock != new.lock:
             # A package that was only added can't affect a call that merely computes.
-            inputs = book.PACKAGES
+            input_change = book.PACKAGES
             if await compare(differences.in_locks, old.lock, new.lock):
                 return replace(known, changed=book.PACKAGES)
         elif differs:
-            inputs = book.FILES
+            input_change = book.FILES
         elif new.options.network:
-            inputs = book.OUTSIDE[book.NETWORK]
+            input_change = book.OUTSIDE[book.NETWORK]
         elif (basename(old.script), old.argv) != (basename(new.script), new.argv):
-            inputs = book.ARGV
-        return replace(known, inputs=inputs, sources=sources, has_more_files=has_more)
+            input_change = book.ARGV
+        return replace(known, inputs=input_change, sources=sources, has_more_files=has_more_files)
 
 
-def _foreign(job: JobId) -> ControlError:
+def _not_owner_error(job: JobId) -> ControlError:
     text = f"job {short_id(job)} belongs to another owner, and only your own jobs can be reused"
     hint = "use the machine that submitted it, or one that joined with its --same-owner invite"
     return ControlError("not-owner", text, hint)
@@ -278,11 +290,11 @@ def _foreign(job: JobId) -> ControlError:
 
 def _check_verified(job: JobId, old: JobSpec, new: JobSpec) -> None:
     """Raise ControlError unless the earlier job was verified at least as strictly."""
-    before, wanted = None, parse_mode(new.options.verify)
+    old_mode, new_mode = None, parse_mode(new.options.verify)
     with contextlib.suppress(ValueError):
-        before = parse_mode(old.options.verify)
-    if wanted and not (
-        before and all(had >= want for had, want in zip(before, wanted, strict=True))
+        old_mode = parse_mode(old.options.verify)
+    if new_mode and not (
+        old_mode and all(had >= want for had, want in zip(old_mode, new_mode, strict=True))
     ):
         raise ControlError(
             "not-reusable",
@@ -301,10 +313,10 @@ def _check_kept(
         return
     is_script = JobKind.COMMANDS not in kinds
     names = list(dict.fromkeys(stage.name for stage in earlier.stages if is_script))
-    for each in kept:
-        if not any(book.is_named(name, [each]) for name in names):
+    for function in kept:
+        if not any(book.is_named(name, [function]) for name in names):
             raise ControlError(
                 "not-reusable",
-                f"job {short_id(job)} made no calls of {each}",
+                f"job {short_id(job)} made no calls of {function}",
                 f"give --keep-results-of one of: {', '.join(names[:20])}" if names else WITHOUT,
             )

@@ -172,9 +172,9 @@ class ReplicatedRun(JobRun):
 
     def advance(self, event: Event) -> None:
         """Apply an event to the job's life cycle, and announce the state if that changes."""
-        before = self.output.state
+        old_state = self.output.state
         self.output.advance(event)
-        if self.output.state != before:
+        if self.output.state != old_state:
             self.announce()
 
     async def _run(self) -> Outcome:
@@ -294,11 +294,11 @@ class ReplicatedRun(JobRun):
 
     async def _await_folder(self) -> None:
         """In a minority partition, wait while another leader uses the folder of `--in-place`."""
-        found = self._services.marker(self.job, self.spec)
-        if found is not None and minority.unmet(self.replica, self.replica.voters):
+        folder_marker = self._services.marker(self.job, self.spec)
+        if folder_marker is not None and minority.unmet(self.replica, self.replica.voters):
             self.held_up = in_place.OTHER_LEADER
             try:
-                await in_place.await_other_leaders(found, self._services.me)
+                await in_place.await_other_leaders(folder_marker, self._services.me)
             finally:
                 self.held_up = ""
 
@@ -464,7 +464,7 @@ class ReplicatedRun(JobRun):
         script starts again and this call is cancelled. See `grid.replication.minority`.
         """
         replica = self.replica
-        was_alone, before = bool(minority.unmet(replica, ())), minority.present(replica)
+        was_alone, present_before = bool(minority.unmet(replica, ())), minority.present(replica)
         # The lease says only that the majority was there a moment ago. A commit shows that it has
         # outlasted the failure, and brings all failed tasks into the state.
         await recorder.drain()
@@ -474,15 +474,15 @@ class ReplicatedRun(JobRun):
         await self._await_missing_voters()
         if replica.is_cancelled:
             return None
-        groups = minority.unmet(replica, replica.voters)
-        has_regained = was_alone and minority.has_regained(replica, groups, before)
+        unmet_groups = minority.unmet(replica, replica.voters)
+        has_regained = was_alone and minority.has_regained(replica, unmet_groups, present_before)
         if has_regained or replica.job_state.notes.get(minority.IN_DOUBT):
             recorder.tell("in-doubt", FAILED_IN_DOUBT)
             await recorder.drain()
             await self.commit(minority.second_attempt(replica))
             replica.resign()
             await trio.sleep_forever()
-        if not groups:
+        if not unmet_groups:
             return None
         if replica.branch.name:
             recorder.tell("alone", FAILED_ALONE)
@@ -502,7 +502,7 @@ class ReplicatedRun(JobRun):
         with trio.move_on_after(REJOIN_S):
             while not replica.is_cancelled:
                 awaited = {
-                    peer for each in minority.unmet(replica, replica.voters) for peer in each
+                    peer for group in minority.unmet(replica, replica.voters) for peer in group
                 }
                 if awaited.difference(replica.voters).isdisjoint(mesh.connected()):
                     return
@@ -521,21 +521,21 @@ class ReplicatedRun(JobRun):
         search = self.search = Search(self.candidates, replica)
         self.advance(Event.START_FAILED)
         while True:
-            own = self.readiness.check(self.job, self.spec, self.key)
-            self._own_readiness = None if self._services.refusal(self.spec) else own
-            if own == READY and not self._has_attempted:
+            readiness = self.readiness.check(self.job, self.spec, self.key)
+            self._own_readiness = None if self._services.refusal(self.spec) else readiness
+            if readiness == READY and not self._has_attempted:
                 self.search = replica.recruit = None
                 self.advance(Event.ADMITTED)
                 return None
             await search.ask()
             if search.ready_voters:
                 await self.hand_over(search.ready_voters)
-            elif own == READY:
+            elif readiness == READY:
                 # The script has already started once in this epoch. The log and the peers that run
                 # tasks expect only one start per epoch, so we force a new election. The winner
                 # either starts the job or hands it back to this machine.
                 replica.resign([self._services.me])
-            elif own != PREPARING and search.is_exhausted:
+            elif readiness != PREPARING and search.is_exhausted:
                 if search.untested_voters:
                     # Untested voters run an older release, so they can't be asked whether they are
                     # ready. If such a voter becomes the leader and can't start the job, the job
@@ -591,12 +591,12 @@ class ReplicatedRun(JobRun):
         """
         replica, raft = self.replica, self.replica.raft
         await self.await_copies()
-        current = {
+        caught_up_peers = {
             node.peer
             for node, progress in raft.progress.items()
             if progress.match == raft.log.last_index
         }
-        if successors := [peer for peer in voters if peer in current]:
+        if successors := [peer for peer in voters if peer in caught_up_peers]:
             replica.resign(successors)
 
     def _failure(self, search: Search, reasons: list[Reason]) -> str:
@@ -643,14 +643,18 @@ class ReplicatedRun(JobRun):
 
     def describe(self, stages_max: int | None = None) -> Description:
         """Return the job's description. While no script runs, its progress is read from its log."""
-        shown = super().describe(stages_max)
+        description = super().describe(stages_max)
         if self.search is not None or self.scheduler is None:
             logged = logged_progress(self.replica.job_state)
-            shown.stages, shown.peers = logged.stages, logged.peers
+            description.stages, description.peers = logged.stages, logged.peers
         if self.spec.in_place and self.helpers is not None and self.helpers.reasons:
             unfit = list(self.helpers.reasons.items())[:PEERS_MAX]
-            shown.left_out = {peer.hex(): why[:REASON_CHARS_MAX] for peer, why in unfit}
-        held = self.candidates.jobs.hosted.get(self.job)
-        if held and not self.is_ending and (dependencies := held.pending_dependencies()):
-            shown.waits_for = [dependency.label for dependency in dependencies]
-        return shown
+            description.left_out = {peer.hex(): why[:REASON_CHARS_MAX] for peer, why in unfit}
+        hosted_job = self.candidates.jobs.hosted.get(self.job)
+        if (
+            hosted_job
+            and not self.is_ending
+            and (dependencies := hosted_job.pending_dependencies())
+        ):
+            description.waits_for = [dependency.label for dependency in dependencies]
+        return description

@@ -162,7 +162,7 @@ class Completions:
         for result in results:
             if not result.blob:
                 self._complete(peer, result, result.inline, None, batch)
-        coming = [_Transfer(peer, result) for result in results if result.blob]
+        transfers = [_Transfer(peer, result) for result in results if result.blob]
         for failure in completion.failures:
             lo, hi = failure.index, failure.index + 1
             if not allows(peer, failure.stage, lo, hi):
@@ -173,11 +173,11 @@ class Completions:
             blob, size = EXCEPTION_BLOB.unpack(failure.exception)
             if size <= frames.BODY_BYTES_MAX:
                 body = ResultRange(failure.stage, failure.function, lo, hi, lo, b"", blob, size, 0)
-                coming.append(_Transfer(peer, body, failure))
-        if coming:
+                transfers.append(_Transfer(peer, body, failure))
+        if transfers:
             session.fetching += 1
-            self._transfers.update(dict.fromkeys(coming))
-            self._nursery.start_soon(self._fetch, batch, coming)
+            self._transfers.update(dict.fromkeys(transfers))
+            self._nursery.start_soon(self._fetch, batch, transfers)
         else:
             self._end(batch)
 
@@ -186,14 +186,14 @@ class Completions:
         while True:
             while not self._unacknowledged:
                 await self._wake.park()
-            through = {key: session.through for key, session in self._unacknowledged.items()}
+            last_batches = {key: session.through for key, session in self._unacknowledged.items()}
             self._unacknowledged = {}
             try:
                 await self._scheduler.recorder.flushed()
             except NotLeadingError:
                 return
-            for (peer, number), last in through.items():
-                self._outgoing.post(peer, Accepted(self._scheduler.job, last, number))
+            for (peer, session_number), last_batch in last_batches.items():
+                self._outgoing.post(peer, Accepted(self._scheduler.job, last_batch, session_number))
             if self._scheduler.unsettled > BACKLOG_TASKS:
                 await trio.sleep(BACKLOG_PAUSE_S)
 
@@ -284,10 +284,10 @@ class Completions:
         """Retry the waiting results of a stage, because more of its tasks have been declared."""
         waiting = self._undeclared.pop(stage, ())
         self._undeclared_count -= len(waiting)
-        for each in waiting:
-            self._complete(*each)
-            each.batch.session.forget_undeclared(each.batch.number)
-            self._acknowledge(each.batch.key, each.batch.session)
+        for entry in waiting:
+            self._complete(*entry)
+            entry.batch.session.forget_undeclared(entry.batch.number)
+            self._acknowledge(entry.batch.key, entry.batch.session)
 
     def _stop_withholding(self) -> None:
         """Acknowledge the undeclared results of each helper that claims a task which is awaited.
@@ -354,24 +354,24 @@ class Completions:
         """
         is_huge = results[0].result.size > ALONE_BYTES
         async with batch.session.huge_fetch if is_huge else batch.session.fetches:
-            for coming in results:
-                if self._is_awaited(coming.result):
-                    with coming.transfer:
-                        await self._fetch_one(batch, coming)
-                del self._transfers[coming]
+            for download in results:
+                if self._is_awaited(download.result):
+                    with download.transfer:
+                        await self._fetch_one(batch, download)
+                del self._transfers[download]
         batch.session.fetching -= 1
         self._end(batch)
 
-    async def _fetch_one(self, batch: _Batch, coming: _Transfer) -> None:
-        peer, result = coming.peer, coming.result
+    async def _fetch_one(self, batch: _Batch, download: _Transfer) -> None:
+        peer, result = download.peer, download.result
         try:
             path = await self._data.path(result.blob, result.size, [peer], trace.RESULTS)
         # The peer is gone, or it does not have the blob that it announced.
         except Exception as error:
             self._on_missing(peer, f"a result could not be fetched: {error}")
             return
-        if coming.failure:
-            self._fail(peer, replace(coming.failure, exception=path.read_bytes()), batch.epoch)
+        if download.failure:
+            self._fail(peer, replace(download.failure, exception=path.read_bytes()), batch.epoch)
         else:
             body = payloads.whole_file(self._scheduler.spool.link(str(path)))
             stored = Stored(result.blob, result.size, 0, result.size, (peer, self._scheduler.me))
@@ -385,20 +385,20 @@ class Completions:
         Call this once per heartbeat. It also runs `_stop_withholding`.
         """
         self._stop_withholding()
-        sizes = Counter[PeerId]()
+        pending_bytes = Counter[PeerId]()
         arrivals: list[Arrival] = []
-        for coming in self._transfers:
-            peer, result = coming.peer, coming.result
+        for download in self._transfers:
+            peer, result = download.peer, download.result
             if not self._is_awaited(result):
-                coming.transfer.cancel()
+                download.transfer.cancel()
                 continue
-            if peer not in sizes and result.size > 0:
-                waited_s = max(trio.current_time() - coming.since_s, 1e-6)
+            if peer not in pending_bytes and result.size > 0:
+                waited_s = max(trio.current_time() - download.since_s, 1e-6)
                 self._rate_bounds[peer] = min(result.size, CHUNK_BYTES) / waited_s
             writer = self._data.store.writing.get(BlobId(result.blob))
-            sizes[peer] += result.size - (writer.have.count * CHUNK_BYTES if writer else 0)
+            pending_bytes[peer] += result.size - (writer.have.count * CHUNK_BYTES if writer else 0)
             work = TaskRange(result.stage, result.lo, result.hi)
-            arrivals.append(Arrival(work, peer, sizes[peer] / self.rate_of(peer)))
+            arrivals.append(Arrival(work, peer, pending_bytes[peer] / self.rate_of(peer)))
         return arrivals
 
     def rate_of(self, peer: PeerId) -> float:

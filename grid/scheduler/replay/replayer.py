@@ -125,12 +125,12 @@ class Replayer:
         self._recorder = recorder
         self._copies = copies
         self._nursery = nursery
-        self._recalls = trio.Semaphore(RECALLS_MAX)
-        self._recalling: dict[int, TaskRange] = {}
+        self._fetch_limit = trio.Semaphore(RECALLS_MAX)
+        self._fetching: dict[int, TaskRange] = {}
         """The tasks whose recorded results are being fetched, by the number of the fetch."""
-        self._recall_count = 0
-        self._compared = 0
-        self._later: list[TaskRange] | None = []
+        self._fetch_count = 0
+        self._comparison_count = 0
+        self._after_grace: list[TaskRange] | None = []
         """The tasks that wait for the end of the grace period, or None once it has ended."""
         self._grace = trio.CancelScope(deadline=trio.current_time() + GRACE_S)
         self._grace_limit_s = trio.current_time() + GRACE_MAX_S
@@ -161,7 +161,7 @@ class Replayer:
                 nursery.start_soon(self._supply, stored, self._copies)
 
     async def _supply(self, stored: Stored, copies: CopyManager) -> None:
-        async with self._recalls:
+        async with self._fetch_limit:
             body = await copies.fetch(stored)
             if body is not None:
                 self._replay.supply(stored, payloads.read(body))
@@ -182,18 +182,18 @@ class Replayer:
         `first` describes the stage's first segment as (number of tasks, hash). It is None if the
         stage has no segment. `message` is given if the script itself opens the stage.
         """
-        short = (first[0], first[1][:DIGEST_BYTES]) if first is not None else None
-        index = self._replay.open(function, ordered, parent, short)
+        first_segment = (first[0], first[1][:DIGEST_BYTES]) if first is not None else None
+        index = self._replay.open(function, ordered, parent, first_segment)
         if message is None:
             return index
         tail, is_mixed = KeyTail.of(message.key), index is None
-        loose = tail.loose or function
+        loose_id = tail.loose or function
         if is_mixed and self.files.require is not None:
-            index = self._replay.open_alike(loose, ordered, short)
+            index = self._replay.open_alike(loose_id, ordered, first_segment)
         if index is None:
             self._causes.unmatched(message.name, tail.parts)
         else:
-            self.files.opened(index, loose, message.files, is_mixed)
+            self.files.opened(index, loose_id, message.files, is_mixed)
         return index
 
     def opened(self, stage: StageState) -> None:
@@ -210,29 +210,29 @@ class Replayer:
 
     def preview(self, function: bytes, count: int) -> list[wire.Previewed]:
         """Return up to `count` of the next recorded maps of `function`. See `wire.Preview`."""
-        found, size = [], 0
-        for each in self._replay.upcoming(function, count):
-            if each.opened.stage >= self.files.first_mixed:
+        previews, size = [], 0
+        for recorded_map in self._replay.upcoming(function, count):
+            if recorded_map.opened.stage >= self.files.first_mixed:
                 break
-            arguments = cast(bytes, each.segments[0].arguments)
+            arguments = cast(bytes, recorded_map.segments[0].arguments)
             results = [
                 (done.lo, done.hi, done.lo - done.first, cast(bytes, done.result))
-                for done in each.results
+                for done in recorded_map.results
             ]
             size += len(arguments) + sum(len(result[3]) for result in results)
             if size > PREVIEW_BYTES_MAX:
                 break
-            found.append(wire.Previewed(each.opened.stage, arguments, results))
-        return found
+            previews.append(wire.Previewed(recorded_map.opened.stage, arguments, results))
+        return previews
 
     def repeated(self, function: bytes, stage: int) -> None:
         """Count a previewed stage, whose results the script has taken, as finished and removed."""
         scheduler = self._scheduler
-        if (whole := self._replay.use_up(function, stage)) is None:
+        if (recorded_map := self._replay.use_up(function, stage)) is None:
             raise RefusedError(f"stage {stage} is not the next recorded map of its function")
         scheduler.ledger.opened.add(stage, stage + 1)
-        scheduler.ledger.sum_up(stage, whole.hi, 0)
-        for done in whole.results:
+        scheduler.ledger.sum_up(stage, recorded_map.hi, 0)
+        for done in recorded_map.results:
             scheduler.tallies[PeerId(done.peer)].done += done.hi - done.lo
         scheduler.changed()
 
@@ -242,11 +242,11 @@ class Replayer:
 
     def has_same_call(self, stage: int, task: int, name: bytes) -> bool:
         """Return True if a call of the recorded segment `name` was submitted again in its place."""
-        known = self._scheduler.runner.store.stages[stage]
-        segment = known.segments.at(task)
+        stage_data = self._scheduler.runner.store.stages[stage]
+        segment = stage_data.segments.at(task)
         if segment is None or segment.size > REGROUPED_BYTES_MAX:
             return False
-        held = known.held[segment.first]
+        held = stage_data.held[segment.first]
         data = payloads.read(held.body or b"")
         return self._replay.has_same_call(stage, task, name, segment, held.digest, data)
 
@@ -263,23 +263,27 @@ class Replayer:
         A page is the set of segments that the script sends together. It starts at task `lo`. `data`
         holds its bytes if they are in memory.
         """
-        at, offset = lo, 0
+        next_task, offset = lo, 0
         # Each segment that the log lacks is listed here as (first task, position in `table`).
         differing: list[tuple[int, int]] = []
-        doubtful: list[_Comparing] = []
+        comparisons: list[_Comparing] = []
         reuses: list[tuple[Reuse, bool]] = []
         cancelled: list[Range] = []
         for number, (count, size, digest) in enumerate(table):
             piece = data and data[offset : offset + size]
-            verdict = self._replay.segment(stage.index, at, count, digest[:DIGEST_BYTES], piece)
+            verdict = self._replay.segment(
+                stage.index, next_task, count, digest[:DIGEST_BYTES], piece
+            )
             if not verdict.same:
-                differing.append((at, number))
+                differing.append((next_task, number))
             reuses += [(reuse, verdict.same) for reuse in verdict.reuse]
             cancelled += verdict.cancelled
             for old in verdict.compare:
                 work = TaskRange(stage.index, old.lo, old.hi)
-                doubtful.append(_Comparing(stage, work, (at, at + count), piece or b"", old))
-            at += count
+                comparisons.append(
+                    _Comparing(stage, work, (next_task, next_task + count), piece or b"", old)
+                )
+            next_task += count
             offset += size
         self._record(stage.index, differing, table, data)
         for reuse, same in reuses:
@@ -287,26 +291,26 @@ class Replayer:
                 self._recorder.again(reuse.event)
         for reuse, _ in reuses:
             self._take(stage, reuse)
-        for a, b in cancelled:
-            self._scheduler.cancel(stage.index, a, b)
-        for one in doubtful:
-            self._compared += 1
-            self._comparing[self._compared] = one
-            self._nursery.start_soon(self._ask, self._compared, one)
+        for a, cancel_hi in cancelled:
+            self._scheduler.cancel(stage.index, a, cancel_hi)
+        for comparison in comparisons:
+            self._comparison_count += 1
+            self._comparing[self._comparison_count] = comparison
+            self._nursery.start_soon(self._ask, self._comparison_count, comparison)
         self._deliver(self.order.ready())
-        return self._to_run(stage, lo, at)
+        return self._to_run(stage, lo, next_task)
 
     def _to_run(self, stage: StageState, lo: int, hi: int) -> list[TaskRange]:
         """Return the tasks of [lo, hi) that the record can't answer, unless they have to wait."""
         works = [TaskRange(stage.index, *part) for part in self._unanswered(stage, lo, hi)]
         for work in works:
             self._restorer.restore(*work)
-            for bare in self._replay.bare(*work):
-                self._recorder.again(Redo(stage.index, *bare))
-                self._causes.not_kept += bare[1] - bare[0]
-        if self._later is None:
+            for unstored_range in self._replay.bare(*work):
+                self._recorder.again(Redo(stage.index, *unstored_range))
+                self._causes.not_kept += unstored_range[1] - unstored_range[0]
+        if self._after_grace is None:
             return [part for work in works for part in self._unclaimed(stage, work)]
-        self._later += works
+        self._after_grace += works
         return []
 
     def _unanswered(self, stage: StageState, lo: int, hi: int) -> list[Range]:
@@ -343,18 +347,18 @@ class Replayer:
         if isinstance(result, TaskFailed):
             # A large exception is stored in a blob, which is listed after the task's files.
             stored = (each for each in result.files if not each.is_file)
-            where: Where = next(stored, result.exception)
+            location: Where = next(stored, result.exception)
             blobs: TaskBlobs = ((0, result.files),) if result.files else ()
         else:
-            where, blobs = result.result, result.blobs
-        is_at_hand = isinstance(where, bytes) and not (blobs and self._copies)
-        if is_at_hand and not self.files.objection(stage.index, reuse.lo, cast(bytes, where)):
-            self._settle(stage, reuse, cast(bytes, where))
+            location, blobs = result.result, result.blobs
+        is_at_hand = isinstance(location, bytes) and not (blobs and self._copies)
+        if is_at_hand and not self.files.objection(stage.index, reuse.lo, cast(bytes, location)):
+            self._settle(stage, reuse, cast(bytes, location))
         elif self._copies is not None:
-            self._recall_count += 1
-            self._recalling[self._recall_count] = TaskRange(stage.index, reuse.lo, reuse.hi)
+            self._fetch_count += 1
+            self._fetching[self._fetch_count] = TaskRange(stage.index, reuse.lo, reuse.hi)
             self._nursery.start_soon(
-                self._recall, self._recall_count, stage, reuse, where, blobs, self._copies
+                self._fetch_result, self._fetch_count, stage, reuse, location, blobs, self._copies
             )
 
     def _settle(self, stage: StageState, reuse: Reuse, body: Payload) -> None:
@@ -369,7 +373,7 @@ class Replayer:
             skip = reuse.source_first - result.first
             self._scheduler.recorded(stage, reuse.lo, reuse.hi, skip, body, result.peer)
 
-    async def _recall(
+    async def _fetch_result(
         self,
         number: int,
         stage: StageState,
@@ -384,17 +388,17 @@ class Replayer:
         lost, the tasks run again. So they do if they may have used a file that differs in this run.
         """
         body: Payload | None = None
-        stored = [(at, blob) for at, blobs in task_blobs for blob in blobs]
-        needed = [
+        stored = [(task_offset, blob) for task_offset, blobs in task_blobs for blob in blobs]
+        needed_blobs = [
             blob for _, blob in stored if blob.size or (blob.blob_size and self._needs_discarded)
         ]
         # Register the tasks' references to the blobs before checking that the blobs exist.
         # Otherwise a blob could be deleted as unused right after the check.
-        for at, blob in stored:
-            self._counts.add(blob.blob, (stage.index, reuse.lo + at))
+        for task_offset, blob in stored:
+            self._counts.add(blob.blob, (stage.index, reuse.lo + task_offset))
         try:
-            async with self._recalls:
-                if all([await copies.has(blob) for blob in needed]):
+            async with self._fetch_limit:
+                if all([await copies.has(blob) for blob in needed_blobs]):
                     body = await copies.fetch(where) if isinstance(where, Stored) else where
             if body is None:
                 self._causes.not_kept += reuse.hi - reuse.lo
@@ -407,7 +411,7 @@ class Replayer:
             log.warning("a recorded result could not be fetched: %s", error)
             self._causes.not_kept += reuse.hi - reuse.lo
             body = None
-        work = self._recalling.pop(number)
+        work = self._fetching.pop(number)
         if body is not None:
             self._settle(stage, reuse, body)
             return
@@ -425,11 +429,11 @@ class Replayer:
         Equal values can have different pickles, and only that process may unpickle them. If it does
         not answer in time, all tasks of the segment run.
         """
-        where, (_, lo, hi) = one.old.arguments, one.work
-        old = where if isinstance(where, bytes) else b""
-        if isinstance(where, Stored) and self._copies is not None:
-            async with self._recalls:
-                body = await self._copies.fetch(where)
+        location, (_, lo, hi) = one.old.arguments, one.work
+        old = location if isinstance(location, bytes) else b""
+        if isinstance(location, Stored) and self._copies is not None:
+            async with self._fetch_limit:
+                body = await self._copies.fetch(location)
             if body is not None:
                 old = payloads.read(body)
                 payloads.release(body)
@@ -454,20 +458,24 @@ class Replayer:
         The tasks in `ranges` have the same arguments as in the record. The segment's other tasks
         run again. `difference` is `wire.Same.difference`.
         """
-        one = self._comparing.pop(number, None)
-        if one is None:
+        comparison = self._comparing.pop(number, None)
+        if comparison is None:
             return
         if difference:
             self._causes.differs(difference)
-            self._replay.diverged.add(one.stage.index)
+            self._replay.diverged.add(comparison.stage.index)
         # A call may already have got the result of an equal call at another position.
-        open_ = RangeSet(self._unanswered(one.stage, one.work.lo, one.work.hi))
-        equal = [part for each in ranges for part in open_.intersect(*each)]
-        for reuse in self._replay.compared(one.stage.index, one.work.lo, one.work.size, equal):
+        unanswered = RangeSet(
+            self._unanswered(comparison.stage, comparison.work.lo, comparison.work.hi)
+        )
+        equal = [part for each in ranges for part in unanswered.intersect(*each)]
+        for reuse in self._replay.compared(
+            comparison.stage.index, comparison.work.lo, comparison.work.size, equal
+        ):
             self._recorder.again(reuse.event)
-            self._take(one.stage, reuse)
+            self._take(comparison.stage, reuse)
         self._deliver(self.order.ready())
-        for work in self._to_run(one.stage, one.work.lo, one.work.hi):
+        for work in self._to_run(comparison.stage, comparison.work.lo, comparison.work.hi):
             self._scheduler.run_again(work)
 
     def end(self) -> None:
@@ -487,7 +495,10 @@ class Replayer:
 
     def _busy(self) -> list[TaskRange]:
         """Return the tasks that wait for a recorded result or for a comparison of arguments."""
-        return [*self._recalling.values(), *(one.work for one in self._comparing.values())]
+        return [
+            *self._fetching.values(),
+            *(comparison.work for comparison in self._comparing.values()),
+        ]
 
     def in_order(
         self, stage: int, lo: int, hi: int, item: Item
@@ -501,11 +512,11 @@ class Replayer:
         parts = self.order.cuts(stage, lo, hi)
         if isinstance(item.body, FileSlice):
             item.body.file.owners += len(parts) - 1
-        found: list[tuple[int, int, int, Item]] = []
-        for a, b, _ in parts:
+        deliverable: list[tuple[int, int, int, Item]] = []
+        for a, part_hi, _ in parts:
             part = Item(item.body, item.skip + a - lo, item.failure, item.exception)
-            found += self.order.offer(stage, a, b, part)
-        return found
+            deliverable += self.order.offer(stage, a, part_hi, part)
+        return deliverable
 
     def _deliver(self, offers: Sequence[tuple[int, int, int, Item]]) -> None:
         for offer in offers:
@@ -522,7 +533,7 @@ class Replayer:
 
     def held(self) -> list[TaskRange]:
         """Return the unsettled tasks that the replay delays, which must not be treated as lost."""
-        return [*self._busy(), *(self._later or ())]
+        return [*self._busy(), *(self._after_grace or ())]
 
     def expect_claim(self) -> None:
         """Extend the grace period, if necessary, because a helper has begun to report its tasks.
@@ -537,7 +548,7 @@ class Replayer:
         """Wait for the grace period, and then queue the tasks that no helper has claimed."""
         with self._grace:
             await trio.sleep_forever()
-        works, self._later = self._later or [], None
+        works, self._after_grace = self._after_grace or [], None
         for work in works:
             for part in self._unclaimed(self._scheduler.ledger.stage(work.stage), work):
                 self._scheduler.run_again(part, first=False)
@@ -548,17 +559,17 @@ class Replayer:
         Call this method every `limits.HEARTBEAT_S` seconds.
         """
         order = self.order
-        done = (
+        settled_count = (
             sum(stage.settled.count for stage in self._scheduler.ledger.stages)
             if order.held
             else -1
         )
-        seen = (self.frames, done)
+        progress = (self.frames, settled_count)
         idle = not self._busy() and self._scheduler.is_idle
         self._quiet_sweeps = (
-            self._quiet_sweeps + 1 if seen == self._seen and idle and order.held else 0
+            self._quiet_sweeps + 1 if progress == self._seen and idle and order.held else 0
         )
-        self._seen = seen
+        self._seen = progress
         if self._quiet_sweeps >= QUIET_SWEEPS_MAX:
             log.debug(
                 "the script has diverged from its earlier run, so the recorded order is abandoned"

@@ -38,9 +38,9 @@ class Room:
 
     def reserve(self, size: int) -> None:
         """Count `size` bytes as used, evicting data if the quota requires it. Raises StoreFull."""
-        over = self.used_bytes + size - self.quota_bytes
-        if over > 0 and size <= self.quota_bytes:
-            self.free(over)
+        excess_bytes = self.used_bytes + size - self.quota_bytes
+        if excess_bytes > 0 and size <= self.quota_bytes:
+            self.free(excess_bytes)
         if self.used_bytes + size > self.quota_bytes:
             # The full message is "no room in FOLDER for N bytes: REASON".
             reason = (
@@ -75,12 +75,12 @@ class Room:
         responsible for the reservation. On any error, the reservation is released. Raises StoreFull
         or OSError.
         """
-        taken = allocated(size)
-        self.reserve(taken)
+        reserved_bytes = allocated(size)
+        self.reserve(reserved_bytes)
         try:
             return await self.retry(disk, size, write)
         except BaseException:
-            self.release(taken)
+            self.release(reserved_bytes)
             raise
 
     async def retry(self, disk: Disk, size: int, write: Callable[[], T]) -> T:
