@@ -360,8 +360,8 @@ class Producer(StageOwner):
         """Take the outcome of tasks [lo, hi), and send it when order and flow control allow."""
         replayer = self._replayer
         if replayer is not None and not self._nested and not stage.ordered:
-            for index, a, part_hi, part in replayer.in_order(stage.index, lo, hi, item):
-                self._scheduler.deliver(index, a, part_hi, part)
+            for index, a, b, part in replayer.in_order(stage.index, lo, hi, item):
+                self._scheduler.deliver(index, a, b, part)
         else:
             self.deliver(stage.index, lo, hi, item)
 

@@ -47,15 +47,15 @@ def blame_disk(folder: Path, store: BlobStore, failure: str) -> DiskError | None
     """Return an error if `store` or the disk of `folder` explains a failure's text, or None."""
     try:
         free = shutil.disk_usage(folder).free
-        if any(words in failure for words in BROKEN):
+        if any(phrase in failure for phrase in BROKEN):
             write_file(folder / "probe", b"probe")
             (folder / "probe").unlink()
     except OSError as error:
         return DiskError(f"the disk can't be written: {error.strerror or error}")
     if free < FULL_BYTES:
         return DiskError(FULL)
-    believed = NO_SPACE if free < TIGHT_BYTES else ()
-    if any(words in failure for words in (*store.refusals, *believed)):
+    credible_phrases = NO_SPACE if free < TIGHT_BYTES else ()
+    if any(phrase in failure for phrase in (*store.refusals, *credible_phrases)):
         return DiskError("the disk has too little space for the job: free some space on it")
     return None
 

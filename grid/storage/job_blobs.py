@@ -83,11 +83,11 @@ async def no_holders(blob: bytes) -> Sequence[PeerId]:
     return ()
 
 
-async def _give_up(task: Task | None, blob: bytes) -> None:
+async def _no_recovery(task: Task | None, blob: bytes) -> None:
     pass
 
 
-async def _one() -> tuple[int, str]:
+async def _count_one_slot() -> tuple[int, str]:
     return 1, ""
 
 
@@ -147,7 +147,7 @@ class JobData:
         """
         self.files_waiting = 0
         """The number of finished output files that wait for room on this disk."""
-        self.recover: Callable[[Task | None, bytes], Awaitable[None]] = _give_up
+        self.recover: Callable[[Task | None, bytes], Awaitable[None]] = _no_recovery
         """A callback that tries to restore a blob that no peer could provide. It receives the
         requesting task, or None for the driver. The download is then tried once more. On the
         leader, `JobRun` assigns it, because its `LostBlobs` is built on this object.
@@ -164,7 +164,7 @@ class JobData:
         from each blob to the tasks that stored the blob. It returns the blobs that can safely be
         deleted. `JobRun` assigns it once the job's helpers are connected.
         """
-        self._count_slots = count_slots or _one
+        self._count_slots = count_slots or _count_one_slot
         self.files: Callable[[bytes], Awaitable[str]] | None = None
         """A callback that answers requests about the grid's shared file system (`grid://`).
 
@@ -179,11 +179,11 @@ class JobData:
         self._requests = 0
         # These are the sizes of the blobs that the job's processes have stored on this peer.
         self._sizes: dict[bytes, int] = {}
-        self._stored_bytes = self._coming_bytes = 0
+        self._stored_bytes = self._reserved_bytes = 0
         self._exceeded_quota = False
         # For each stage, this has the most bytes of output files that one task has stored here.
         self._task_bytes = BoundedTable[int, int](STAGES_MEASURED_MAX)
-        self._written = BoundedTable[Task, int](REQUESTS_MAX)
+        self._file_bytes_by_task = BoundedTable[Task, int](REQUESTS_MAX)
 
     @property
     def bytes_per_s(self) -> float | None:
@@ -211,11 +211,11 @@ class JobData:
             return path
         if self._fetcher is None:
             raise FileNotFoundError(f"no peer holds blob {short_hash(blob)}")
-        known = list(holders) or list(await self._find(blob))
-        sender = known[0] if len(set(known)) == 1 else b""
+        sources = list(holders) or list(await self._find(blob))
+        sender = sources[0] if len(set(sources)) == 1 else b""
         try:
             with self.lane.during(kind, sender, max(0, size), blob):
-                path = await self._fetcher.fetch(name, size, known, more_holders=self._find)
+                path = await self._fetcher.fetch(name, size, sources, more_holders=self._find)
         except BlobUnavailable as error:
             raise BlobLostError(error.describe(self._fetcher.name)) from error
         except BLOB_ERRORS as error:
@@ -276,8 +276,11 @@ class JobData:
         Raises PeerError or OSError.
         """
         assert self.exchange is not None
-        with self.exchange.taking(path) as taken, self._room_for(taken.lstat().st_size):
-            return await self.put(str(taken), b"")
+        with (
+            self.exchange.taking(path) as private_file,
+            self._room_for(private_file.lstat().st_size),
+        ):
+            return await self.put(str(private_file), b"")
 
     async def _take_file(self, path: str, task: Task) -> bytes:
         """Store an output file of a task, once the disk has room. Raises PeerError or OSError.
@@ -285,13 +288,13 @@ class JobData:
         Only the limit of `--scratch` applies. Beyond it, the task sends the file with its result.
         """
         assert self.exchange is not None
-        with self.exchange.taking(path) as taken:
-            size = taken.lstat().st_size
+        with self.exchange.taking(path) as private_file:
+            size = private_file.lstat().st_size
             if self.quota and self._stored_bytes + size > (self.quota.size or math.inf):
                 raise RefusedError(
                     "the job has stored as much as --scratch allows: raise that limit with grid set"
                 )
-            self._written[task] = total = self._written.get(task, 0) + size
+            self._file_bytes_by_task[task] = total = self._file_bytes_by_task.get(task, 0) + size
             self._task_bytes[task[0]] = max(total, self._task_bytes.get(task[0], 0))
             while True:
                 # The store copies the file, and other programs may take the space meanwhile.
@@ -300,7 +303,7 @@ class JobData:
                         guard = self.exchange.hostile
                         return bytes(
                             await self.store.adopt_file(
-                                taken, durable=False, owner=self.owner, guard=guard
+                                private_file, durable=False, owner=self.owner, guard=guard
                             )
                         )
                 self.files_waiting += 1
@@ -357,32 +360,32 @@ class JobData:
     def _room_for(self, size: int) -> Iterator[None]:
         """Reserve `size` bytes of the job's quota for a `with` block, or raise RefusedError."""
         if self.quota is not None:
-            own, room = (
+            stored_bytes, room = (
                 self._stored_bytes,
                 self.store.pins.room_bytes(self.owner, self.store.quota_bytes),
             )
-            allowed = min(self.quota.size or math.inf, own + max(0, room))
-            if own + self._coming_bytes + size > allowed:
+            allowed_bytes = min(self.quota.size or math.inf, stored_bytes + max(0, room))
+            if stored_bytes + self._reserved_bytes + size > allowed_bytes:
                 self._exceeded_quota = True
-                more = (
+                remedy = (
                     "use grid set --scratch SIZE"
-                    if allowed == self.quota.size
+                    if allowed_bytes == self.quota.size
                     else "free some space and restart the peer"
                 )
-                limit = format_limit(int(allowed) >> 20 << 20)  # Round down to whole MiB.
+                limit = format_limit(int(allowed_bytes) >> 20 << 20)  # Round down to whole MiB.
                 message = (
                     f"the job stored more than {limit} on {self.quota.machine}: "
                     "call grid.discard on data that it no longer needs, "
-                    f"or {more} on that machine"
+                    f"or {remedy} on that machine"
                 )
-                if allowed != self.quota.size:
+                if allowed_bytes != self.quota.size:
                     self.store.refusals.append(message)
                 raise RefusedError(message)
-        self._coming_bytes += size
+        self._reserved_bytes += size
         try:
             yield
         finally:
-            self._coming_bytes -= size
+            self._reserved_bytes -= size
 
     async def serve(
         self,
@@ -439,19 +442,19 @@ class JobData:
             self._requests -= 1
         post(reply)
 
-    async def _stored_path(self, wanted: wire.Fetch, task: Task | None) -> Path:
+    async def _stored_path(self, request: wire.Fetch, task: Task | None) -> Path:
         """Return a file with the requested data. If no peer has the blob, call `recover` and try
         once more.
         """
         try:
-            return await self._fetch(wanted)
+            return await self._fetch(request)
         except BlobLostError as error:
             if not isinstance(error.__cause__, BlobUnavailable | BlobMissing):
                 # The failure is local, for example a full disk, so recovering the blob would not
                 # help.
                 raise
-        await self.recover(task, bytes.fromhex(wanted.ref))
-        return await self._fetch(wanted)
+        await self.recover(task, bytes.fromhex(request.ref))
+        return await self._fetch(request)
 
     async def _fetch(self, wanted: wire.Fetch) -> Path:
         """Return the file of the whole blob, or a new file with only the requested range."""
@@ -462,8 +465,10 @@ class JobData:
                 "discard a blob only after its last use"
             )
         holders = [peer_from_hex(peer) for peer in wanted.holders[: limits.HOLDERS_MAX]]
-        whole = not wanted.into or wanted.length == wanted.size or wanted.size <= CHUNK_BYTES
-        if whole or self._fetcher is None or await self.store.intact(blob):
+        wants_whole_blob = (
+            not wanted.into or wanted.length == wanted.size or wanted.size <= CHUNK_BYTES
+        )
+        if wants_whole_blob or self._fetcher is None or await self.store.intact(blob):
             return await self.path(blob, wanted.size, holders)
         assert self.exchange is not None
         path = self.exchange.private_path()
@@ -517,9 +522,9 @@ class JobData:
         self._stored_bytes -= sum(
             self._sizes.pop(blob) for blob in list(self._sizes) if blob not in needed
         )
-        named = map(_NAMES.fullmatch, self.exchange.names() if self.exchange is not None else ())
+        matches = map(_NAMES.fullmatch, self.exchange.names() if self.exchange is not None else ())
         self.delete(
-            [blob for found in named if found and (blob := bytes.fromhex(found[1])) not in needed]
+            [blob for match in matches if match and (blob := bytes.fromhex(match[1])) not in needed]
         )
 
     def discard(self, message: wire.Discard) -> None:

@@ -134,16 +134,16 @@ class AddressBook:
         such peers remain.
         """
         if len(self._known) > ADDRESSES_KNOWN_MAX:
-            spare = [peer for peer in self._known if not self._held(peer)]
-            for peer in spare[: max(0, len(spare) - ADDRESSES_KNOWN_MAX)]:
+            forgettable = [peer for peer in self._known if not self._held(peer)]
+            for peer in forgettable[: max(0, len(forgettable) - ADDRESSES_KNOWN_MAX)]:
                 del self._known[peer]
 
     def learn_from(self, channel: SecureChannel) -> None:
         """Remember the address at which `channel` shows its peer to be, and all that it offers."""
         hello = channel.hello
         offered = map(parse_address, (hello.address, *hello.addresses[:ADDRESSES_OFFERED_MAX]))
-        found = [likely_address(channel), *offered]
-        self.learn(hello.id, [each for each in found if each and each[0] not in UNSPECIFIED])
+        addresses = [likely_address(channel), *offered]
+        self.learn(hello.id, [each for each in addresses if each and each[0] not in UNSPECIFIED])
 
 
 def likely_address(channel: SecureChannel) -> Address | None:
@@ -151,12 +151,12 @@ def likely_address(channel: SecureChannel) -> Address | None:
 
     If the peer connected to us, the guess is the host that we see, with the port that it names.
     """
-    path, named = channel.path, parse_address(channel.hello.address)
+    path, advertised = channel.path, parse_address(channel.hello.address)
     if path.way is Way.DIALLED:
         return path.address
-    if named is None or path.way is Way.RELAYED:
-        return named
-    return path.address[0], named[1]
+    if advertised is None or path.way is Way.RELAYED:
+        return advertised
+    return path.address[0], advertised[1]
 
 
 class Race:
@@ -288,7 +288,7 @@ class Dialler:
         handshake = partial(
             initiate, credentials=self._credentials, purpose=purpose, expected=peer, ticket=ticket
         )
-        given = list(addresses)
+        candidates = list(addresses)
         # Another machine may have one of our own addresses, such as that of Docker's bridge. We
         # don't skip an address at which members claim to see us, or a lie could hide any peer.
         own_hosts = self._network.own_hosts()
@@ -298,11 +298,11 @@ class Dialler:
         may_look_up = not ticket
 
         async def look_up(scope: trio.CancelScope) -> None:
-            given.extend(await self._located(peer))
+            candidates.extend(await self._located(peer))
 
         def next_attempt() -> tuple[str, Connect] | None:
             nonlocal relayed_s
-            for address in (*given, *self._book.get(peer)):
+            for address in (*candidates, *self._book.get(peer)):
                 if address not in tried:
                     tried.add(address)
                     return format_address(address), partial(connect_to, self._network, address)
@@ -319,9 +319,9 @@ class Dialler:
         async with _racing(authenticated) as race:
             while not race.decided:
                 if len(race.errors) + len(race.running) < ATTEMPTS_MAX and (
-                    found := next_attempt()
+                    attempt := next_attempt()
                 ):
-                    race.start(partial(race.attempt, *found, handshake))
+                    race.start(partial(race.attempt, *attempt, handshake))
                 elif may_look_up and (
                     not race.running or trio.current_time() >= began_s + LOCATE_AFTER_S
                 ):

@@ -264,10 +264,15 @@ class Mesh:
 
         Every member's best address comes before any member's second, so the list may be cut short.
         """
-        own = self.credentials.describe()
-        offered = filter(None, map(parse_address, own.addresses or [own.address]))
-        members = [list(offered), *map(self._remotes.addresses.get, self.connected())]
-        ranked = (each for n in range(ADDRESSES_EACH_MAX) for m in members for each in m[n : n + 1])
+        own_info = self.credentials.describe()
+        offered = filter(None, map(parse_address, own_info.addresses or [own_info.address]))
+        address_lists = [list(offered), *map(self._remotes.addresses.get, self.connected())]
+        ranked = (
+            address
+            for rank in range(ADDRESSES_EACH_MAX)
+            for addresses in address_lists
+            for address in addresses[rank : rank + 1]
+        )
         return list(dict.fromkeys(ranked))
 
     def _addresses_for_joiner(self) -> list[str]:
@@ -308,12 +313,12 @@ class Mesh:
 
         The result is recorded in `self.duplicates`.
         """
-        heard: list[Hello] = []
+        hellos: list[Hello] = []
         with suppress(OSError, HandshakeError):
-            await (await self._dialler.open(address, PEER, self.id, heard.append)).aclose()
+            await (await self._dialler.open(address, PEER, self.id, hellos.append)).aclose()
         # The newer process stops as soon as it knows. It must finish the handshake first, or the
         # older one would never learn of it.
-        for hello in heard:
+        for hello in hellos:
             self.duplicates.compare_with_self(hello)
 
     # ---- messages ----

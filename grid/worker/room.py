@@ -26,13 +26,13 @@ class OutputRoom:
         self.data: JobData | None = None
         """The job's blobs on this machine. Without them, there is always room."""
         self._wake = wake
-        self._refused: int | None = None
+        self._blocked_stage: int | None = None
         """The stage of the last task that did not fit even by itself, until another one starts."""
 
     @property
     def is_short(self) -> bool:
         """True while tasks or finished files wait for room."""
-        return self._refused is not None or bool(self.data and self.data.files_waiting)
+        return self._blocked_stage is not None or bool(self.data and self.data.files_waiting)
 
     def fits(self, stage: int, tasks: int = 1) -> bool:
         """Return True if there is room for this many tasks of a stage at once."""
@@ -41,14 +41,14 @@ class OutputRoom:
     def admits(self, stage: int, running: int) -> bool:
         """Return True if a task of this stage may start beside the `running` ones."""
         if self.fits(stage, running + 1):
-            self._refused = None
+            self._blocked_stage = None
             return True
         if not running:
-            self._refused = stage
+            self._blocked_stage = stage
         return False
 
     def look(self) -> None:
         """Continue if there is room again. Call this periodically."""
-        if self._refused is not None and self.fits(self._refused):
-            self._refused = None
+        if self._blocked_stage is not None and self.fits(self._blocked_stage):
+            self._blocked_stage = None
             self._wake()

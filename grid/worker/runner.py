@@ -207,12 +207,12 @@ class TaskRunner:
 
         The `finished` stages get no further tasks, so their functions may be freed too.
         """
-        busy = {
+        stages_in_use = {
             *self.held(),
             *(bundle.stage for worker in self.workers for bundle in worker.bundles.values()),
         }
-        stages = [stage for stage in stages if stage not in busy]
-        for function in self.store.remove(stages, set(finished) - busy):
+        stages = [stage for stage in stages if stage not in stages_in_use]
+        for function in self.store.remove(stages, set(finished) - stages_in_use):
             for worker in self.workers:
                 worker.forget(function)
         return stages
@@ -224,9 +224,9 @@ class TaskRunner:
         works = [*self.queue.ranges(), *self.fetches, *self.supervisor.reruns]
         works += self.checkpoints.held()
         works += [
-            TaskRange(each.stage, each.at, each.hi)
+            TaskRange(bundle.stage, bundle.at, bundle.hi)
             for worker in self.workers
-            for each in worker.bundles.values()
+            for bundle in worker.bundles.values()
         ]
         return by_stage([work for work in works if work.lo < work.hi], {})
 
@@ -254,7 +254,7 @@ class TaskRunner:
     def assigned_tasks(self) -> int:
         """The number of tasks that workers have received and have not reported yet."""
         return sum(
-            [each.hi - each.at for worker in self.workers for each in worker.bundles.values()]
+            [bundle.hi - bundle.at for worker in self.workers for bundle in worker.bundles.values()]
         )
 
     @property
@@ -501,37 +501,37 @@ class TaskRunner:
 
         def count_of(stage: int) -> int:
             """Return the size of a stage's next bundle, or 0 if the worker can't run it now."""
-            known = self.store.stages[stage]
-            if known.function.body is None or known.needs != needs:
+            held_stage = self.store.stages[stage]
+            if held_stage.function.body is None or held_stage.needs != needs:
                 return 0
             if (ahead and self._runs_long(stage)) or self.would_outlast(stage):
                 return 0
-            if (pool := known.options.per_machine) and (ahead or self._room_in(pool) <= 0):
+            if (pool := held_stage.options.per_machine) and (ahead or self._room_in(pool) <= 0):
                 return 0
             if not self.room.admits(stage, sum(map(bool, map(_BUNDLES, self.workers)))):
                 return 0
-            return known.pace.grain(
+            return held_stage.pace.grain(
                 self.queue.count(stage),
                 self.slots.total,
-                self._may_repeat(known),
+                self._may_repeat(held_stage),
                 is_alone=len(self.slots.runners) == 1,
             )
 
-        given = 0
-        while not given and len(self.fetches) < limits.PREFETCH_SEGMENTS:
+        bundle_count = 0
+        while not bundle_count and len(self.fetches) < limits.PREFETCH_SEGMENTS:
             work = self.queue.take_head(count_of)
             if work is None:
                 break
             stage = self.store.stages[work.stage]
             for segment in stage.segments.overlapping(work.lo, work.hi):
-                at, end = max(work.lo, segment.first), min(work.hi, segment.end)
+                start, end = max(work.lo, segment.first), min(work.hi, segment.end)
                 # All tasks of a bundle must share one segment and one attempt number (a count of
                 # retries), so the range is split further.
-                while at < end:
-                    same = TaskRange(work.stage, at, stage.same_attempt(at, end))
-                    given += self._give(worker, same, stage, stage.held[segment.first])
-                    at = same.hi
-        return given > 0
+                while start < end:
+                    piece = TaskRange(work.stage, start, stage.same_attempt(start, end))
+                    bundle_count += self._give(worker, piece, stage, stage.held[segment.first])
+                    start = piece.hi
+        return bundle_count > 0
 
     def pieces(self, work: TaskRange) -> list[tuple[Segment, TaskRange]]:
         """Split a range at segment boundaries, and return each segment with its part of the range.
@@ -639,16 +639,16 @@ class TaskRunner:
         Return True if any worker has a bundle with a time limit, so that the checks must continue.
         """
         now_ns = time.monotonic_ns()
-        timed = False
+        any_has_timeout = False
         for worker in self.workers:
             for bundle in worker.bundles.values():
                 timeout_s = self.store.stages[bundle.stage].options.task_timeout_s
-                timed |= timeout_s > 0
+                any_has_timeout |= timeout_s > 0
                 if timeout_s and bundle is worker.running:
                     index, started_ns = worker.child.progress()
                     if bundle.at <= index < bundle.hi and now_ns - started_ns > timeout_s * 1e9:
                         worker.time_out(bundle, index)
-        return timed
+        return any_has_timeout
 
     def recall_tasks(self) -> bool:
         """See `WorkerSupervisor.recall_tasks`."""

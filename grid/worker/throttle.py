@@ -88,14 +88,14 @@ class Throttle:
 
     def update(self) -> None:
         """Bring `tasks` and the peaks up to date with the workers' measured memory."""
-        before, self.tasks = self.tasks, {}
+        previous_tasks, self.tasks = self.tasks, {}
         for worker, index in self._running().items():
             if worker.gone:
                 continue
             stage = self.runner.store.stages[index]
             began_s = max(worker.busy_since_s, worker.idle_since_s)
-            if worker in before and before[worker].began_s == began_s:
-                self.tasks[worker] = before.pop(worker)
+            if worker in previous_tasks and previous_tasks[worker].began_s == began_s:
+                self.tasks[worker] = previous_tasks.pop(worker)
                 continue
             # Commands never count as pure, but they work in copies of the files unless in place.
             is_pure = stage.options.pure or self.runner.runs_commands
@@ -105,10 +105,12 @@ class Throttle:
                 began_s,
                 worker.memory_bytes or self.share_bytes * worker.cpus,
                 has_effects=self.runner.is_exclusive or not is_pure,
-                inherited_bytes=before[worker].used_bytes if worker in before else 0,
+                inherited_bytes=previous_tasks[worker].used_bytes
+                if worker in previous_tasks
+                else 0,
             )
         # The largest comes last, so that it is kept however many tasks have ended together.
-        for worker, task in sorted(before.items(), key=lambda pair: pair[1].peak_bytes):
+        for worker, task in sorted(previous_tasks.items(), key=lambda pair: pair[1].peak_bytes):
             if not worker.blocked:
                 self._peaks.add(task.function, task.peak_bytes)
         for worker, task in self.tasks.items():
@@ -168,7 +170,7 @@ def balance(jobs: Sequence[Throttle], share_bytes: int, total: int, available: i
 
     `share_bytes` is one slot's share of the offer. `total` and `available` describe the machine.
     """
-    had_turn = [job for job in jobs if job.tasks]
+    previously_running = [job for job in jobs if job.tasks]
     for job in jobs:
         job.share_bytes = share_bytes
         job.update()
@@ -179,14 +181,16 @@ def balance(jobs: Sequence[Throttle], share_bytes: int, total: int, available: i
     room, excess = memory.budget(offer, sum(sizes.values()), total, available)
     room -= sum(size for worker, size in sizes.items() if not (worker.idle or worker.gone))
     # A job that waits for memory claims room for one task, or the others would never leave it any.
-    large = [job for job in jobs if job.peak_bytes > share_bytes]
-    claims = {job: job.peak_bytes for job in large if job.is_limited and not job.tasks}
+    large_jobs = [job for job in jobs if job.peak_bytes > share_bytes]
+    claims = {job: job.peak_bytes for job in large_jobs if job.is_limited and not job.tasks}
     for job in jobs:
-        rivals = [other for other in large if other is not job and job in large]
-        claimed = sum(claims.get(other, 0) for other in rivals) if job in had_turn else 0
-        job.room_bytes = room - claimed + sum(task.used_bytes for task in job.tasks.values())
-        job.is_limited |= claimed > 0
-        job.must_yield = claimed > 0 or any(other.tasks for other in rivals)
+        rivals = [other for other in large_jobs if other is not job and job in large_jobs]
+        claimed_bytes = (
+            sum(claims.get(other, 0) for other in rivals) if job in previously_running else 0
+        )
+        job.room_bytes = room - claimed_bytes + sum(task.used_bytes for task in job.tasks.values())
+        job.is_limited |= claimed_bytes > 0
+        job.must_yield = claimed_bytes > 0 or any(other.tasks for other in rivals)
     if not idle.free(workers, excess):
         tasks = [task for job in jobs for task in job.tasks.values()]
         stopped = memory.to_stop(tasks, excess - idle.releasing(workers))

@@ -257,8 +257,8 @@ class Submissions:
         Raises ControlError if no peer may run the job. If `here` is true, the job has to run on
         this machine, so ControlError is also raised if this peer refuses it.
         """
-        if missing_features := self.access.missing(self.membership.identity.id, spec):
-            text = f"the job needs {in_words(missing_features)}, which this machine's running peer lacks"
+        if lacking := self.access.missing(self.membership.identity.id, spec):
+            text = f"the job needs {in_words(lacking)}, which this machine's running peer lacks"
             raise ControlError(
                 Refusal.FEATURE.value,
                 text,

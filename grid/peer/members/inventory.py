@@ -189,12 +189,12 @@ class Inventory:
         """
         members_at_start = self._members()
         await self._refresh(self._counts, REQUESTS_PER_S, COUNT_S)
-        total, silent_peers, members = self.profile.slots.working, [], self._members()
+        total, silent, members = self.profile.slots.working, [], self._members()
         # A machine may have been dropped from the members during the wait, for being too slow.
         for peer in dict.fromkeys([*members_at_start, *members]):
             occupancy = self._counts.get(peer) or self._occupancies.get(peer)
             if occupancy is None and not self.node.has_left(peer):
-                silent_peers.append(peer)
+                silent.append(peer)
             elif (
                 occupancy
                 and peer in members
@@ -202,8 +202,10 @@ class Inventory:
                 and not occupancy.rests_because
             ):
                 total += occupancy.slots
-        if silent_peers:
-            why = f"{names_or_count(silent_peers, lambda few: series(map(self.name, few)))} did not answer"
+        if silent:
+            why = (
+                f"{names_or_count(silent, lambda few: series(map(self.name, few)))} did not answer"
+            )
         elif not self._crawls.get(self.mesh.id):
             why = "the search for the grid's machines has not ended"
         else:

@@ -143,8 +143,8 @@ class ReuseRequests:
             global_change = book.SEED
         elif old_spec.after != spec.after:
             global_change = book.FILES
-        # `kept_functions` names the functions whose results are reused despite changes. It comes from
-        # `--keep-results-of`, or is derived here for `grid retry`.
+        # `kept_functions` names the functions whose results are reused despite changes. It comes
+        # from `--keep-results-of`, or is derived here for `grid retry`.
         is_same = not global_change and (old_spec.code, old_spec.inputs) == (spec.code, spec.inputs)
         if submission.get("retry") and (is_same or kept_functions):
             # A Python script's calls are judged one by one, unless the user vouches for them all.

@@ -291,8 +291,8 @@ class Replayer:
                 self._recorder.again(reuse.event)
         for reuse, _ in reuses:
             self._take(stage, reuse)
-        for a, cancel_hi in cancelled:
-            self._scheduler.cancel(stage.index, a, cancel_hi)
+        for a, b in cancelled:
+            self._scheduler.cancel(stage.index, a, b)
         for comparison in comparisons:
             self._comparison_count += 1
             self._comparing[self._comparison_count] = comparison
@@ -513,9 +513,9 @@ class Replayer:
         if isinstance(item.body, FileSlice):
             item.body.file.owners += len(parts) - 1
         deliverable: list[tuple[int, int, int, Item]] = []
-        for a, part_hi, _ in parts:
+        for a, b, _ in parts:
             part = Item(item.body, item.skip + a - lo, item.failure, item.exception)
-            deliverable += self.order.offer(stage, a, part_hi, part)
+            deliverable += self.order.offer(stage, a, b, part)
         return deliverable
 
     def _deliver(self, offers: Sequence[tuple[int, int, int, Item]]) -> None:

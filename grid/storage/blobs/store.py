@@ -111,10 +111,10 @@ class BlobStore:
         self.pins = Pins()
         self.writing: dict[BlobId, Writer] = {}
         """The writers of the blobs that are being downloaded."""
-        self._exempt: dict[BlobId, int] = {}
+        self._exempt_bytes: dict[BlobId, int] = {}
         self._chunks = KnownChunks(self.read)
-        self._syncs = 0
-        self._unwanted: list[BlobId] = []
+        self._sync_count = 0
+        self._to_delete: list[BlobId] = []
         self._layout = StorePaths(root)
         self._partials = Partials(self._layout, self.disk, clock())
         self._room = Room(
@@ -226,12 +226,14 @@ class BlobStore:
         synced = False
         if not await self.intact(blob):
             size, temp = os.stat(path).st_size, self._layout.temp()
-            found = await self._room.write(
+            actual_hash = await self._room.write(
                 self.disk, size, lambda: files.copy_file(self.disk, path, temp, size)
             )
-            synced = self._publish(temp, found, size)
-            if found != blob:
-                raise ValueError(f"its hash is {short_hash(found)} instead of {short_hash(blob)}")
+            synced = self._publish(temp, actual_hash, size)
+            if actual_hash != blob:
+                raise ValueError(
+                    f"its hash is {short_hash(actual_hash)} instead of {short_hash(blob)}"
+                )
         await self._pin_and_sync(blob, durable=True, synced=synced, owner=owner)
 
     def open_writer(self, blob: BlobId, size: int) -> Writer:
@@ -244,9 +246,9 @@ class BlobStore:
             raise ValueError(f"a blob's size must be from 0 to {BLOB_BYTES_MAX} bytes, not {size}")
         if blob in self.writing:
             raise RuntimeError(f"blob {short_hash(blob)} has a writer already")
-        room, taken = self._room, allocated(size)
+        room, reserved_bytes = self._room, allocated(size)
         room.release(self._partials.take(blob))
-        room.reserve(taken)
+        room.reserve(reserved_bytes)
 
         async def publish(path: Path, owner: str) -> None:
             self._publish(path, blob, size)
@@ -255,15 +257,15 @@ class BlobStore:
         def ended(published: bool, kept: bool) -> None:
             self.writing.pop(blob, None)
             if kept:
-                self._partials.leave(blob, taken)
+                self._partials.leave(blob, reserved_bytes)
             elif not published:
-                room.release(taken)
+                room.release(reserved_bytes)
 
         try:
             path = self._layout.partial(blob)
             writer = Writer(self.disk, room, path, blob, size, publish, ended, self._chunks)
         except BaseException:
-            room.release(taken)
+            room.release(reserved_bytes)
             raise
         self.writing[blob] = writer
         return writer
@@ -380,7 +382,7 @@ class BlobStore:
     def unpin(self, owner: str, blob: BlobId | None = None) -> None:
         """Drop the owner's pin on `blob`, or else all its pins. Unpinned blobs may be evicted."""
         for freed in self.pins.drop(owner, blob):
-            self.extend_quota(-self._exempt.pop(freed, 0))
+            self.extend_quota(-self._exempt_bytes.pop(freed, 0))
             if freed in self.pins.doomed:
                 self.pins.doomed.remove(freed)
                 self._forget(freed)
@@ -397,8 +399,10 @@ class BlobStore:
         for blob in self.pins.of(owner):
             if blob not in needed:
                 self.unpin(owner, blob)
-                self._unwanted.append(blob)
-        self._unwanted = [blob for blob in self._unwanted if not self.discard(blob)][-UNWANTED_MAX:]
+                self._to_delete.append(blob)
+        self._to_delete = [blob for blob in self._to_delete if not self.discard(blob)][
+            -UNWANTED_MAX:
+        ]
 
     def pinned(self, blob: BlobId) -> bool:
         """Return whether any owner has pinned the blob."""
@@ -429,16 +433,16 @@ class BlobStore:
         reserve. Unpinned blobs are evicted to make that room.
         """
         share = RESERVE_SHARE * (self.disk.available_bytes(self.root) + self.used_bytes)
-        wanted = size + int(reserves * min(max(share, RESERVE_BYTES_MIN), RESERVE_BYTES_MAX))
-        return self.leave_free(wanted) >= wanted
+        needed_bytes = size + int(reserves * min(max(share, RESERVE_BYTES_MIN), RESERVE_BYTES_MAX))
+        return self.leave_free(needed_bytes) >= needed_bytes
 
     def exempt(self, blob: BlobId, size: int) -> None:
         """Raise the quota by the size of a pinned blob, until the blob loses its last pin.
 
         A job's files are bounded only by the disk. Ask `can_spare` before adding one.
         """
-        if blob in self.pins and blob not in self._exempt:
-            self._exempt[blob] = allocated(size)
+        if blob in self.pins and blob not in self._exempt_bytes:
+            self._exempt_bytes[blob] = allocated(size)
             self.extend_quota(allocated(size))
 
     async def adopt_file(self, path: Path, durable: bool, owner: str, guard: bool) -> BlobId:
@@ -521,9 +525,9 @@ class BlobStore:
             self.pin(owner, blob)
         self._touch(blob)
         if durable:
-            self._syncs += 1
+            self._sync_count += 1
             # This temporary pin prevents eviction while the blob is being flushed.
-            pin = f"sync {self._syncs}"
+            pin = f"sync {self._sync_count}"
             self.pin(pin, blob)
             try:
                 await self._sync(blob, synced)
@@ -619,15 +623,19 @@ class BlobStore:
         """Move the least recently used small blobs from memory to disk. If there is no disk space,
         delete the unpinned blobs in memory instead.
         """
-        reserved = allocated(min(self._small.memory_bytes, SPILL_FILE_BYTES + SMALL_BYTES_MAX))
+        reserved_bytes = allocated(
+            min(self._small.memory_bytes, SPILL_FILE_BYTES + SMALL_BYTES_MAX)
+        )
         try:
-            self._room.reserve(reserved)
+            self._room.reserve(reserved_bytes)
             try:
-                spilled, taken = self._small.spill()
+                spilled, written_bytes = self._small.spill()
             except OSError as error:
-                raise (self._room.disk_full(reserved) if files.is_full(error) else error) from None
+                raise (
+                    self._room.disk_full(reserved_bytes) if files.is_full(error) else error
+                ) from None
             finally:
-                self._room.release(reserved)
+                self._room.release(reserved_bytes)
         except StoreFull:
             unpinned = [blob for blob in self._small.in_memory if blob not in self.pins]
             if not unpinned:
@@ -635,7 +643,7 @@ class BlobStore:
             for blob in unpinned:
                 self._forget(blob)
             return
-        self._room.used_bytes += taken
+        self._room.used_bytes += written_bytes
         for blob in spilled:
             self._touch(blob)
 

@@ -257,18 +257,21 @@ class Reporter:
         with self._lock:
             self._folder.store_file = partial(self._store_file, max(index, self._first_unreported))
             try:
-                found = self._folder.take()
-                found.extend(self._take_outside(index))
+                task_effects = self._folder.take()
+                task_effects.extend(self._take_outside(index))
             finally:
                 self._folder.store_file = lambda path, size: None
-            reads, found.reads = found.reads, [*log_files.reports(found, touches.current.logs)]
-            self.attach(index, found)
+            reads, task_effects.reads = (
+                task_effects.reads,
+                [*log_files.reports(task_effects, touches.current.logs)],
+            )
+            self.attach(index, task_effects)
             # The caller must know of every task that has both read and changed a file.
-            changed = {change.name for change in found.files}
-            self._sent_reads.difference_update(read for read in reads if read.text in changed)
+            changed_names = {change.name for change in task_effects.files}
+            self._sent_reads.difference_update(read for read in reads if read.text in changed_names)
             self._attach_reads(index, reads)
             self._attach_temporaries(index, copies := self._temporary.take())
-        return bool(found or copies)
+        return bool(task_effects or copies)
 
     def _attach_temporaries(self, index: int, found: list[Temporary]) -> None:
         self.attach(index, TaskEffects(temporaries=found))
@@ -404,8 +407,8 @@ class Reporter:
         self._since_ns = now_ns
         if self._effects:
             self._effects_bytes = 0
-            for index, found in self._pop_effects(self._first_unreported).items():
-                self._writer.attach(index - lo, effects.to_wire(found))
+            for index, task_effects in self._pop_effects(self._first_unreported).items():
+                self._writer.attach(index - lo, effects.to_wire(task_effects))
         fingerprint = self._file_fingerprint()
         if fingerprint == b"":
             self._writer.flags |= file_use.UNTOUCHED
@@ -423,8 +426,8 @@ class Reporter:
                     )
                 return
         final = lo + count == self._bundle_end
-        used = self._usage.take()
-        done = wire.Done(self._run.bundle, lo, lo + count, elapsed_us, final, path, *used)
+        usage = self._usage.take()
+        done = wire.Done(self._run.bundle, lo, lo + count, elapsed_us, final, path, *usage)
         self._hold(done, parts, size)
 
     def _hold(self, report: wire.Done | wire.Failed, parts: list[wire.Buffer], size: int) -> None:
@@ -452,10 +455,10 @@ class Reporter:
             # task uses those objects.
             if time.monotonic_ns() < self.flush_at_ns or cache.needs_verifying:
                 return
-            done = self._first_unreported + self._writer.count + len(self.scalars)
+            finished_until = self._first_unreported + self._writer.count + len(self.scalars)
             if (
                 self._folder is None
-                or done <= self._files_taken_until
+                or finished_until <= self._files_taken_until
                 or not self._folder.touched()
             ):
                 self.flush()
@@ -498,14 +501,14 @@ class Reporter:
         """Report the earlier results, and then the failure of task `index` with its effects."""
         with self._lock:
             self._report_results(printed=True)
-            found = TaskEffects()
-            for each in self._pop_effects(index + 1).values():
-                found.extend(each)
-            if found.size > FAILED_BYTES_MAX:
-                found.printed = [*map(self._store_text, found.printed)]
-            if found.size > FAILED_BYTES_MAX:
-                self._drop_files(index, found)
-            body = serialize.dump_exception(error, effects.to_wire(found))
+            all_effects = TaskEffects()
+            for task_effects in self._pop_effects(index + 1).values():
+                all_effects.extend(task_effects)
+            if all_effects.size > FAILED_BYTES_MAX:
+                all_effects.printed = [*map(self._store_text, all_effects.printed)]
+            if all_effects.size > FAILED_BYTES_MAX:
+                self._drop_files(index, all_effects)
+            body = serialize.dump_exception(error, effects.to_wire(all_effects))
             if 0 < len(body) < FAILED_BYTES_MAX:
                 body += self._file_fingerprint() or b""
             now_ns = time.monotonic_ns()
@@ -524,20 +527,20 @@ class Reporter:
         data = memoryview(text.encode("utf-8", "surrogateescape") if type(text) is str else text)
         return self._session.requests.put([data], data.nbytes), data.nbytes
 
-    def _drop_files(self, index: int, found: TaskEffects) -> None:
+    def _drop_files(self, index: int, task_effects: TaskEffects) -> None:
         """Drop the data of the files that a failed task would send with its error, and say so."""
-        stored = [change for change in found.files if change.is_stored]
-        count = len(found.files) - len(stored) + len(found.leftovers)
+        stored = [change for change in task_effects.files if change.is_stored]
+        count = len(task_effects.files) - len(stored) + len(task_effects.leftovers)
         text = (
             f"grid: the task failed, and the {count} files that it wrote "
             "are too large to be sent with its error\n"
         )
         self._print_error(index, text.encode())
         if wire.AS_IS in self._session.setup.env:
-            found.notices.append(outside_writes.DROPPED)
-        found.files = stored
-        found.temporaries = [Temporary(each.report) for each in found.temporaries]
-        found.leftovers = [each._replace(data=b"") for each in found.leftovers]
+            task_effects.notices.append(outside_writes.DROPPED)
+        task_effects.files = stored
+        task_effects.temporaries = [Temporary(each.report) for each in task_effects.temporaries]
+        task_effects.leftovers = [each._replace(data=b"") for each in task_effects.leftovers]
 
     def _make_failed(
         self,
@@ -550,9 +553,9 @@ class Reporter:
         elapsed_us: int,
     ) -> None:
         final = index + 1 == self._bundle_end
-        used = self._usage.take()
+        usage = self._usage.take()
         failed = wire.Failed(
-            self._run.bundle, index, kind, type_name, message, trace, elapsed_us, final, *used
+            self._run.bundle, index, kind, type_name, message, trace, elapsed_us, final, *usage
         )
         self._hold(failed, [body], len(body))
 

@@ -135,33 +135,36 @@ class Installer:
             target = await Target.of(python, venv.parent)
             target = target.for_version(self.prefix.version) if self.prefix else target
             plan = await trio.to_thread.run_sync(InstallPlan.of, pins, wheels, target)
-        sensitive = await trio.to_thread.run_sync(_sensitive_entries, venv)
+        sensitive_before = await trio.to_thread.run_sync(_sensitive_entries, venv)
         try:
-            borrowed = await self._from_index_or_members(plan.from_index, venv, python)
+            from_members = await self._from_index_or_members(plan.from_index, venv, python)
         except EnvironmentFailed as error:
             raise plan.explain(error) from None
-        await self._from_wheels(plan.from_wheels, borrowed, venv, python)
-        if self.sandbox and await trio.to_thread.run_sync(_sensitive_entries, venv) != sensitive:
+        await self._from_wheels(plan.from_wheels, from_members, venv, python)
+        if (
+            self.sandbox
+            and await trio.to_thread.run_sync(_sensitive_entries, venv) != sensitive_before
+        ):
             raise EnvironmentFailed(
                 f"{CANT_BUILD}a package has replaced the environment's Python, "
                 "or left links or special files"
             )
 
     async def _from_wheels(
-        self, wheels: Mapping[Pin, Wheel], borrowed: list[Pin], venv: Path, python: str
+        self, wheels: Mapping[Pin, Wheel], from_members: list[Pin], venv: Path, python: str
     ) -> None:
         """Fetch the wheels, and install each if it has one of its requirement's hashes.
 
-        The wheels of the requirements in `borrowed` have been fetched already.
+        The wheels of the requirements in `from_members` have been fetched already.
         """
-        if not wheels and not borrowed:
+        if not wheels and not from_members:
             return
         folder = venv.with_name("wheels")
         folder.mkdir(exist_ok=True)
         for wheel in wheels.values():
             await wheel.save(folder / wheel.name)
         options = ["--no-config", "--no-cache", "--offline", "--no-index", "--no-build"]
-        command = [*self._command([*wheels, *borrowed], venv), *options]
+        command = [*self._command([*wheels, *from_members], venv), *options]
         await self.in_sandbox([*command, "--find-links", str(folder)], venv.parent, [venv], python)
 
     async def _from_index_or_members(self, pins: list[Pin], venv: Path, python: str) -> list[Pin]:
@@ -171,15 +174,15 @@ class Installer:
         if self.members is None:
             await self._from_index(pins, venv, python, {})
             return []
-        empty = await trio.to_thread.run_sync(_listing, venv)
+        initial_listing = await trio.to_thread.run_sync(_listing, venv)
 
-        async def from_index(some: list[Pin], defaults: Variables) -> None:
+        async def from_index(subset: list[Pin], defaults: Variables) -> None:
             try:
                 with IndexFailed.recognized():
-                    await self._from_index(some, venv, python, defaults)
+                    await self._from_index(subset, venv, python, defaults)
             except IndexFailed as error:
                 # As in `_without_builds`, uv may run again only if the environment is untouched.
-                if await trio.to_thread.run_sync(_listing, venv) != empty:
+                if await trio.to_thread.run_sync(_listing, venv) != initial_listing:
                     raise EnvironmentFailed(str(error)) from None
                 raise
 
@@ -192,15 +195,17 @@ class Installer:
 
         `defaults` are variables for uv that apply unless the machine's owner has set them.
         """
-        async with uv_settings.for_installs(venv.parent.parent) as found:
-            settings = replace(found, variables={**defaults, **found.variables})
+        async with uv_settings.for_installs(venv.parent.parent) as machine_settings:
+            settings = replace(
+                machine_settings, variables={**defaults, **machine_settings.variables}
+            )
             if self.sandbox is None:
                 await tools.run(self._command(pins, venv), venv.parent, settings.variables)
                 return
-            sources = await self._without_builds(self.sandbox, pins, venv, settings)
-        if not sources:
+            to_build = await self._without_builds(self.sandbox, pins, venv, settings)
+        if not to_build:
             return
-        command = self._command(sources, venv)
+        command = self._command(to_build, venv)
         build = partial(self.in_sandbox, command, venv.parent, [venv], python, network=True)
         try:
             await build(variables=_index_variables(settings.indexes))
@@ -217,27 +222,27 @@ class Installer:
     ) -> list[Pin]:
         """Install the requirements that have wheels, and return the others, which must be built."""
         work, env = venv.parent, settings.variables
-        sources = [pin for pin in pins if not pin.version]
+        to_build = [pin for pin in pins if not pin.version]
         cache = work / (await tools.run([tools.uv_program(), "cache", "dir"], work, env)).strip()
         await trio.Path(cache).mkdir(parents=True, exist_ok=True)
-        confined = sandbox.read_only(writable=[cache, settings.folder, venv])
-        empty = await trio.to_thread.run_sync(_listing, venv)
+        sandbox_argv = sandbox.read_only(writable=[cache, settings.folder, venv])
+        initial_listing = await trio.to_thread.run_sync(_listing, venv)
         while True:
-            if sources and not self.builds:
-                how = (
+            if to_build and not self.builds:
+                remedy = (
                     "on that machine, type: grid set --allow-network. "
                     "Or make that machine trust the submitter: grid trust PEER"
                 )
                 why = (
-                    f"{sources[0].name} has no wheel on the index, "
+                    f"{to_build[0].name} has no wheel on the index, "
                     f"and building it on {self.limits.name} requires network access"
                 )
-                raise EnvironmentFailed(f"{CANT_BUILD}{why}: {how}")
-            wheels = [pin for pin in pins if pin not in sources]
+                raise EnvironmentFailed(f"{CANT_BUILD}{why}: {remedy}")
+            wheels = [pin for pin in pins if pin not in to_build]
             try:
                 if wheels:
                     command = [
-                        *confined,
+                        *sandbox_argv,
                         *self._command(wheels, venv, has_credentials=True),
                         "--no-build",
                     ]
@@ -245,19 +250,19 @@ class Installer:
             except EnvironmentFailed as error:
                 # uv names these packages only in its error's text.
                 names = _NO_WHEEL.findall(str(error))
-                more = [pin for pin in wheels if pin.name in names]
+                without_wheel = [pin for pin in wheels if pin.name in names]
                 # A malicious wheel could fake uv's message that a package has no wheel, and leave
                 # files that would run during the next attempt. Retry only if the environment is
                 # still untouched.
                 if (
-                    not more
-                    or len(sources) >= SOURCES_MAX
-                    or await trio.to_thread.run_sync(_listing, venv) != empty
+                    not without_wheel
+                    or len(to_build) >= SOURCES_MAX
+                    or await trio.to_thread.run_sync(_listing, venv) != initial_listing
                 ):
                     raise
-                sources += more
+                to_build += without_wheel
             else:
-                return sources
+                return to_build
 
     def _command(self, pins: Iterable[Pin], venv: Path, has_credentials: bool = False) -> list[str]:
         """Write requirements to a file, and return the uv command that installs exactly those."""
@@ -287,8 +292,8 @@ class Installer:
         if self.prefix is not None:
             # A build finds conda's compilers and libraries by these variables. They are untrusted,
             # so they must not apply to the programs that start the sandbox.
-            active = self.prefix.activated({"PATH": os.environ.get("PATH", os.defpath)})
-            argv = ["/usr/bin/env", *map("=".join, active.items()), *argv]
+            conda_variables = self.prefix.activated({"PATH": os.environ.get("PATH", os.defpath)})
+            argv = ["/usr/bin/env", *map("=".join, conda_variables.items()), *argv]
             writable = [*writable, Path(self.prefix.path)]
         if self.sandbox is None:
             return await tools.run(argv, work, tools.install_variables())
@@ -307,9 +312,9 @@ class Installer:
         # Run a shell as process 1 of the sandbox. The kernel finishes the exit of process 1 only
         # after all other processes in the sandbox are gone, and bubblewrap waits for that exit. No
         # process of a build can therefore outlive this call.
-        first = ["/bin/sh", "-c", '"$@"; exit $?', "sh", *argv]
+        init_argv = ["/bin/sh", "-c", '"$@"; exit $?', "sh", *argv]
         with self.sandbox.command(
-            first,
+            init_argv,
             work,
             readable=readable,
             writable=writable,
@@ -326,13 +331,17 @@ class Installer:
         return replace(self.limits, scratch_bytes=None)
 
 
-def _index_variables(found: indexes.Indexes) -> dict[str, str]:
+def _index_variables(machine_indexes: indexes.Indexes) -> dict[str, str]:
     """Return variables that name the machine's indexes, for a sandbox that lacks its files."""
-    extra = [url for url in found.extra if url.startswith("http") and url not in found.links]
+    extra = [
+        url
+        for url in machine_indexes.extra
+        if url.startswith("http") and url not in machine_indexes.links
+    ]
     variables = {"UV_INDEX": " ".join(extra)} if extra else {}
-    if found.default.startswith("http"):
-        variables["UV_DEFAULT_INDEX"] = found.default
-    return variables | dict(found.variables)
+    if machine_indexes.default.startswith("http"):
+        variables["UV_DEFAULT_INDEX"] = machine_indexes.default
+    return variables | dict(machine_indexes.variables)
 
 
 def _listing(venv: Path) -> dict[str, tuple[int, int]]:

@@ -71,14 +71,14 @@ def requirements(lock_text: str, local_files: bool = False) -> list[Pin]:
         line = " ".join(text.split())
         if not line or line.startswith("#"):
             continue
-        found = _LINE.fullmatch(line)
-        if not found or ((found["scheme"] or "").lower() == "file" and not local_files):
+        match = _LINE.fullmatch(line)
+        if not match or ((match["scheme"] or "").lower() == "file" and not local_files):
             raise EnvironmentFailed(
                 f"{CANT_BUILD}{line[:80]!r} is not a valid requirement: expected a package "
                 "with a pinned version or an http(s) URL, followed by a hash"
             )
-        name = canonicalize_name(found["name"])
-        pins.append(Pin(line, name, found["version"] or "", found["marker"] or ""))
+        name = canonicalize_name(match["name"])
+        pins.append(Pin(line, name, match["version"] or "", match["marker"] or ""))
     return pins
 
 
@@ -187,10 +187,12 @@ class InstallPlan:
             plan.from_index.append(pin)
             if offered:
                 # The first tag on Linux has no version of the C library, which may be the obstacle.
-                own = next((tag for tag in target.tags if "-linux_" not in tag), target.tags[0])
+                machine_tag = next(
+                    (tag for tag in target.tags if "-linux_" not in tag), target.tags[0]
+                )
                 plan.misfits[pin.name] = (
                     f"the job's wheel of {pin.name} {pin.version} is for {offered[0].tag}, "
-                    f"but this machine is {own}"
+                    f"but this machine is {machine_tag}"
                 )
         return plan
 

@@ -114,9 +114,9 @@ class CompletionQueue:
         self._to_resend: deque[_Batch] = deque()
         """The batches that a previous leader did not acknowledge."""
         self._sent: OrderedDict[int, _Batch] = OrderedDict()
-        self._discards = 0
+        self._discard_count = 0
         self._number = 0
-        self._offered = 0
+        self._last_repeat_number = 0
         """The number of the last batch that repeats old results in this session. Old results are
         those that were first sent to a previous leader.
         """
@@ -126,18 +126,18 @@ class CompletionQueue:
 
     def result(self, result: Result) -> None:
         self._results.append(result)
-        self._wait_for(result.stage, result.lo, result.hi)
+        self._mark_unbatched(result.stage, result.lo, result.hi)
 
     def failure(self, failure: TaskFailure) -> None:
         """Add a failed task."""
         self._failures.append(failure)
-        self._wait_for(failure.stage, failure.index, failure.index + 1)
+        self._mark_unbatched(failure.stage, failure.index, failure.index + 1)
 
-    def _wait_for(self, stage: int, lo: int, hi: int) -> None:
+    def _mark_unbatched(self, stage: int, lo: int, hi: int) -> None:
         self._waiting.setdefault(stage, RangeSet()).add(lo, hi)
         self.filled.unpark_all()
 
-    def _stop_waiting(self, work: TaskRange) -> None:
+    def _clear_unbatched(self, work: TaskRange) -> None:
         waiting = self._waiting.get(work.stage)
         if waiting is not None:
             waiting.remove(work.lo, work.hi)
@@ -178,7 +178,11 @@ class CompletionQueue:
         return self._ranges(
             [
                 *self._to_resend,
-                *(batch for number, batch in self._sent.items() if number <= self._offered),
+                *(
+                    batch
+                    for number, batch in self._sent.items()
+                    if number <= self._last_repeat_number
+                ),
             ]
         )
 
@@ -205,8 +209,8 @@ class CompletionQueue:
         if session != self.session:
             return
         self.last_exchange_s = trio.current_time()
-        for each in [known for known in self._sent if known <= number]:
-            batch, lane = self._sent.pop(each), self._data.lane
+        for batch_number in [sent for sent in self._sent if sent <= number]:
+            batch, lane = self._sent.pop(batch_number), self._data.lane
             if batch.size >= TRACED_BYTES_MIN:
                 span = Span(UPLOAD, 0, batch.sent_us, lane.now_us(), count=1, size=batch.size)
                 span.wait_us = span.end_us - span.start_us
@@ -227,16 +231,16 @@ class CompletionQueue:
         self._sent.clear()
         while self._failures:
             failure = self._failures.pop()
-            self._stop_waiting(TaskRange(failure.stage, failure.index, failure.index + 1))
+            self._clear_unbatched(TaskRange(failure.stage, failure.index, failure.index + 1))
         self.epoch = epoch
-        self._number = self._offered = 0
+        self._number = self._last_repeat_number = 0
         self.session = max(self.session + 1, after + 1, int(trio.current_time() * 1e6))
         self.last_exchange_s = trio.current_time()
         self.filled.unpark_all()
 
     def discard(self) -> None:
         """Drop all results that the leader has not acknowledged, so that their tasks run again."""
-        self._discards += 1
+        self._discard_count += 1
         for result in self._results:
             payloads.release(result.body)
         for batch in (*self._sent.values(), *self._to_resend):
@@ -272,13 +276,13 @@ class CompletionQueue:
             size += len(payload)
             if results and size > limits.COMPLETION_BYTES_MAX:
                 break
-            old = codec.decode(payload, Completion)
-            if results and len(results) + len(old.results) > RESULTS_MAX:
+            old_batch = codec.decode(payload, Completion)
+            if results and len(results) + len(old_batch.results) > RESULTS_MAX:
                 break
-            results += old.results
+            results += old_batch.results
             blobs += self._to_resend.popleft().blobs
         batch = self._sign(results, [], blobs)
-        self._offered = self._number
+        self._last_repeat_number = self._number
         await trio.lowlevel.checkpoint()
         return batch
 
@@ -287,7 +291,7 @@ class CompletionQueue:
         results: list[ResultRange] = []
         failures: list[TaskFailure] = []
         blobs: list[bytes] = []
-        inline_bytes, discards = 0, self._discards
+        inline_bytes, discards_at_start = 0, self._discard_count
         while (
             self._results
             and inline_bytes < limits.COMPLETION_BYTES_MAX
@@ -304,7 +308,7 @@ class CompletionQueue:
             else:
                 blob = await self._store(body)
                 blobs.append(blob)
-                if discards != self._discards:
+                if discards_at_start != self._discard_count:
                     return self._sign([], [], blobs)
             results.append(
                 ResultRange(
@@ -327,7 +331,7 @@ class CompletionQueue:
                 if failures:
                     break
                 blobs.append(await self._store(failure.exception))
-                if discards != self._discards:
+                if discards_at_start != self._discard_count:
                     return self._sign([], [], blobs)
                 if failure not in self._failures:
                     break
@@ -337,7 +341,7 @@ class CompletionQueue:
             inline_bytes += len(codec.encode(failure))
         batch = self._sign(results, failures, blobs)
         for work in batch.ranges:
-            self._stop_waiting(work)
+            self._clear_unbatched(work)
         return batch
 
     def _receipt(self, result: Result) -> bytes:

@@ -226,8 +226,8 @@ class Helper:
 
     def workspaces(self, job: JobId) -> list[HelpedJob]:
         """Return the job's retired workspaces, and then the one that takes new tasks, if any."""
-        found = [helped for helped, each in self.retired.items() if each == job]
-        return [*found, self.jobs[job]] if job in self.jobs else found
+        retired = [helped for helped, its_job in self.retired.items() if its_job == job]
+        return [*retired, self.jobs[job]] if job in self.jobs else retired
 
     def remotes(self, job: JobId) -> list[RemoteScheduler]:
         """Return the links to the leader of those `workspaces` that are open."""
@@ -438,32 +438,32 @@ class Helper:
             if bid.is_holding:
                 slots.fill()
 
-    def _is_shunned(self, job: JobId) -> bool:
+    def _are_requests_paused(self, job: JobId) -> bool:
         return job in self.jobs and trio.current_time() < self.jobs[job].shunned_until_s
 
     def _would_ask(self, job: JobId) -> bool:
         """Return True if a slot that is kept free for the job would lead to a request for tasks."""
-        return self._policy.is_due(job, trio.current_time()) and not self._is_shunned(job)
+        return self._policy.is_due(job, trio.current_time()) and not self._are_requests_paused(job)
 
     def _wanted(self, job: JobId) -> int:
         """Return the number of slots for which to request tasks of this job, or 0 to not ask."""
         slots = self._services.slots
-        if slots.draining or slots.total == 0 or self._is_shunned(job):
+        if slots.draining or slots.total == 0 or self._are_requests_paused(job):
             return 0
-        wanted = slots.open_to(self._bids[job].party)
+        slot_count = slots.open_to(self._bids[job].party)
         helped = self.jobs.get(job)
         if helped is None or helped.remote is None:
-            return wanted
+            return slot_count
         runner = helped.remote.runner
-        wanted = min(wanted, max(0, runner.openings))
+        slot_count = min(slot_count, max(0, runner.openings))
         # Among many helpers, the last queued tasks would keep moving between busy machines, faster
         # than the leader can refer idle ones to them. Tasks are thus fetched ahead only once timed.
         is_timed = any(stage.pace.per_task_s for stage in runner.store.stages.values())
-        is_due = is_timed and trio.current_time() > helped.granted_s + AHEAD_PAUSE_S
+        may_ask_ahead = is_timed and trio.current_time() > helped.granted_s + AHEAD_PAUSE_S
         # A busy machine doesn't keep asking in vain. It asks again when a slot is free.
-        if (is_due or not helped.remote.is_crowded) and not self._policy.is_dry(job):
-            wanted += runner.busy - runner.stuck
-        return wanted if runner.remaining_s() < limits.STEAL_LOW_WATER_S * wanted else 0
+        if (may_ask_ahead or not helped.remote.is_crowded) and not self._policy.is_dry(job):
+            slot_count += runner.busy - runner.stuck
+        return slot_count if runner.remaining_s() < limits.STEAL_LOW_WATER_S * slot_count else 0
 
     async def run(self) -> None:
         """Ask for work whenever this peer has spare capacity, until cancelled."""
@@ -660,9 +660,13 @@ class Helper:
 
     def _set_unfit(self, job: JobId, entry: Entry, error: Exception) -> None:
         """Leave a job alone for a while, and tell its leader why."""
-        before = self.unfit.pop(job, None)
+        previous_failure = self.unfit.pop(job, None)
         first_s = RETRY_LIMIT_S if isinstance(cause_of(error), LimitError) else RETRY_S_MIN
-        backoff = before.backoff if before is not None else Backoff(first_s, RETRY_S_MAX)
+        backoff = (
+            previous_failure.backoff
+            if previous_failure is not None
+            else Backoff(first_s, RETRY_S_MAX)
+        )
         # Every failure is reported, because the leader may have heard meanwhile that this
         # peer is installing the job's packages, and would keep waiting for it.
         self.unfit[job] = Unfit(in_one_line(error), backoff, trio.current_time() + backoff.take())
@@ -689,7 +693,7 @@ class Helper:
         find = partial(self._find, job, helped)
         data = JobData(job, services.store, services.fetcher, find, services.count_slots)
         remote = self._new_remote(helped, data)
-        inherited = await self._inherited(job, entry, helped.leader)
+        inherited = await self._fetch_inherited(job, entry, helped.leader)
         async with (
             trio.open_nursery() as nursery,
             open_workspace(
@@ -751,10 +755,12 @@ class Helper:
 
     async def _find(self, job: JobId, helped: HelpedJob, blob: bytes) -> list[PeerId]:
         """Return the peers from which to try downloading a blob, the most likely ones first."""
-        found = map(PeerId, (await self._holders(helped, FindBlob(job, blob, None))).peers)
-        known = self._board.get(job)
-        holders = known.holders[: limits.HOLDERS_MAX] if known is not None else ()
-        peers = dict.fromkeys([*found, helped.leader, *holders])
+        named_by_leader = map(
+            PeerId, (await self._holders(helped, FindBlob(job, blob, None))).peers
+        )
+        entry = self._board.get(job)
+        replicas = entry.holders[: limits.HOLDERS_MAX] if entry is not None else ()
+        peers = dict.fromkeys([*named_by_leader, helped.leader, *replicas])
         return [peer for peer in peers if peer != self._services.me]
 
     async def _report(self, helped: HelpedJob, remote: RemoteScheduler, place: Workspace) -> None:
@@ -770,7 +776,7 @@ class Helper:
                 helped.remote = None
             raise
 
-    async def _inherited(self, job: JobId, entry: Entry, leader: PeerId) -> Inherited | None:
+    async def _fetch_inherited(self, job: JobId, entry: Entry, leader: PeerId) -> Inherited | None:
         """Ask the leader for the files that the job has from earlier jobs, if it has any."""
         if not entry.spec.after or entry.spec.in_place:
             return None

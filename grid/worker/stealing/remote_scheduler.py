@@ -121,7 +121,7 @@ class RemoteScheduler:
 
         `family` returns the objects of all of the job's workspaces on this machine.
         """
-        self._family = family
+        self._all_workspaces = family
         # With `--verify`, only the leader assigns tasks, so helpers don't steal from each other.
         self._verified = verified
         self.job = job
@@ -144,7 +144,7 @@ class RemoteScheduler:
         self._interval_s = limits.HEARTBEAT_S
         self._claimed_s = -math.inf
         self._collecting = trio.lowlevel.ParkingLot()
-        self._has_answers = False
+        self._has_actor_answers = False
         """True if the current leader has told a task here something that may depend on an actor."""
         self._relays = Relays(data, self._relay, self._end_child)
 
@@ -175,11 +175,14 @@ class RemoteScheduler:
         each stage's function, and `stored` lists the blobs that tasks have stored here.
         """
         self.runner.scheduler, self.intake.functions = self, functions
-        table = self.held()
-        works = tuple((stage, *part) for stage, tasks in table.items() for part in tasks)
+        tasks_by_stage = self.held()
+        works = tuple((stage, *part) for stage, tasks in tasks_by_stage.items() for part in tasks)
         for stage, lo, hi in works:
-            if known := self.runner.store.stages.get(stage):
-                for held in (known.held[each.first] for each in known.segments.overlapping(lo, hi)):
+            if held_stage := self.runner.store.stages.get(stage):
+                for held in (
+                    held_stage.held[segment.first]
+                    for segment in held_stage.segments.overlapping(lo, hi)
+                ):
                     held.blob = held.digest or hash_of(held.body or b"")
         grant = Grant(self.job, self.epoch, self._me, 0, works, ())
         self.intake.chains.add([Link(self._me, grant, sign(grant, GRANT_DOMAIN, self._identity))])
@@ -189,7 +192,7 @@ class RemoteScheduler:
     def _siblings(self) -> list[RemoteScheduler]:
         """The other workspaces here that follow the same leader, which sees them as one helper."""
         leadership = attrgetter("leader", "branch", "epoch")
-        others = (each for each in self._family() if each is not self)
+        others = (each for each in self._all_workspaces() if each is not self)
         return [each for each in others if leadership(each) == leadership(self)]
 
     @property
@@ -227,8 +230,8 @@ class RemoteScheduler:
         self.runner.slots.fill()
 
     def _renew_session(self) -> None:
-        taken = [each.completions.session for each in self._siblings]
-        self.completions.renew(self.epoch, max(taken, default=0))
+        sibling_sessions = [each.completions.session for each in self._siblings]
+        self.completions.renew(self.epoch, max(sibling_sessions, default=0))
 
     def _ask_again(self) -> None:
         """Repeat the tasks' requests to use optional protocol features (`wire.Need`).
@@ -245,8 +248,8 @@ class RemoteScheduler:
         The old leader gave those answers before they were committed, so the new one may lack them.
         The tasks run again, and then get the answers that the log has.
         """
-        if self._has_answers:
-            self._has_answers = False
+        if self._has_actor_answers:
+            self._has_actor_answers = False
             self.completions.discard()
             for worker in self.runner.workers:
                 if worker.has_nested_calls:
@@ -255,12 +258,12 @@ class RemoteScheduler:
 
     def stored(self) -> list[Have]:
         """Return messages that list, for a new leader, the blobs that tasks have stored here."""
-        return self._haves(list(self._stored_blobs))
+        return self._have_messages(list(self._stored_blobs))
 
-    def _haves(self, blobs: list[StoredBlob]) -> list[Have]:
+    def _have_messages(self, blobs: list[StoredBlob]) -> list[Have]:
         return [
-            self._have(*blobs[at : at + limits.HAVE_MAX])
-            for at in range(0, len(blobs), limits.HAVE_MAX)
+            self._have(*blobs[start : start + limits.HAVE_MAX])
+            for start in range(0, len(blobs), limits.HAVE_MAX)
         ]
 
     def _stored(self, task: Task, blob: bytes, size: int, is_file: bool) -> None:
@@ -283,7 +286,7 @@ class RemoteScheduler:
             for blob, size, (stage, index), is_file in self._stored_blobs
             if index in held.get(stage, ())
         ]
-        haves = self._haves(blobs)
+        haves = self._have_messages(blobs)
         for message in (*self.intake.proofs(), *haves, *self.completions.unacknowledged()):
             self._post(message)
         self._ask_again()
@@ -300,8 +303,8 @@ class RemoteScheduler:
 
     def ask(self, slots: int) -> Steal:
         """Build a request for tasks to fill `slots` slots. A slot normally runs one task."""
-        known = RangeSet((stage, stage + 1) for stage in self.intake.declarations)
-        return self.runner.slots.request(self.job, self.epoch, slots, tuple(known)[:64])
+        known_stages = RangeSet((stage, stage + 1) for stage in self.intake.declarations)
+        return self.runner.slots.request(self.job, self.epoch, slots, tuple(known_stages)[:64])
 
     async def take(self, granter: PeerId, give: Give) -> int:
         """Queue the tasks of a grant, acknowledge it, and return the number of tasks in it.
@@ -314,15 +317,17 @@ class RemoteScheduler:
         grant, works = await self.intake.accept(granter, give)
         self.granter.forget(works)
         # A new leader may grant tasks that this peer already holds. They must not be queued twice.
-        mine = by_stage(self.completions.offered(), self._with_siblings(self._unfinished()))
+        held_tasks = by_stage(self.completions.offered(), self._with_siblings(self._unfinished()))
         nothing = RangeSet()
-        fresh = [
-            TaskRange(each.stage, *part)
-            for each in works
-            for part in mine.get(each.stage, nothing).gaps(each.lo, each.hi)
+        new_works = [
+            TaskRange(granted_range.stage, *part)
+            for granted_range in works
+            for part in held_tasks.get(granted_range.stage, nothing).gaps(
+                granted_range.lo, granted_range.hi
+            )
         ]
-        self.runner.push(fresh)
-        if fresh != works:
+        self.runner.push(new_works)
+        if new_works != works:
             self._release_segments(works)
         if granter != self.leader:
             for proof in self.intake.proofs(latest=True):
@@ -390,10 +395,10 @@ class RemoteScheduler:
 
         A segment is a block of pickled arguments. Return b"" if this peer doesn't have the segment.
         """
-        known = self.runner.store.stages[stage]
-        segment = known.segments.at(index)
+        held_stage = self.runner.store.stages[stage]
+        segment = held_stage.segments.at(index)
         return (
-            segment_name(segment.first, known.held[segment.first].blob)
+            segment_name(segment.first, held_stage.held[segment.first].blob)
             if segment is not None
             else b""
         )
@@ -457,12 +462,12 @@ class RemoteScheduler:
 
     async def steal(self, thief: PeerId, steal: Steal) -> Message:
         """Answer another helper's request for work with a grant, or refer it to the leader."""
-        found = (
+        handover = (
             await self.granter.give(thief, steal)
             if steal.epoch == self.epoch and not self._verified
             else None
         )
-        return found[0] if found is not None else Nothing((self.leader,), fence=self.epoch)
+        return handover[0] if handover is not None else Nothing((self.leader,), fence=self.epoch)
 
     def handle(self, peer: PeerId, message: Message) -> None:
         """Handle a message about this job. Raises RefusedError if `peer` may not send it."""
@@ -547,7 +552,7 @@ class RemoteScheduler:
     def _relay(self, peer: PeerId, message: Relay, path: Path | None) -> None:
         """Deliver the leader's message about a nested call to the worker that made the call."""
         frame = relayed(message, wire.to_child_decoder)
-        self._has_answers |= message.has_actors
+        self._has_actor_answers |= message.has_actors
         for worker in self.runner.workers:
             if worker.token == message.token:
                 if path is not None and isinstance(frame, wire.Result):
@@ -599,13 +604,15 @@ class RemoteScheduler:
     def _claim(self, returned: Sequence[TaskRange] = ()) -> None:
         """Send a heartbeat that claims this peer's tasks, and free arguments that no task needs."""
         self._claimed_s = trio.current_time()
-        table = self.held()
-        self.intake.chains.keep(table)
+        own_tasks = self.held()
+        self.intake.chains.keep(own_tasks)
         self._release(
-            table, [TaskRange(stage, 0, limits.TASKS_MAX) for stage in self.runner.store.stages]
+            own_tasks, [TaskRange(stage, 0, limits.TASKS_MAX) for stage in self.runner.store.stages]
         )
-        held = tuple((stage, tuple(ranges)) for stage, ranges in self._with_siblings(table).items())
-        have, self._data.fetched = (
+        claimed_ranges = tuple(
+            (stage, tuple(ranges)) for stage, ranges in self._with_siblings(own_tasks).items()
+        )
+        new_blobs, self._data.fetched = (
             self._data.fetched[: limits.HAVE_MAX],
             self._data.fetched[limits.HAVE_MAX :],
         )
@@ -615,13 +622,13 @@ class RemoteScheduler:
             Claims(
                 self.job,
                 self.epoch,
-                held,
+                claimed_ranges,
                 *load,
-                tuple(have),
+                tuple(new_blobs),
                 NO_ROOM if runner.room.is_short else "",
                 returned=tuple(returned),
                 running=tuple(
-                    run for each in (self, *self._siblings) for run in each.runner.running()
+                    run for remote in (self, *self._siblings) for run in remote.runner.running()
                 ),
             )
         )
@@ -701,9 +708,9 @@ class RemoteScheduler:
         """Free the segments in `ranges` that none of the `held` tasks uses."""
         store, nothing = self.runner.store, RangeSet()
         for index, lo, hi in ranges:
-            mine, stage = held.get(index, nothing), store.stages.get(index)
+            held_tasks, stage = held.get(index, nothing), store.stages.get(index)
             for segment in stage.segments.overlapping(lo, hi) if stage is not None else ():
-                if not mine.touches(segment.first, segment.end):
+                if not held_tasks.touches(segment.first, segment.end):
                     store.forget(index, segment.first, segment.end)
 
 
