@@ -84,6 +84,7 @@ def _read(path: Path) -> _Needs:
 
 
 def _place(text: str, needer: Path, cwd: Path) -> _Place:
+    """Resolve a path in the ELF file `needer`. `$ORIGIN` stands for the folder of that file."""
     expanded = ORIGIN.sub(lambda _: str(needer.parent), text)
     return _Place(os.path.join(cwd, expanded), not os.path.isabs(text))
 

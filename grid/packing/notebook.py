@@ -94,6 +94,7 @@ def _distributions(
         name = canonicalize_name(distribution.metadata["Name"] or "")
         if not name or name == pinned.OWN_NAME or name in to_pin:
             continue
+        # Installers write this file for a package that came from a path or a URL (PEP 610).
         if distribution.read_text("direct_url.json"):
             to_send.append(distribution)
         else:
@@ -137,6 +138,7 @@ def _lock_in_time(
     not_on_index: list[Distribution] = []
     lock_notes: Notes = []
     lock = _begin(lambda: _lock(dict(to_pin), not_on_index, resolver, lock_notes))
+    # If the result is not cached, one request tests whether the index is worth waiting for.
     if wait([lock], CACHED_S).not_done:
         index = without_credentials(resolver.machine.default).rstrip("/")
         probe = _begin(lambda: _ask(f"{index}/{min(to_pin, default='')}/"))

@@ -1,5 +1,7 @@
 """Chooses the files that a job with `--as-is` gets besides those that its code mentions.
 
+Code that was not written for the grid may open any file of its project, so the project is sent.
+
 The project consists of the tracked files of the Git repository, and of the files below the working
 folder that Git doesn't ignore. Every member of the grid can read what is sent, so these stay out:
 dotfiles, environments, peers' homes, links that lead outside, and recognisable credentials. For the

@@ -50,6 +50,8 @@ def read(process: int | str = "self") -> list[Mounted]:
     mounts = []
     for line in read_kernel_file(f"/proc/{process}/mountinfo").splitlines():
         row = [*map(_unescape, line.split(b" "))]
+        # The columns are in proc(5): 2 is the device, 4 the mount point and 5 the mount's options.
+        # The last three are the file system's type, source and options.
         mounts.append(Mounted(row[4], row[-3], row[2], f"{row[5]},{row[-1]}".split(",")))
     return mounts
 

@@ -274,6 +274,7 @@ def check_grant(
             )
         ranges.append((segment.first, segment.first + segment.count))
     works = [TaskRange(*work) for work in grant.works]
+    # Each range must be covered without a gap. The segments are sorted, so one pass shows that.
     for work in works:
         covered_until = work.lo
         for lo, hi in ranges_by_stage.get(work.stage, ()):

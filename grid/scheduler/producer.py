@@ -7,7 +7,8 @@ functions, open stages and send *pages*. A page consists of *segments*, each of 
 pickled arguments of consecutive tasks.
 
 The `Producer` translates the process's own stage numbers into the job's, passes the pages to the
-scheduler, and sends the results back.
+scheduler, and sends the results back. A stage's `number` is the process's, and its `index` is the
+job's.
 
 - Results are sent only as fast as the process consumes them (`delivery.py`). If the waiting results
   take too much memory, some are written to disk. Those that are needed last are written first.
@@ -105,6 +106,7 @@ class Producer(StageOwner):
         if self._replayer is not None and not self._nested:
             self._replayer.frames += 1
         match message:
+            # Late frames about a stage that has been removed are ignored.
             case wire.Page() | wire.Cancel() | wire.Consumed() if (
                 message.stage <= self._removed and self._lacks(message.stage)
             ):
@@ -202,6 +204,7 @@ class Producer(StageOwner):
         return base64.b64encode(codec.encode(previews)).decode()
 
     def _lacks(self, number: int) -> bool:
+        """Return True if the stage `number` is neither open nor waiting for its first page."""
         return number not in self._stages and number not in self._unopened
 
     def _stage(self, number: int, first: First = None) -> StageState:
@@ -257,6 +260,7 @@ class Producer(StageOwner):
         )
         if self._replayer is not None and index is None:
             self._replayer.opened(stage)
+        # `key` is (executor's number, its `max_workers`). An executor's stages share one limit.
         if (key := message.options.limit) and not self._nested:
             queue = self._scheduler.runner.queue
             limit = CallLimit(self._scheduler.ledger, queue, key[1])
@@ -283,6 +287,7 @@ class Producer(StageOwner):
             raise RefusedError(
                 f"a page has {len(message.counts)} segments, but lists references for {len(refs)}"
             )
+        # Each piece describes a segment: (number of tasks, size, blobs that it refers to).
         pieces = list(zip(message.counts, message.lengths, refs, strict=True))
         digests = self._digests(message.lengths, body)
         first = (pieces[0][0], digests[0]) if digests else None

@@ -324,11 +324,15 @@ class EventRecorder(Recorder):
         self._wake = trio.lowlevel.ParkingLot()
         self._storing = trio.Lock()
         self.exposure = Exposure(self._append)
+        # These count towards `LONE_BYTES_MAX`, `LONE_CALLS_BYTES_MAX`, `GROUPED_BYTES_MAX` and
+        # `CHEAP_BYTES_MAX`.
         self._lone_bytes = self._lone_call_bytes = self._grouped_bytes = self._cheap_bytes = 0
         self._store_s = 0.0
         """A moving average of the time that it takes to store a blob."""
         self._saved_s = 0.0
+        """The credit of time from results that were not stored (see `SAVED_S_MAX`)."""
         self._sequence = 0
+        """The number of the latest proposal, with which to wait for its commit."""
         self.appended = 0
         """The number of events that this leader has recorded."""
         self.retirements = 0
@@ -432,6 +436,7 @@ class EventRecorder(Recorder):
         ):
             self._append(SegmentsCut(stage, first, table))
             return
+        # Submitted calls that share a segment get more room in the log (see `GROUPED_BYTES_MAX`).
         size_max = INLINE_RANGE_BYTES
         if pieces[0][0] > 1 and data.startswith(_CALLS_HEAD):
             self._grouped_bytes += len(data)
@@ -443,6 +448,7 @@ class EventRecorder(Recorder):
         else:
             self._argument_bytes += len(data)
             may_copy = self._argument_bytes <= ARGUMENTS_COPIED_BYTES_MAX
+            # An infinite cost of recomputing asks for the blob to be copied to another machine.
             recompute_s = math.inf if may_copy and data.startswith(_CALLS_HEAD) else 0.0
             self._append(
                 _Unstored(
@@ -813,6 +819,7 @@ class _Unstored:
     body: Payload
     size: int
     made_s: float
+    """The seconds that it would take to compute the bytes again."""
     event: Callable[[Stored | None], JobEvent]
     since_s: float = field(default_factory=trio.current_time)
 

@@ -223,6 +223,7 @@ class Scheduler(Dispatcher):
         succeeded: list[int] = []
         failed: list[int] = []
         for stage in unused_stages:
+            # A retired stage is not in `ledger.opened`, so it is never kept for display.
             if stage.index in ledger.opened:
                 group = failed if stage.failed > 0 else succeeded
                 group.append(stage.index)
@@ -294,6 +295,8 @@ class Scheduler(Dispatcher):
 
     def print_from(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
         """Take the output that task `index` of `stage` wrote on `peer`."""
+        # These are no real file descriptors. They mark a machine's notices about its limits, which
+        # go to the script's stderr once each.
         if wire.FEWER_TASKS_FD <= fd <= wire.WAITING_TASKS_FD and self.recorder.keeps:
             text = data[: limits.TEXT_MAX].decode(errors="replace").removeprefix("grid: ")
             self.recorder.tell(f"memory {fd} {peer.hex()}", "".join(filter(str.isprintable, text)))

@@ -133,11 +133,13 @@ class JobData:
         """`count_slots` returns the grid's slots, and a warning if the number may be too low."""
         self.job = job
         self.owner = job.hex()
+        """The name under which the job's blobs are pinned."""
         self.is_closed = False
         self.store = store
         self.inputs: InputTree | None = None
         self.manifest: Path | None = None
         self.exchange: Exchange | None = None
+        """The folder through which the job's processes and this peer pass files to each other."""
         self.fetched: list[bytes] = []
         """The blobs that have been downloaded and not yet reported to the job's leader."""
         self.stored: Callable[[Task, bytes, int, bool], None] = lambda *stored: None
@@ -378,6 +380,7 @@ class JobData:
                     "call grid.discard on data that it no longer needs, "
                     f"or {remedy} on that machine"
                 )
+                # The disk is the limit, so `blame_disk` may move the work to another machine.
                 if allowed_bytes != self.quota.size:
                     self.store.refusals.append(message)
                 raise RefusedError(message)

@@ -10,6 +10,9 @@ The race is won by the first attempt in which the right peer proves its identity
 first TCP connection. An address such as 192.168.1.7 may well answer and belong to another machine.
 The other attempts are cancelled before this side identifies itself on them, so the peer never sees
 two connections from one race.
+
+A *relay* is a member that forwards the connection. A *hello* is the description of itself that a
+peer sends in the handshake.
 """
 
 from __future__ import annotations
@@ -317,6 +320,8 @@ class Dialler:
             return None
 
         async with _racing(authenticated) as race:
+            # Each round starts the next address or relay, or else the one lookup in the DHT. The
+            # race is lost when nothing is left to start and nothing is running.
             while not race.decided:
                 if len(race.errors) + len(race.running) < ATTEMPTS_MAX and (
                     attempt := next_attempt()

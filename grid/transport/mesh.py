@@ -179,7 +179,7 @@ class Mesh:
         )
 
     def _offer_methods(self) -> None:
-        """Make the parts' methods that this peer calls into methods of the mesh."""
+        """Expose methods of the parts as the mesh's own, such as `mesh.connect`."""
         remotes, connector = self._remotes, self._connector
         self.connected, self.neighbours = remotes.connected, remotes.neighbours
         self.hello, self.path, self.channels = remotes.hello, remotes.path, remotes.channels

@@ -10,6 +10,8 @@ the queue and gives it to a worker. The range is then called a bundle, and shoul
 `limits.GRAIN_S` seconds. The pickled arguments of consecutive tasks are stored together in a
 segment. If a range's segment is on another machine, the range waits in `Fetches` until the segment
 has been downloaded. `supervisor.py` starts the workers and handles their results and their deaths.
+A bundle's unreported tasks are [`bundle.at`, `bundle.hi`). A stage's *pace* is its measured time
+per task.
 
 - Every unreported range is in one of four places: the queue, `Fetches`, a worker's bundle, or the
   supervisor's list of reruns. A rerun is a task that waits for a fresh worker to run it again.
@@ -177,6 +179,7 @@ class TaskRunner:
                     worker.end("dropped")
 
     def _is_loading(self, worker: WorkerHandle, bundle: Bundle) -> bool:
+        """Return True if the worker has taken a repeatable bundle, but has begun no task of it."""
         has_claimed = worker.child.position() == (bundle.number, -1)
         return has_claimed and self._may_repeat(self.store.stages[bundle.stage])
 
@@ -422,6 +425,7 @@ class TaskRunner:
             for bundle in worker.bundles.values()
             if stages[bundle.stage].options.per_machine == pool
         }
+        # `pool` is (the pool's number, its limit for each machine).
         return pool[1] - len(busy)
 
     def has_gpus_for(self, demand: Demand) -> bool:
@@ -483,6 +487,7 @@ class TaskRunner:
         for worker in self.workers:
             if not self.queue or self.closed:
                 return
+            # Skip workers that may wait for nested calls, or that are ending or must be replaced.
             if 0 < len(worker.bundles) < limits.BUNDLES_AHEAD and not (
                 worker.blocked or worker.has_nested_calls or worker.gone or self._is_evicted(worker)
             ):

@@ -94,6 +94,7 @@ class Throttle:
                 continue
             stage = self.runner.store.stages[index]
             began_s = max(worker.busy_since_s, worker.idle_since_s)
+            # The same start time means that the worker is still on the same task.
             if worker in previous_tasks and previous_tasks[worker].began_s == began_s:
                 self.tasks[worker] = previous_tasks.pop(worker)
                 continue
@@ -184,6 +185,8 @@ def balance(jobs: Sequence[Throttle], share_bytes: int, total: int, available: i
     large_jobs = [job for job in jobs if job.peak_bytes > share_bytes]
     claims = {job: job.peak_bytes for job in large_jobs if job.is_limited and not job.tasks}
     for job in jobs:
+        # Only jobs with large tasks compete. One that has just been running leaves room for those
+        # that wait.
         rivals = [other for other in large_jobs if other is not job and job in large_jobs]
         claimed_bytes = (
             sum(claims.get(other, 0) for other in rivals) if job in previously_running else 0

@@ -33,6 +33,7 @@ def attach(submission: Submission, staging: Path, show: Show) -> InputPaths:
     The submission gets a note for each model, and the settings that models need.
     `show` receives lines that describe the progress. Raises PackError.
     """
+    # This maps each model, and then each revision, to the patterns of the files to send.
     globs_by_model: dict[str, dict[str, list[str]]] = {}
     for model, revision, pattern in map(urls.parse, submission.models):
         globs_by_model.setdefault(model, {}).setdefault(revision, []).append(pattern)
@@ -40,6 +41,7 @@ def attach(submission: Submission, staging: Path, show: Show) -> InputPaths:
     try:
         with hub.connect() as client:
             for model, revisions in globs_by_model.items():
+                # The names follow the layout of Hugging Face's cache, where libraries look.
                 folder = patterns.MODELS + "--".join(["models", *model.split("/")])
                 commits = {}
                 for revision, globs in revisions.items():

@@ -125,6 +125,7 @@ def _projects(
 
 
 def _read_project(distribution: Distribution) -> tuple[str, str, str, str]:
+    """Return (name, version, metadata, entry points). A missing part is ""."""
     text = distribution.read_text("METADATA") or distribution.read_text("PKG-INFO") or ""
     name, version = (
         "".join(re.findall(rf"(?m)^{key}: *(\S+)", text)[:1]) for key in ("Name", "Version")

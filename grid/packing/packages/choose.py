@@ -3,7 +3,8 @@
 Users declare packages in many places, or nowhere. The aim is that a job gets the versions with
 which its script runs locally. A script's *header* is its `# /// script` comment (PEP 723). The
 *named* packages are those of the header, `--with` and `-r`. An imported module is *absent* while no
-chosen package provides it.
+chosen package provides it. A *private* package comes from somewhere other than PyPI or this
+machine's default index. The script's *surroundings* are its project and the user's environments.
 
 1. A script with a header gets the packages in its header, and those of `--with` and `-r`.
 2. A script without a header gets those of `--with` and `-r`, at the versions that its project pins.
@@ -216,6 +217,7 @@ class _Chooser:
                 f"but this grid runs {platform.python_version()}",
                 "submit the script from a machine that runs peergrid on a suitable Python version",
             )
+        # Fail early if a requirements file is unreadable.
         for file in self._files:
             settings.text_of(file)
         if (
@@ -228,6 +230,7 @@ class _Chooser:
         if not names_packages and not self._imports.foreign:
             return Choice(resolver)
         resolver.settings = self._settings()
+        # Rules 1 and 2: resolve the named packages.
         packages = self._add_named(self._pins()) if names_packages else []
         if self._files and not header.exists:
             environment = next(filter(_is_users_environment, self._environments), None)
@@ -236,6 +239,7 @@ class _Chooser:
         absent, is_certain = self._absent_from_named(packages)
         # If the job may well run as it is, only an import that is sure to fail adds packages.
         may_run = not is_certain and absent.keys().isdisjoint(self._imports.eager)
+        # Rules 3 and 4: search the surroundings for the absent modules.
         for modules in (
             self._module_sets_to_try(absent) if absent and not header.exists and not may_run else ()
         ):
@@ -270,6 +274,7 @@ class _Chooser:
         yield from [required] if required else ({name: absent[name]} for name in absent)
 
     def _settings(self) -> TomlTable:
+        """Return the job's settings of uv, from its project and the script's header."""
         header = self._wanted.header
         table = header.tool.uv if header.exists else None
         uv_settings = settings.combined(self._project, table, self._script.parent)
@@ -497,6 +502,9 @@ class _Chooser:
     def _from_environment(
         self, environment: Installed, absent: Collection[str], failure: PackError | None
     ) -> Packages:
+        """Return the installed packages that the script imports, with their dependencies. `failure`
+        says why the project's files could not be used. Raises PackError.
+        """
         if unowned := {top_level(name) for name in absent if not environment.owners(name)}:
             raise environment.not_on_index(sorted(unowned))
         modules = (*self._imports.foreign, *self._imports.mentioned)
@@ -558,6 +566,7 @@ class _Chooser:
         return {name: absent[name] for name in absent if top_level(name) not in modules}
 
     def _sources(self, environment: Installed | None, names: Collection[str]) -> list[Source]:
+        """Return the project's files that list packages, in the order of rule 3."""
         if self._project is None:
             return []
         preferred = environment.versions() if environment is not None else []

@@ -239,6 +239,7 @@ class Resolver:
         try:
             packages = self._compile(request, extra_variables)
         except PackError:
+            # Retry with pip's rule, unless that picks a public package in place of a private one.
             as_pip = extra_variables | {"UV_INDEX_STRATEGY": "unsafe-best-match"}
             packages = self._compile(request, as_pip)
             if any(

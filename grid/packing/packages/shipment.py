@@ -1,5 +1,7 @@
 """Turns a job's packages into its lock and the wheels that are sent with it.
 
+The *lock* is a requirements file with a pinned version and hashes for each package.
+
 A package is *public* if other machines can be expected to get it without us. That holds for PyPI,
 and for this machine's default index if this machine's peer uses the same one. A member that can't
 reach that index gets the files from the peer. An index that only the user's shell knows of doesn't
@@ -100,6 +102,7 @@ def ship(choice: Choice, staging: Path, peers_index: PeersIndex = None) -> Shipm
 
 
 def _ship_python_packages(choice: Choice, staging: Path, peers_index: PeersIndex) -> Shipment:
+    """Do what `ship` does for all packages but conda's."""
     resolver, packages = choice.resolver, choice.packages
     if not packages:
         return Shipment(resolver.python, notes=choice.notes)
@@ -151,6 +154,7 @@ def _collect_wheels(resolver: Resolver, packages: Sequence[Package]) -> _Wheels:
             to_fetch.append(package)
     for name, wheel in _fetch_wheels(resolver, to_fetch).items():
         wheels_by_name.setdefault(name, []).append(wheel)
+    # On another platform, also try to get the wheels for `COMMON_PLATFORM`.
     for package in to_fetch if sysconfig.get_platform() != "linux-x86_64" else ():
         if "wheels" in package.entry and not any(
             map(_is_pure, wheels_by_name.get(package.name, ()))
@@ -180,6 +184,7 @@ def _built_from_source(resolver: Resolver, packages: Sequence[Package]) -> _Whee
 def _fetch_wheels(
     resolver: Resolver, packages: Sequence[Package], *options: str
 ) -> dict[str, Path]:
+    """Download or build a wheel of each package, and return the wheels by name."""
     return {
         name: wheels.zipped(wheels.files_in(folder), resolver)
         for name, folder in wheels.unpacked(resolver, packages, *options).items()

@@ -77,6 +77,7 @@ same word as its error code.
 log = logging.getLogger(__name__)
 
 IndexRecord = tuple[Entry, object]
+"""A job's entry in an index, and the details that are stored beside it."""
 
 
 class Tombstone(msgspec.Struct):
@@ -149,6 +150,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
             contents = self._read(self._path(job)) if job in self else None
             if contents is None:
                 raise KeyError(job)
+            # `contents` is (id, spec, outcome, description).
             archived_job = ArchivedJob(
                 job, contents[1], contents[2], self._folder / job.hex(), contents[3]
             )
@@ -237,6 +239,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
         return self._since_s(job, ended_s) + self.keep_s
 
     def _since_s(self, job: JobId, ended_s: float) -> float:
+        """Return the Unix time from which a job's retention period counts."""
         if (entry := self.entries.get(job)) is not None:
             return entry.since_s
         now_s = time.time()
@@ -249,6 +252,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
         path = self._path(job)
         since_s = folders.kept_since(path, self._since_s(job, outcome.ended_s))
         row = summary(describe(job, spec, outcome.state, outcome, shown))
+        # The blobs of output files come first, and then those that are kept for `--reuse`.
         blobs = {file.blob.id: max(0, file.blob.size) for file in outcome.files}
         reusable_sizes = folders.reusable_blobs(path)
         held_sizes = folders.sizes_in(f"{path}/{folders.HELD}")
@@ -465,6 +469,8 @@ class Archive(Mapping[JobId, ArchivedJob]):
 
 
 def _is_current(entry: Entry | None, stamp: int) -> bool:
+    """Return True if the entry matches its folder's fingerprint, and needs no rebuilding."""
+    # An entry of an earlier release has -1 in `output_blobs`.
     return entry is not None and entry.stamp == stamp and entry.output_blobs >= 0
 
 

@@ -10,6 +10,8 @@ machine may be switched off once these steps have succeeded:
    detached. The other voter then needs no majority to continue (see `grid.replication.absence`).
    A larger group simply elects a new leader when this machine goes.
 
+A *voter* is a voting member of the Raft group that replicates the job's log.
+
 The admission queue decides where a job of `grid submit -d` starts (`grid.peer.queue`).
 """
 
@@ -81,6 +83,8 @@ class Detaching:
         With `stays`, the job is not handed over.
         """
         pair = self._pair(job)
+        # `pair` is (run, other voter). A script that is about to move is kept from starting here,
+        # because it would start again on the new leader.
         moves = pair is not None and not stays and not is_placed_script(pair[0].spec)
         delay = pair[0].delayed_start() if pair and moves else nullcontext()
         with self.queue.detaching(job), delay:

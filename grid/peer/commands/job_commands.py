@@ -311,6 +311,7 @@ class Commands:
         files: list[File] = []
         for _ in range(FILE_PARTS_MAX):
             part, state = await self.queries.ask(job, "files", {"index": len(files)})
+            # `state` is b"more" or b"end". An older release sends the whole list, with b"".
             files = files + part if state else part
             if state != b"more":
                 return files
@@ -362,6 +363,7 @@ class Commands:
             raise ControlError("disk", text, hint) from None
         finally:
             store.unpin(pin_owner)
+        # Several files may share a blob, which counts as sent once its last bytes are.
         if start + size == entry.whole:
             self.owner_requests.blob_sent(job, blob.hex())
 

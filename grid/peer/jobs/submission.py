@@ -8,8 +8,9 @@ into the peer's store, where they become blobs. It then builds the job's descrip
 The blobs are pinned (marked as in use) under a temporary name, so that the store can't evict them
 before the job pins them itself. A rejected submission releases its pins and raises ControlError.
 
-The packs of input files may be large, so they are renamed into the store without being read, and
-are flushed to the disk in the background. `grid submit` stages only those that `stock` lacks.
+Input files travel in blobs called *packs*. These may be large, so they are renamed into the store
+without being read, and are flushed to the disk in the background. `grid submit` first asks which
+packs the peer has (the request `stock`), and stages only the others.
 """
 
 from __future__ import annotations
@@ -103,7 +104,7 @@ class Submissions:
     reuse: Callable[[JobSpec, dict[str, Any], str], Awaitable[tuple[JobSpec, BlobRef]]] | None = (
         None
     )
-    """A function that adds the book of `--reuse` to a spec (see `grid.peer.reuse.requests`)."""
+    """A function that adds the reusable results to a spec (see `grid.peer.reuse.requests`)."""
     retry: (
         Callable[[dict[str, Any], str, bytes], Awaitable[tuple[JobSpec, list[BlobRef]]]] | None
     ) = None

@@ -112,6 +112,7 @@ class Inventory:
         return Described(await self._own())
 
     async def _own(self) -> Occupancy:
+        """Return this machine's occupancy. Its holders are the jobs that use or await slots."""
         slots = self.profile.slots
         if tuple(each.id for each in self._devices) != slots.gpus.devices:
             # The first question to the GPUs' driver may take seconds.
@@ -230,10 +231,12 @@ class Inventory:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._crawls.refresh, [self.mesh.id], CRAWL_AGE_S, first_s)
             await poll.refresh(members, age_s, first_s)
+        # Also ask the members that were discovered in the meantime.
         if any(peer not in members for peer in self._members()):
             await poll.refresh(members | self._members(), max(age_s, first_s), first_s)
 
     async def _crawl(self, me: PeerId) -> bool:
+        """Search the DHT to update `_far`. The result tells `_crawls` that a search has ended."""
         await self.node.ready.wait()
         contacts = await self.node.crawl()
         known_ids = {me, *(each.id for each in self.node.contacts())}

@@ -68,7 +68,9 @@ class Presence:
         self._notify_user = tell
         self._names = names
         self._gone_s: dict[PeerId, float] = {}
+        """The time at which each machine was lost, on trio's clock."""
         self._copies: dict[PeerId, tuple[str, float]] = {}
+        """The address of each machine's clone, and the time at which it was last seen."""
         self._reached: set[PeerId] = set()
         self._leaders: dict[JobId, PeerId | None] | None = None
         """The leader of each known job at the last check, or None for a job that had ended. The
@@ -113,6 +115,7 @@ class Presence:
             await next_tick(LOOK_S)
 
     def _check(self) -> None:
+        """Report clones, returned machines, lost machines and changed jobs."""
         while self._mesh.duplicates.found:
             peer, address = self._mesh.duplicates.found.popitem()
             address = address[:NAME_CHARS_MAX]
@@ -130,6 +133,7 @@ class Presence:
                 del self._gone_s[peer]
                 self.tell(f"{self.name(peer)} is back")
         moves_by_old_leader = self._check_jobs()
+        # A former leader that is not connected counts as lost even while the DHT still lists it.
         newly_lost = {
             *(self._reached - reachable),
             *(set(moves_by_old_leader) - connected - {self._jobs.me}),

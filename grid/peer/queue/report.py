@@ -1,4 +1,11 @@
-"""Tells the user of `grid submit -d` whether the job runs, waits or has failed, and why."""
+"""Tells the user of `grid submit -d` whether the job runs, waits or has failed, and why.
+
+A detached job has nobody watching its output. The command therefore waits a few seconds, and prints
+a status such as "is running on desk" or "is queued behind 2 jobs", with any warnings.
+
+`held` is this peer's record of the job. `placer` knows which machines may start the job's script.
+`script_on` is the value of `--script-on`, or "" if the user gave none.
+"""
 
 from __future__ import annotations
 
@@ -84,6 +91,7 @@ def _status(held: HostedJob, placer: Placer) -> str:
 
 
 def _ending(held: HostedJob, outcome: Outcome) -> str:
+    """Describe an ended job. A failure has the grid's error, or the last line of stderr."""
     if outcome.state in (FINISHED, CANCELLED):
         return "is done" if outcome.state == FINISHED else "was cancelled"
     stderr, lines = held.output.stderr, []
@@ -101,6 +109,7 @@ def _placement_notes(placer: Placer, spec: JobSpec, script_on: str, *, waits: bo
     if kind_of(spec) is not JobKind.SCRIPT:
         text = "--script-on doesn't say where commands run. To choose a machine, use --tag"
         return [warning_note(text)] if script_on == "here" else []
+    # Find out whether `--script-on any` would help, so that it is suggested only then.
     unrestricted_spec = replace(spec, placement=Placement())
     fitting_if_unrestricted = (
         [] if script_on or spec.options.replicas == 1 else placer.fitting(unrestricted_spec)

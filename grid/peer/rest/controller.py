@@ -4,6 +4,8 @@ A machine *rests*, which means that it runs no tasks, while it is paused, outsid
 on battery or about to leave. Only `RestController.apply` puts that into effect. It is called after
 each command and each message, and every `CHECK_S` while anything depends on the time, or any
 machine rests. A grid in which no machine ever rests polls nothing.
+
+A *borrowed* machine is one that must leave the grid by a set time (`JoinOptions.until_s`).
 """
 
 from __future__ import annotations
@@ -105,7 +107,7 @@ class RestController:
         self._changed.unpark_all()
 
     def apply(self) -> None:
-        """Make the slots, the connected peers and the jobs that are led here follow the reasons."""
+        """Start or stop resting as needed, and tell the connected peers and the jobs led here."""
         if self._departure is not None:
             left_s = self._departure.closes_s - self._machine.wall_s()
             self._slots.closes_s = trio.current_time() + left_s

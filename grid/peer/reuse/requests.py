@@ -128,6 +128,7 @@ class ReuseRequests:
             text = f"job {short_id(job)} can't be reused, because it was submitted with --in-place"
             raise ControlError("not-reusable", text, f"type: grid retry {short_id(job)}")
         _check_verified(job, old_spec, spec)
+        # A new random seed would make every result outdated, so the old one is the default.
         if (submission.get("options") or {}).get("seed") is None:
             spec = replace(spec, seed=old_spec.seed)
         # Look for a difference that affects every call.
@@ -293,6 +294,7 @@ def _check_verified(job: JobId, old: JobSpec, new: JobSpec) -> None:
     old_mode, new_mode = None, parse_mode(new.options.verify)
     with contextlib.suppress(ValueError):
         old_mode = parse_mode(old.options.verify)
+    # A mode is a tuple of numbers, in each of which a higher value is stricter.
     if new_mode and not (
         old_mode and all(had >= want for had, want in zip(old_mode, new_mode, strict=True))
     ):

@@ -26,7 +26,9 @@ the election and waits. When the laptop is back and reports that it is ready, th
 its favour.
 
 A *note* is a key and a value in the job's log. A run is *abandoned* when this peer loses the
-leadership, which cancels whatever the run is awaiting.
+leadership, which cancels whatever the run is awaiting. Replicas that are cut off from the majority
+may continue the job in a *branch* (or history), which is their own fork of the log.
+`minority.unmet` lists the earlier Raft groups of which such a branch lacks a majority.
 """
 
 from __future__ import annotations
@@ -190,6 +192,7 @@ class ReplicatedRun(JobRun):
                 is_refused = self._services.refusal(self.spec)
                 must_wait = is_refused or self.readiness.is_in_doubt(self.job)
                 has_waited = queueing.read_note(self.replica.job_state.notes).counted_s > 0
+                # In these cases, time counts towards `--timeout` before the script starts here.
                 if must_wait or has_waited or self.epoch > 1:
                     self._start_timer(nursery)
                 if must_wait:
@@ -433,6 +436,7 @@ class ReplicatedRun(JobRun):
         if is_over or script is None or scheduler is None or tenancy.place.runner.closed:
             return
         tenancy.place.processes.on_exceeded = tenancy.place.runner.fail
+        # `next_stage` is 0 until the script opens its first stage.
         if not scheduler.ledger.next_stage:
             if self._may_keep(script):
                 self._kept.keep(self.replica, script, self.began_s)
@@ -501,6 +505,7 @@ class ReplicatedRun(JobRun):
         replica, mesh = self.replica, self.candidates.mesh
         with trio.move_on_after(REJOIN_S):
             while not replica.is_cancelled:
+                # `awaited` holds the members of the groups that this branch has left behind.
                 awaited = {
                     peer for group in minority.unmet(replica, replica.voters) for peer in group
                 }

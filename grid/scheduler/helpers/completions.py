@@ -123,6 +123,7 @@ class Completions:
     def take(self, peer: PeerId, signed: Signed, exposure: int = 0) -> None:
         """Take in a signed batch from `peer`.
 
+        `exposure` has the flags for what the peer's tasks could reach outside the job.
         Raises BadSignature, CodecError or RefusedError if the batch is invalid, and FencedError if
         it was meant for a later leader.
         """
@@ -144,6 +145,7 @@ class Completions:
             raise RefusedError(
                 f"the helper has too many unacknowledged batches ({session.fetching})"
             )
+        # A repeated batch is only acknowledged again.
         if not session.received.add(completion.number, completion.number + 1):
             self._acknowledge(key, session)
             return
@@ -203,6 +205,7 @@ class Completions:
         self._acknowledge(batch.key, batch.session)
 
     def _acknowledge(self, key: _SessionKey, session: _Session) -> None:
+        """Acknowledge a session's batches: at once without a log, or else in `run`."""
         peer, number = key
         if self._scheduler.recorder.keeps:
             self._unacknowledged[key] = session
@@ -392,6 +395,7 @@ class Completions:
             if not self._is_awaited(result):
                 download.transfer.cancel()
                 continue
+            # If a peer's oldest transfer has no chunk yet, the wait so far bounds its rate.
             if peer not in pending_bytes and result.size > 0:
                 waited_s = max(trio.current_time() - download.since_s, 1e-6)
                 self._rate_bounds[peer] = min(result.size, CHUNK_BYTES) / waited_s
@@ -476,6 +480,7 @@ class _Session:
     @property
     def through(self) -> int:
         """The highest number up to which all batches may be acknowledged. The first one is 1."""
+        # [lo, hi) is the first unbroken run of complete batches. It must begin with batch 1.
         lo, hi = next(iter(self.taken), (0, 1))
         withheld = self.undeclared if self.withholds else ()
         return min([hi, *withheld]) - 1 if lo <= 1 else 0

@@ -140,6 +140,7 @@ class Replayer:
         self._causes = Causes(self.record.first_parts)
         self._quiet_sweeps = 0
         self._seen = (-1, -1)
+        """The numbers of the script's messages and of settled tasks at the last `sweep`."""
         self.stopped = False
         self.frames = 0
         """The number of messages that the script has sent. A rising count shows progress."""
@@ -186,6 +187,9 @@ class Replayer:
         index = self._replay.open(function, ordered, parent, first_segment)
         if message is None:
             return index
+        # A function's id can depend on files that the script has written. If no stage has this id,
+        # try the *loose* id, which ignores them. `self.files` then checks each recorded result
+        # against those files (see `changed_files.py`).
         tail, is_mixed = KeyTail.of(message.key), index is None
         loose_id = tail.loose or function
         if is_mixed and self.files.require is not None:
@@ -215,6 +219,7 @@ class Replayer:
             if recorded_map.opened.stage >= self.files.first_mixed:
                 break
             arguments = cast(bytes, recorded_map.segments[0].arguments)
+            # Each result is (lo, hi, values to skip in the segment, segment).
             results = [
                 (done.lo, done.hi, done.lo - done.first, cast(bytes, done.result))
                 for done in recorded_map.results
@@ -267,6 +272,8 @@ class Replayer:
         # Each segment that the log lacks is listed here as (first task, position in `table`).
         differing: list[tuple[int, int]] = []
         comparisons: list[_Comparing] = []
+        # Each recorded outcome comes with a flag that is True if its segment is unchanged. If not,
+        # the outcome must be logged again for the new segment.
         reuses: list[tuple[Reuse, bool]] = []
         cancelled: list[Range] = []
         for number, (count, size, digest) in enumerate(table):

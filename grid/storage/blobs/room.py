@@ -34,6 +34,7 @@ class Room:
         self.quota_bytes = quota_bytes
         self.used_bytes = 0
         self.refusals: deque[str] = deque(maxlen=REFUSALS_MAX)
+        """The messages of the latest StoreFull errors (see `grid.storage.disk_health`)."""
         self._sources = sources
 
     def reserve(self, size: int) -> None:

@@ -383,6 +383,7 @@ class BlobStore:
         """Drop the owner's pin on `blob`, or else all its pins. Unpinned blobs may be evicted."""
         for freed in self.pins.drop(owner, blob):
             self.extend_quota(-self._exempt_bytes.pop(freed, 0))
+            # A doomed blob is one that was marked for deletion while it was pinned.
             if freed in self.pins.doomed:
                 self.pins.doomed.remove(freed)
                 self._forget(freed)
@@ -571,6 +572,7 @@ class BlobStore:
             raise BlobMissing(blob.hex()) from None
 
     def _unchanged(self, blob: BlobId, entry: _Entry) -> bool:
+        """Return True if the blob's file has the size and mtime with which it was verified."""
         try:
             status = os.stat(self._layout.name(blob), follow_symlinks=False)
         except OSError:

@@ -261,6 +261,7 @@ class Reporter:
                 task_effects.extend(self._take_outside(index))
             finally:
                 self._folder.store_file = lambda path, size: None
+            # The reads are attached separately below, so that repeated ones can be left out.
             reads, task_effects.reads = (
                 task_effects.reads,
                 [*log_files.reports(task_effects, touches.current.logs)],

@@ -291,6 +291,7 @@ class CompletionQueue:
         results: list[ResultRange] = []
         failures: list[TaskFailure] = []
         blobs: list[bytes] = []
+        # `discard` may run while a blob is being stored. The batch must then be empty.
         inline_bytes, discards_at_start = 0, self._discard_count
         while (
             self._results

@@ -238,6 +238,7 @@ class Helper:
     def handle(self, job: JobId, peer: PeerId, message: Message) -> None:
         """Pass a message to the workspaces that it may concern. Raises RefusedError."""
         remotes = self.remotes(job)
+        # A relayed message is for one worker. If that is gone, the newest workspace gets it.
         if isinstance(message, Relay):
             remotes = [
                 remote
@@ -279,6 +280,7 @@ class Helper:
         self._wake.unpark_all()
 
     async def _look_for_folder(self, job: JobId, entry: Entry, marker: Marker) -> None:
+        """Tell the leader early if this machine lacks the folder of a job with `--in-place`."""
         try:
             await marker.holders()
         except FolderError as error:
@@ -416,6 +418,7 @@ class Helper:
         for helped in self.jobs.values():
             if (remote := helped.remote) is None:
                 continue
+            # `surrender` returns tasks to the leader. The pause avoids getting them right back.
             if remote.runner.room.is_short and remote.surrender():
                 helped.shunned_until_s = trio.current_time() + NO_ROOM_PAUSE_S
             elif may_refuse and remote.surrender() and is_borrowed and slots.working:
@@ -681,6 +684,7 @@ class Helper:
             self._refuse(job, entry, self.unfit[job].reason)
 
     def _refuse(self, job: JobId, entry: Entry, reason: str) -> None:
+        """Send the leader a heartbeat with no tasks, and the reason why the job can't run here."""
         self._outgoing.post(
             entry.leader,
             Claims(job, entry.announcement.epoch, (), 0, 0, (), reason[: limits.TEXT_MAX]),

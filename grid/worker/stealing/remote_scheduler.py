@@ -139,6 +139,7 @@ class RemoteScheduler:
         self._outgoing = outgoing
         self._stored_blobs: deque[StoredBlob] = deque(maxlen=STORED_BLOBS_MAX)
         self._prints: list[tuple[int, int, int, bytes]] = []
+        """The output that waits to be sent, as (stage, task, file descriptor, bytes)."""
         self._print_bytes = 0
         self._print_dropped = 0
         self._interval_s = limits.HEARTBEAT_S
@@ -271,11 +272,13 @@ class RemoteScheduler:
         self._post(self._have(self._stored_blobs[-1]))
 
     def _have(self, *stored: StoredBlob) -> Have:
+        """Return the message that tells the leader which tasks have stored these blobs here."""
         blobs, sizes, tasks, are_files = zip(*stored, strict=True)
         return Have(self.job, blobs, (), sizes, tasks, tuple(compress(blobs, are_files)))
 
     def reconnected(self) -> None:
         """Resend all unacknowledged messages. Call this after reconnecting to the leader."""
+        # The lost connection may have caused those failures. A new session drops them.
         if self.completions.has_failures:
             self._renew_session()
         # `Have` is never acknowledged, so it may be lost for any task whose result isn't either.

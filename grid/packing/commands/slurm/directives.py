@@ -69,6 +69,7 @@ def _array(text: str) -> str:
 
 
 def _notice(text: str) -> Notice:
+    """Parse `--signal`, the signal that warns a script before its time limit (60 s by default)."""
     flags, name, ahead_s = _match(SIGNAL, text.upper(), "USR1@120 or B:TERM").groups("60")
     return Notice(name, int(ahead_s), "B" in flags)
 
@@ -132,6 +133,7 @@ class Directives:
         self.exist = False
         """True if the script has a line that sbatch would read."""
         self._places: dict[str, str] = {}
+        """The file, line and text of each option in `values`, for warnings."""
         has_seen_command = False
         for number, line in enumerate(text.split("\n"), 1):
             has_seen_command |= line.strip()[:1] not in ("", "#")
@@ -146,6 +148,7 @@ class Directives:
         self.notes.append(warning_note(f"{self._places.get(name, self.script)} {text}"))
 
     def _read(self, line: str, place: str) -> None:
+        """Store the options of one directive, and warn of bad ones. `place` names its line."""
         try:
             options = [*_options(shlex.split(line, comments=True))]
         except ValueError as error:

@@ -67,13 +67,15 @@ def is_inside(path: str) -> bool:
 def find(
     program: Program, words: list[str], directory: str, options: OptionValues, notes: Notes
 ) -> tuple[list[str], list[str]]:
-    """Return the values of `Command.named`, with INDEX for the array's index, and `Command.sent`.
+    """Return the paths and patterns that the script may read, and a summary of the added files.
 
+    These become `Command.named`, with INDEX for the array's index, and `Command.sent`.
     `words` are further candidates. The script starts in `directory`. Single files that the
     script or a list names are added to the option "files", and so are sent whatever their size.
     """
     text = "" if program.is_python else text_of(program.file)
     if any(str(file).lower().endswith(CONDA_SUFFIXES) for file in options.get("requirements", ())):
+        # A job with conda packages has paths such as ~/.bashrc, so they need no warning.
         text = home.PROVIDED.sub("", text)
     words = [*dict.fromkeys([*words, *program.words[1:], *_words(text, program.words)])]
     paths = [*dict.fromkeys(path for word in words for path in _places(word, directory))]
@@ -107,6 +109,7 @@ def find(
         options["files"] = [*options.get("files", ()), *file_sizes]
         size = format_size(sum(file_sizes.values()))
         summaries.append(f"{first_few([*file_sizes], SHOWN_MAX)} ({size})")
+    # Warn about the first path that is absolute or in the home folder, since those are not sent.
     checked_words = [word for word in (*words, *listed_words) if word not in STARTUP_FILES]
     if absolute := next(filter(ABSOLUTE.fullmatch, checked_words), None):
         shown = re.sub(f"[{UNKNOWN}{INDEX}]", "*", absolute)
