@@ -189,6 +189,7 @@ def _lock(
         own += [wanted.pop(name) for name in unknown]
     notes.append(
         f"other peers can't take part, because they can't install this session's packages: {why}"
+        " (to use them, fix that, then type grid.connect().close() and grid.connect())"
     )
     return f"{REFUSED}the session's packages could not be locked\n"
 

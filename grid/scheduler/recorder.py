@@ -617,8 +617,12 @@ class EventRecorder(Recorder):
         start = self.length[fd]
         end = start + len(data)
         if end > limits.LOG_BYTES_MAX:
-            # The user reads: "the job's output can't be kept: it is larger than N MiB".
-            raise OSError(errno.EFBIG, f"it is larger than {limits.LOG_BYTES_MAX >> 20} MiB")
+            # The user reads: "the job's output can't be kept: it is larger than N MiB. ...".
+            raise OSError(
+                errno.EFBIG,
+                f"it is larger than {limits.LOG_BYTES_MAX >> 20} MiB. "
+                "Print less, or write to a file",
+            )
         is_due = start // OUTPUT_CHECK_BYTES < end // OUTPUT_CHECK_BYTES
         if is_due and not has_room(self._store):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -784,7 +788,11 @@ class EventRecorder(Recorder):
                 parts = [payloads.read(item.body) for item in items]
                 blob = bytes(await self._store.put(*parts, durable=True, owner=self.owner))
         except (OSError, StoreFull) as error:
-            log.warning("results can't be stored for a later leader: %s", error)
+            log.warning(
+                "results can't be stored for a later leader: %s. "
+                "No action is needed: their tasks run again if the leader changes",
+                error,
+            )
             return [None] * len(items)
         finally:
             for item in items:

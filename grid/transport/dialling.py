@@ -345,7 +345,11 @@ class Dialler:
             with trio.move_on_after(LOCATE_S):
                 return list(await self._locate(peer))
         except Exception:
-            log.exception("looking for the address of peer %s failed", short_id(peer, 10))
+            log.exception(
+                "looking for the address of peer %s failed. "
+                "If this repeats, report it as a bug of peergrid",
+                short_id(peer, 10),
+            )
         return []
 
 

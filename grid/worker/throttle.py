@@ -148,7 +148,8 @@ class Throttle:
             if task.has_effects:
                 text = (
                     "has stopped tasks that work in place or have pure=False, to free memory. They "
-                    "run again, so their effects may happen twice"
+                    "run again, so their effects may happen twice. "
+                    f"To avoid that, use {MEMORY_OPTION}"
                 )
                 self.tell(worker, wire.STOPPED_TASKS_FD, text)
                 self._print(worker, 2, "grid: this task was stopped to free memory, and runs again")

@@ -179,7 +179,9 @@ class Resolver:
                 f"uv did not finish within {timeout_s:.0f} s", "is the package index reachable?"
             ) from None
         except OSError as error:
-            raise PackError(f"uv can't be started ({uv}): {error.strerror}") from None
+            raise PackError(
+                f"uv can't be started ({uv}): {error.strerror}", "reinstall uv"
+            ) from None
         # uv only warns about settings that it can't read, and goes on with the public index.
         # That is harmless only if they name no URL or path.
         is_unsafe = "during settings discovery" in process.stderr and "/" in repr(self.settings)
@@ -332,7 +334,7 @@ class Resolver:
                 raise PackError(
                     f"the dependencies ({without_credentials(names)}) can't be resolved: "
                     f"{error.message}",
-                    error.hint,
+                    error.hint or "check the names and versions, and that the index is reachable",
                 ) from error
         return [
             package.changed(index=origins[package.name])

@@ -95,7 +95,8 @@ def ship(choice: Choice, staging: Path, peers_index: PeersIndex = None) -> Shipm
             shipment.notes.append(
                 warning_note(
                     "the conda packages don't exist for x86-64 Linux, "
-                    "so such machines can't run the job"
+                    "so such machines can't run the job; "
+                    "to use them, choose packages that exist for linux-64"
                 )
             )
     return shipment

@@ -205,7 +205,10 @@ class Archive(Mapping[JobId, ArchivedJob]):
         # treated as damaged.
         except OSError as error:
             log.warning(
-                "the folder of job %s can't be read now: %s", os.path.basename(path)[:8], error
+                "the folder of job %s can't be read now: %s. "
+                "If this persists, fix that cause and restart the peer: grid set --restart",
+                os.path.basename(path)[:8],
+                error,
             )
         return None
 
@@ -372,7 +375,8 @@ class Archive(Mapping[JobId, ArchivedJob]):
                 os.rename(path, path + DELETING_SUFFIX)
         except OSError as error:
             log.warning(
-                "the folder of job %s can't be removed: %s. The job's files stay on this disk",
+                "the folder of job %s can't be removed: %s. The job's files stay on this disk. "
+                "Check the disk, and the permissions of the peer's home",
                 short_id(job),
                 error,
             )

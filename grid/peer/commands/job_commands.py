@@ -316,7 +316,9 @@ class Commands:
             if state != b"more":
                 return files
         raise ControlError(
-            "output", f"the job's list of files is damaged: it has more than {FILE_PARTS_MAX} parts"
+            "output",
+            f"the job's list of files is damaged: it has more than {FILE_PARTS_MAX} parts",
+            "try again. If this persists, report it as a bug of peergrid",
         )
 
     async def result_file(self, call: Call) -> None:
@@ -336,7 +338,11 @@ class Commands:
             raise bad_request(str(error)) from None
         entry = next((file for file in files if file.name == name), None)
         if entry is None:
-            raise ControlError("unknown-file", f"the job has no output file {name!r}")
+            raise ControlError(
+                "unknown-file",
+                f"the job has no output file {name!r}",
+                f"to get all of its files: grid result {short_id(job)} -o DIR",
+            )
         holders = Holders(self.queries, self.node, job)
         store, fetcher = self.services.store, self.services.fetcher
         blob, start, size = BlobId(bytes.fromhex(entry.blob)), entry.start, entry.size
@@ -459,6 +465,8 @@ def _submission_errors() -> Iterator[None]:
         yield
     except OSError as error:
         text = f"the job can't be stored on this peer's disk: {error.strerror}"
-        raise ControlError("disk", text) from None
+        raise ControlError(
+            "disk", text, "check the disk's free space and permissions, and submit again"
+        ) from None
     except PeerError as error:
         raise ControlError(error.code, f"the job was not accepted: {error}", error.hint) from None

@@ -428,7 +428,8 @@ def _wheels(submission: dict[str, Any]) -> list[Path]:
     paths = sorted(map(Path, submission.get("wheels") or ()), key=lambda path: path.name)
     if len(paths) > WHEELS_MAX:
         raise bad_request(
-            f"{len(paths)} wheels would be uploaded with the job, but the limit is {WHEELS_MAX}"
+            f"{len(paths)} wheels would be uploaded with the job, but the limit is {WHEELS_MAX}: "
+            "use fewer packages that are not on the package index"
         )
     for path in paths:
         if not WHEEL_NAME.fullmatch(path.name):
@@ -465,4 +466,8 @@ def job_options(options: dict[str, Any]) -> JobOptions:
 
 
 def _unreadable(error: OSError) -> ControlError:
-    return ControlError("staging", f"the submission can't be read: {error.strerror or error}")
+    return ControlError(
+        "staging",
+        f"the submission can't be read: {error.strerror or error}",
+        "check the free space and permissions of the peer's home, and submit again",
+    )

@@ -415,7 +415,11 @@ class Replayer:
                 body = None
         # The disk may be full, for example. The tasks then run again, as for a lost result.
         except Exception as error:
-            log.warning("a recorded result could not be fetched: %s", error)
+            log.warning(
+                "a recorded result could not be fetched: %s. "
+                "No action is needed: its tasks run again",
+                error,
+            )
             self._causes.not_kept += reuse.hi - reuse.lo
             body = None
         work = self._fetching.pop(number)

@@ -534,7 +534,8 @@ class Reporter:
         count = len(task_effects.files) - len(stored) + len(task_effects.leftovers)
         text = (
             f"grid: the task failed, and the {count} files that it wrote "
-            "are too large to be sent with its error\n"
+            "are too large to be sent with its error. "
+            "To get them, catch the exception in the task\n"
         )
         self._print_error(index, text.encode())
         if wire.AS_IS in self._session.setup.env:

@@ -147,7 +147,7 @@ class Installer:
         ):
             raise EnvironmentFailed(
                 f"{CANT_BUILD}a package has replaced the environment's Python, "
-                "or left links or special files"
+                "or left links or special files. Remove that package from the job"
             )
 
     async def _from_wheels(
