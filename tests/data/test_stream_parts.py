@@ -52,6 +52,14 @@ def test_windows_equal_a_serial_count_however_the_stream_is_cut(
     assert opened.late == late
 
 
+@pytest.mark.parametrize("slide", [3, 7, 45])
+def test_event_at_the_end_of_a_window_is_not_in_it(slide: int) -> None:
+    for size in range(slide, 3 * slide):
+        for start in (-slide, 0, slide, slide * 2**25):
+            cells = aggregate(rules(size, slide, 0), [b"%d" % (start + size)]).cells
+            assert min(cells)[0] * slide == start + slide
+
+
 def test_windows_wait_for_a_partition_that_is_behind() -> None:
     how, opened = rules(10, 10, 0), OpenWindows()
     opened.add(how, "a", aggregate(how, [b"2", b"50"]))

@@ -108,9 +108,14 @@ def aggregate(rules: Rules, records: list[bytes]) -> Partial:
             event_time, key, value = event
             event_s = seconds(event_time)
             # The event belongs to all windows numbered from `first_window` to `last_window`.
-            slides = event_s / rules.slide_s
-            last_window = math.floor(slides)
-            first_window = min(last_window, math.floor(slides - overlap) + 1)
+            last_window = math.floor(event_s / rules.slide_s)
+            if overlap.is_integer():
+                # However its time is rounded, each event is in the same number of windows.
+                first_window = last_window - int(overlap) + 1
+            else:
+                # Subtracting first is exact for whole seconds, while 4/3 - 7/3 is less than -1.
+                last_ended = math.floor((event_s - rules.size_s) / rules.slide_s)
+                first_window = min(last_window, last_ended + 1)
         except Exception as error:
             error.add_note(f"the error occurred in this record of the stream: {record[:200]!r}")
             raise
