@@ -304,7 +304,8 @@ def leave(
             return
         if forget or not service.remove(home):
             raise
-        console.say("The peer was not running. Its service has been removed")
+        text = "The peer was not running. Its service has been removed"
+        console.report(Left(left=True, forgotten=False), text)
         return
     with client:
         show_notes(client.stream("leave", forget=forget, **({"force": True} if force else {})))

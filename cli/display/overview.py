@@ -331,7 +331,7 @@ def _condition(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
     """Return a remark on a machine's state, such as "does not answer". It may be empty."""
     if peer.state == "gone":
         done = sum(job.peers.get(peer.id, 0) for job in jobs if job.state in LIVE_STATES)
-        kept_note = f"; its {plural(done, 'finished task')} are kept" if done else ""
+        kept_note = f"; the grid keeps its {plural(done, 'finished task')}" if done else ""
         verb, style = ("left", "dim") if peer.left else ("gone", "red")
         return f"{verb} {format_age(time.time() - (peer.gone_s or 0))}{kept_note}", style
     if peer.link == "unreachable":

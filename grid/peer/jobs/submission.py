@@ -427,9 +427,10 @@ def _wheels(submission: dict[str, Any]) -> list[Path]:
     """Return the paths of the job's wheels. Raises ControlError if no peer would accept them."""
     paths = sorted(map(Path, submission.get("wheels") or ()), key=lambda path: path.name)
     if len(paths) > WHEELS_MAX:
-        raise bad_request(
-            f"{len(paths)} wheels would be uploaded with the job, but the limit is {WHEELS_MAX}: "
-            "use fewer packages that are not on the package index"
+        raise ControlError(
+            "bad-request",
+            f"{len(paths)} wheels would be uploaded with the job, but the limit is {WHEELS_MAX}",
+            "use fewer packages that are not on the package index",
         )
     for path in paths:
         if not WHEEL_NAME.fullmatch(path.name):
