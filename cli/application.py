@@ -50,7 +50,8 @@ class _Group(TyperGroup):
         for option in self.params:
             vars(option)["help"] = COMPLETION_HELP.get(str(option.name), vars(option)["help"])
         if self.is_brief:
-            self.commands, self.epilog = common_commands, None
+            self.commands = common_commands
+            self.epilog = None
             self.params = [each for each in self.params if each.name not in COMPLETION_HELP]
         else:
             self.commands = common_commands | {**self.commands}
@@ -125,7 +126,8 @@ def run(name: str, argv: list[str], loaded: Container[str]) -> int:
         hint = f"see: grid {name} --help" if name in COMMANDS else "see: grid --help"
         option = getattr(error, "option_name", "")
         if name == "submit" and (advice := gnu_parallel.advice(option)):
-            message, hint = f"grid submit has no option {option}", advice
+            message = f"grid submit has no option {option}"
+            hint = advice
         if name in EQUIVALENTS:
             message = f"no such command {name!r}. Did you mean {EQUIVALENTS[name]!r}?"
             hint = f"grid {EQUIVALENTS[name]}"

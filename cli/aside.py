@@ -167,7 +167,8 @@ class Aside:
 
         `wanted` has a test for each name, which says whether a file there has the right content.
         """
-        folder, numbers = self._first_folder, itertools.count(2)
+        folder = self._first_folder
+        numbers = itertools.count(2)
         while os.path.lexists(folder):
             if is_ours(folder) and all(_can_take(folder, *each) for each in wanted.items()):
                 return folder

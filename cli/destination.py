@@ -148,7 +148,8 @@ class Destination:
         """
         if not name or name.startswith("/") or "\0" in name:
             return None
-        path, bounds = os.path.normpath(os.path.join(self._into, name)), self._bounds(name)
+        path = os.path.normpath(os.path.join(self._into, name))
+        bounds = self._bounds(name)
         if path in (self._into, bounds) or not lies_within(path, bounds):
             return None
         if not lies_within(self._real(os.path.dirname(path)), self._real(bounds)):

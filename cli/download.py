@@ -134,7 +134,8 @@ def fetch_in_place(
     `entries` is the list of files in the peer's reply to `result`, and `arguments` are the script's
     arguments. Raises Failure if a file is refused or can't be written.
     """
-    working_folder, script_folder = os.getcwd(), str(script.resolve().parent)
+    working_folder = os.getcwd()
+    script_folder = str(script.resolve().parent)
     ancestor = os.path.commonpath([working_folder, script_folder])
     holds_home = lies_within(home_folder(), ancestor)
     script_and_arguments = "\n".join(arguments)
@@ -186,7 +187,8 @@ def fetch(
     give two files the same name. `script` is the job's script, if its path here is known.
     `is_early` is true if the job is still running.
     """
-    files, folder = FileList(client, job, entries), os.path.abspath(into)
+    files = FileList(client, job, entries)
+    folder = os.path.abspath(into)
     names = names_inside(files.names, prefix)
     starts = [os.curdir, *([str(script.resolve().parent)] if script else [])]
     _fetch(client, job, files, names, folder, lambda name: folder, starts, is_early=is_early)
@@ -236,7 +238,8 @@ def _fetch(
     finally:
         console.live([])
         local_names.finish()
-    startup, refused = download.startup, download.refused
+    startup = download.startup
+    refused = download.refused
     if download.written:
         where = " in this folder" if is_working_folder else f" in {into}"
         console.say_line(files_line(download.written, download.size, where))
@@ -318,7 +321,8 @@ class _Download:
         The large blobs are fetched into the staging folder first. Each file is then written, put
         aside (see `cli.aside`), or listed as `refused`, `startup` or `lost`.
         """
-        destination, is_new_folder = Destination(into, bounds), not os.path.exists(into)
+        destination = Destination(into, bounds)
+        is_new_folder = not os.path.exists(into)
         projects = ProjectFiles(into, () if is_new_folder else names, starts)
         lost_blobs = self._stage(zip(names, files, strict=True), into, files.size)
         aside = Aside(self._job, into, self._packs.bodies, self._place)
@@ -505,7 +509,10 @@ class Packs:
         # A peer of the early 0.1.0 tells only the file's name and size.
         if not file.blob:
             return self._fetch(name=file.name)
-        blob, start, size, blob_size = file.blob, file.start, file.size, file.whole
+        blob = file.blob
+        start = file.start
+        size = file.size
+        blob_size = file.whole
         if not size:
             return []
         if self._staging and _is_staged(file) and (path := self._staging.path(blob)):

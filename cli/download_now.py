@@ -42,7 +42,8 @@ def fetch_now(client: Client, job: str, into: Path) -> list[File]:
     early_files = EarlyFiles(job, os.path.abspath(into))
     local_names = LocalNames(into)
     files = _current_files(client, job, local_names)
-    changed, user_files = [], []
+    changed = []
+    user_files = []
     for file in files:
         version = early_files.version(file.name)
         if version is None and os.path.lexists(into / file.name):
@@ -71,7 +72,8 @@ def fetch_now(client: Client, job: str, into: Path) -> list[File]:
 def _current_files(client: Client, job: str, local: LocalNames) -> list[File]:
     """Return the job's files on all machines, under the names that they get in the folder."""
     all_versions: list[File] = []
-    left_out, progress = 0, Progress(lasting=False)
+    left_out = 0
+    progress = Progress(lasting=False)
     for event, data, page in client.stream("snapshots", job=job):
         if event != "snapshot":
             progress.take(event, data)

@@ -39,7 +39,8 @@ class EarlyFiles:
     def expect(self, files: Iterable[File]) -> None:
         """Record files before they are written, in case that is interrupted. Raises OSError."""
         for file in files:
-            new, old = (file.size, file.time_ns or 0), self.version(file.name)
+            new = (file.size, file.time_ns or 0)
+            old = self.version(file.name)
             self.versions[file.name] = [new, old] if old else [new]
         os.makedirs(self._into, exist_ok=True)
         with written_whole(self._path) as record:

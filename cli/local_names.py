@@ -67,7 +67,8 @@ class LocalNames:
 
     def link_target(self, link: str, target: str) -> str:
         """Return the `target` of the symbolic link at `link`, with the substitute names in it."""
-        folder, parts = os.path.dirname(link), list[str]()
+        folder = os.path.dirname(link)
+        parts = list[str]()
         for part in Path(target).parts:
             real = os.path.realpath(os.path.join(folder, *parts))
             parts.append(self.renamed.get(os.path.join(real, part), part))
@@ -116,7 +117,9 @@ class LocalNames:
 
     def _try_names(self, folder: str, entries: set[str], trial: str) -> dict[str, str]:
         """Try out `entries` in the empty folder `trial`, and return the substitutes they need."""
-        existing_names, recorded_names, claimed_names = set(), set(), set()
+        existing_names = set()
+        recorded_names = set()
+        claimed_names = set()
         with suppress(OSError):
             existing_names = set(os.listdir(folder))
             for name in os.fsdecode(Path(folder, RECORD).read_bytes()).split("/"):

@@ -62,7 +62,8 @@ def _run(name: str, argv: list[str], *, owns_process: bool) -> int:
     from grid.ipc.errors import PackError
     from grid.ipc.release import NOTICE
 
-    console.json, console.debug = _wants_json(name, argv), False
+    console.json = _wants_json(name, argv)
+    console.debug = False
     usual_show = NOTICE.show
     NOTICE.show = lambda text: None if COMPLETING in os.environ else console.warn(text)
     try:

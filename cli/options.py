@@ -50,7 +50,8 @@ def complete_job(incomplete: str) -> list[tuple[str, str]]:
     with contextlib.suppress(ControlError), connect() as client:
         completions: dict[str, str] = {"last": "the newest job submitted from this machine"}
         for job in job_rows(client.call("jobs")):
-            name, id_ = job.name, short(job.id)
+            name = job.name
+            id_ = short(job.id)
             by_id = (
                 " " in name or name in completions or (incomplete and id_.startswith(incomplete))
             )

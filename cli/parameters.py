@@ -153,7 +153,8 @@ def read(function: Function, words: Sequence[str], verbatim: bool) -> dict[str, 
 
     If `verbatim` is true, the options end at the first argument.
     """
-    parameters, options = parameters_of(function), options_of(function)
+    parameters = parameters_of(function)
+    options = options_of(function)
     words_by_name: dict[str, list[Any]] = {parameter.name: [] for parameter in parameters}
     arguments: list[str] = []
     unread = iter(words)
@@ -184,7 +185,8 @@ def read(function: Function, words: Sequence[str], verbatim: bool) -> dict[str, 
 
 def _value(parameter: Parameter, words: list[Any]) -> Any:
     """Convert the words that were given for a parameter. Raises ValueError if one isn't plain."""
-    kind, settings = parameter.kind, parameter.declared.settings
+    kind = parameter.kind
+    settings = parameter.declared.settings
     values = [kind(word) for word in words]
     if kind is int and not all(
         word == str(number) and settings.get("min", number) <= number <= settings.get("max", number)

@@ -114,7 +114,8 @@ class Selection:
 
     def _list(self) -> None:
         """Fetch all of the grid's jobs, and index them by id, short id and name."""
-        stream, rows = self.client.stream("all_jobs"), []
+        stream = self.client.stream("all_jobs")
+        rows = []
         for event, data, _ in stream:
             if event == "note":
                 self._warning = typed(Note, data).text

@@ -142,7 +142,8 @@ class Discovery:
         """
         from zeroconf import Error, ServiceBrowser, ServiceInfo, ServiceStateChange
 
-        token, own_name = trio.lowlevel.current_trio_token(), self._name
+        token = trio.lowlevel.current_trio_token()
+        own_name = self._name
         addresses = [str(each.ip) for each in self._own]
 
         def changed(zeroconf: Zeroconf, service_type: str, name: str, state_change: object) -> None:
@@ -165,7 +166,8 @@ class Discovery:
 
         def begin(zeroconf: Zeroconf) -> None:
             ServiceBrowser(zeroconf, SERVICE, handlers=[changed])
-            name, server = f"{own_name}.{SERVICE}", f"{own_name}.local."
+            name = f"{own_name}.{SERVICE}"
+            server = f"{own_name}.local."
             zeroconf.register_service(
                 ServiceInfo(SERVICE, name, self._port, server=server, parsed_addresses=addresses)
             )

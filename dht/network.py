@@ -263,7 +263,8 @@ async def _bind(address: Address, kind: int, other_kind: int) -> socket.SocketTy
     if host == "::" and not interfaces.can_bind_ipv6(host):
         host = "0.0.0.0"
     address_infos = await socket.getaddrinfo(host, port, type=kind, flags=socket.AI_PASSIVE)
-    family, sockaddr = address_infos[0][0], address_infos[0][4]
+    family = address_infos[0][0]
+    sockaddr = address_infos[0][4]
     for _ in range(PORT_TRIES_MAX):
         sock = socket.socket(family, kind)
         try:

@@ -221,7 +221,8 @@ class Node:
 
     def meet(self, key: bytes, address: Address) -> None:
         """Ping a member that the tunnel has just begun to reach, unless it is a contact already."""
-        contact, protocol = Contact(key, address), self._running
+        contact = Contact(key, address)
+        protocol = self._running
         if protocol is not None and protocol.router.get(contact) is None:
             protocol.meet(contact, is_fresh=True)
             protocol.attention.set()
@@ -254,7 +255,8 @@ class Node:
         # The id may come from another member's message, so its length cannot be trusted.
         if len(peer) != ID_BYTES:
             return None
-        protocol, target = self._protocol, Target(peer)
+        protocol = self._protocol
+        target = Target(peer)
         table_entry = protocol.router.get(target)
         if table_entry is not None and not protocol.is_missing(table_entry):
             return table_entry
@@ -427,7 +429,8 @@ class Node:
         return acknowledged
 
     async def _republish(self) -> None:
-        now_s, renewals = self.clock(), 0
+        now_s = self.clock()
+        renewals = 0
         for name, published in list(self._published.items()):
             if published.until_s <= now_s:
                 del self._published[name]

@@ -146,7 +146,8 @@ def _update(home: Home, options: JoinOptions, release: str) -> str:
     """
     lock = home.path / "lock"
     peer = psutil.Process(int(lock.read_text()))
-    python, env = peer.cmdline()[0], peer.environ() | {"GRID_HOME": str(home.path)}
+    python = peer.cmdline()[0]
+    env = peer.environ() | {"GRID_HOME": str(home.path)}
     # If the user has reinstalled peergrid since the peer started, the files on disk are new but the
     # peer still runs the old code. The lock file's time is that of the peer's start.
     is_current = python == sys.executable or _is_release(
@@ -192,7 +193,8 @@ def _is_used(release: Path) -> bool:
 
 def _link(release: str) -> None:
     """Make `grid` run this release on this machine, and remove the release that it ran before."""
-    link, launcher = LINKS / socket.gethostname(), Path.home() / ".local/bin/grid"
+    link = LINKS / socket.gethostname()
+    launcher = Path.home() / ".local/bin/grid"
     old_release = link.resolve()
     if old_release.name != OWN.name:
         LINKS.mkdir(exist_ok=True)

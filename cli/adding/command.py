@@ -82,7 +82,8 @@ def add(flags: AddFlags) -> None:
         parse_size(str(flags.memory))
     settings = {name: getattr(flags, name) for name in SettingFlags.__struct_fields__}
     terms = {"role": flags.role.value, "same_owner": flags.same_owner}
-    rollout, failed = Rollout(settings, terms, flags.python, flags.home), []
+    rollout = Rollout(settings, terms, flags.python, flags.home)
+    failed = []
     for number, host in enumerate(hosts, 1):
         console.note(f"{host} ({number} of {len(hosts)})")
         result = rollout.add(host)

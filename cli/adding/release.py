@@ -110,7 +110,8 @@ def tarball(abi: str, python: str, machine: str, glibc: str) -> bytes:
             files |= _download(Path(folder), python, _target(abi, machine, glibc), "t-" in abi)
         with tarfile.open(fileobj=packed, mode="w:gz", compresslevel=1) as tar:
             for name, path in (files | _source()).items():
-                entry, content = tarfile.TarInfo(name), path.read_bytes()
+                entry = tarfile.TarInfo(name)
+                content = path.read_bytes()
                 entry.size = len(content)
                 entry.mode = 0o755 if path.stat().st_mode & 0o100 else 0o644
                 tar.addfile(entry, io.BytesIO(content))

@@ -174,7 +174,9 @@ class Rollout:
             if job.leader == result.peer and job.replicas <= 1:
                 message = f"its peer was not restarted, because only it has the job {job.name}"
                 raise ControlError("jobs-here", message, "run this again when that job has ended")
-        self._restarted, self._replicas, self._deadline_s = result, replicas, 0.0
+        self._restarted = result
+        self._replicas = replicas
+        self._deadline_s = 0.0
         console.note("  updating its peer")
 
     def _why_restart_is_unsafe(self, replicas: dict[str, int]) -> str:

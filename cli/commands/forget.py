@@ -25,7 +25,8 @@ def forget(
     json: bool = JSON,
 ) -> None:
     """Remove your ended jobs, with their output and files, from all machines."""
-    answers, refusals = [], []
+    answers = []
+    refusals = []
 
     def forget_one(job: str) -> int:
         answers.append(selection.client.call("forget", job=job))

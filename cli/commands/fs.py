@@ -60,7 +60,8 @@ def matches(url: str) -> Matches:
     For example, `grid://logs/202*` may give {"logs/2024": [all files below that folder]}.
     """
     pattern = remote(url)
-    files, fits_pattern = _warn_if_stale(fs.glob(pattern)), matcher(pattern, whole=True)
+    files = _warn_if_stale(fs.glob(pattern))
+    fits_pattern = matcher(pattern, whole=True)
     if pattern and not files:
         raise fs.error(errno.ENOENT, pattern)
     files_by_match: Matches = {}
@@ -200,10 +201,8 @@ def mv(
             "both a source and a new name are required",
             "for example: grid mv grid://draft.csv grid://final.csv",
         )
-    target, old_paths = (
-        remote(url),
-        [old_path for source in sources for old_path in matches(source)],
-    )
+    target = remote(url)
+    old_paths = [old_path for source in sources for old_path in matches(source)]
     is_into_folder = len(old_paths) > 1 or (
         not replace and (url.endswith("/") or is_folder(target))
     )
@@ -278,7 +277,8 @@ def fsck(
 
 def _cache_use(peer: Store) -> str:
     """Describe a machine's cache of the files that it has read. Earlier releases report none."""
-    used, limit = peer.cache_bytes, peer.cache_limit_bytes
+    used = peer.cache_bytes
+    limit = peer.cache_limit_bytes
     return "-" if used is None or limit is None else f"{format_size(used)} of {format_size(limit)}"
 
 

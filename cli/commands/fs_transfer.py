@@ -62,7 +62,8 @@ class _Progress:
     """Counts the files and bytes of a transfer, and draws its progress bar."""
 
     def __init__(self, files: int, size: int) -> None:
-        self._all_files, self._all_bytes = files, size
+        self._all_files = files
+        self._all_bytes = size
         self.files = self.bytes = 0
         self._drawn_s = -DRAW_S
         self.add(0, 0)
@@ -125,7 +126,8 @@ def put(
             shutil.copyfileobj(sys.stdin.buffer, file, READ_BYTES)
             progress = _Progress(1, file.tell())
             progress.add(1, file.tell())
-        copies, stored_path = fs.stat(target).copies, target
+        copies = fs.stat(target).copies
+        stored_path = target
     else:
         is_into_folder = (
             url.endswith("/")
@@ -195,7 +197,8 @@ def _store(files: dict[str, str], folders: list[str], progress: _Progress, overw
     def changed(hashes: HashCache) -> Iterator[tuple[str, str]]:
         for path, local in files.items():
             # A new file is hashed too, so that the next put needn't read it.
-            digest, info = _digest(local, hashes) if folders else "", stored.get(path)
+            digest = _digest(local, hashes) if folders else ""
+            info = stored.get(path)
             if info is not None and info.copies and _stored_digest(info) == digest:
                 copies.add(info.copies)
                 progress.add(1, info.size)
@@ -224,7 +227,8 @@ def _can_pack(count: int) -> bool:
 
 def _digest(local: str, hashes: HashCache) -> str:
     """Return a local file's hash in hex. The file is read only if it may have changed."""
-    began_ns, states = time.time_ns(), [FileState.of(os.stat(local))]
+    began_ns = time.time_ns()
+    states = [FileState.of(os.stat(local))]
     if (digest := hashes.get(states)) is None:
         with open(local, "rb", buffering=0) as file:
             hasher = blake3()
@@ -290,9 +294,11 @@ def get(
     DEST defaults to the current folder.
     """
     if fs.is_url(paths[-1]) or len(paths) == 1:
-        urls, dest = paths, "."
+        urls = paths
+        dest = "."
     else:
-        urls, dest = paths[:-1], paths[-1]
+        urls = paths[:-1]
+        dest = paths[-1]
     files: dict[Path, fs.Info] = {}
     for url in urls:
         for matched_path, matched_files in matches(url).items():

@@ -133,7 +133,8 @@ def _prepare_for_invite(home: Home, invite: str, new_identity: bool) -> None:
         try:
             stack.enter_context(home.lock())
         except ControlError as error:
-            saved, invite_grid = read(home, identity_of(home)), Invite.decode(invite).grid
+            saved = read(home, identity_of(home))
+            invite_grid = Invite.decode(invite).grid
             if saved is None:
                 raise
             # `saved` holds this machine's membership and the addresses of other members.

@@ -94,7 +94,8 @@ def _watch(
         return ask()
 
     progress = Progress(lasting=False)
-    stream, shown_bytes = ask(), {"stdout": 0, "stderr": 0}
+    stream = ask()
+    shown_bytes = {"stdout": 0, "stderr": 0}
     bytes_to_skip = dict(shown_bytes)
     try:
         while True:
@@ -248,7 +249,8 @@ def _result(selection: Selection, output: Path | None, now: bool, json: bool, fu
         raise
     see_files(client, full)
     outcome = typed(Result, answer)
-    files, status = outcome.files, status_of_outcome(outcome)
+    files = outcome.files
+    status = status_of_outcome(outcome)
     if files or json or output:
         # Imported here because it would take half the time of a job without files.
         from cli.download import FileList, fetch
@@ -385,7 +387,8 @@ def time_taken(job: Description) -> str:
 
 def ending_lines(client: Client, job: str, shown: Description) -> Lines:
     """Return the explanation of an ended job."""
-    has_failed, error = shown.state == "failed", shown.error
+    has_failed = shown.state == "failed"
+    error = shown.error
     name = shown.name or f"job {short(job)}"
     lines = [end_line(name, Ending(shown.state, shown.exit_code, None, None), shown)]
     if error:

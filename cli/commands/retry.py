@@ -131,7 +131,8 @@ class _Pipeline:
         """Each origin's position in a topological order, in which dependencies come first."""
         self._dependents: dict[str, set[str]] = defaultdict(set)
         """Maps a job to the jobs that depend on it. Each is named by its first attempt's id."""
-        owners, since_s = set(), float("inf")
+        owners = set()
+        since_s = float("inf")
         for job in jobs:
             with suppress(ControlError):
                 selected_job = self._show(job)
@@ -156,7 +157,8 @@ class _Pipeline:
 
     def _downstream(self, origin: str) -> set[str]:
         """Return this origin and those that depend on it, however indirectly."""
-        reached, unvisited = {origin}, [origin]
+        reached = {origin}
+        unvisited = [origin]
         while unvisited:
             new = self._dependents[unvisited.pop()] - reached
             reached |= new
@@ -167,7 +169,9 @@ class _Pipeline:
         """Return the id of the first attempt, by following `reuses` while the name is the same."""
         with suppress(ControlError):
             while earlier := self._show(job).reuses:
-                name, later, job = self._show(job).name, job, earlier
+                name = self._show(job).name
+                later = job
+                job = earlier
                 if self._show(earlier).name != name:
                     return later
         return job
@@ -222,7 +226,8 @@ class _Pipeline:
         downstream that needed an unsuccessful job to succeed. A dependent that was cancelled, or
         that also needs some other failed job, is left out.
         """
-        root, to_retry = self._latest(named), dict[str, Description]()
+        root = self._latest(named)
+        to_retry = dict[str, Description]()
         if root.state in UNSUCCESSFUL:
             if dependency := self._failed_dependency(root, ()):
                 text = f"{_label(root)} needs {_label(dependency)}, which has not succeeded"

@@ -49,7 +49,8 @@ def run(
     """Run a script on this machine only, with the packages that it declares."""
     from grid.packing.own_code import runnable
 
-    texts, files = requirement or [], requirements or []
+    texts = requirement or []
+    files = requirements or []
     found_module = runnable.find(str(script), has_packages=bool(texts or files)) if module else None
     path = script if found_module is None else found_module.script
     python, script_imports = _prepare(path, texts, files, found_module)

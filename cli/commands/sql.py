@@ -91,7 +91,8 @@ def sql(
     The query runs on the grid, or on this machine if it has not joined a grid.
     """
     has_stdin = query != "-"
-    query, output = query_text(query), None if output == "-" else output
+    query = query_text(query)
+    output = None if output == "-" else output
     result_format = "explain" if explain else _format(form, output)
     with termination_raises(), contextlib.ExitStack() as stack:
         tables = Tables(query, table or [], stack, has_stdin=has_stdin)

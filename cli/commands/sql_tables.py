@@ -57,7 +57,9 @@ class Tables:
         lasting: bool = False,
         has_stdin: bool = True,
     ) -> None:
-        self._query, self._stack, self._is_view = query, stack, lasting
+        self._query = query
+        self._stack = stack
+        self._is_view = lasting
         self._has_stdin = has_stdin
         self._pipe_copies: dict[str, str] = {}
         """The path of the copy of each pipe, which can be read only once."""

@@ -46,7 +46,8 @@ def view(
     # The peer's data folder is opened only as a check. The call raises an error if this release of
     # peergrid must not modify the folder.
     Home.open()
-    store, key = Views(), (name or "").lower()
+    store = Views()
+    key = (name or "").lower()
     try:
         if name is None and not drop:
             _list(store)

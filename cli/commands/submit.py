@@ -368,7 +368,8 @@ def detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> i
 
 def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
     """Print a detached job's id and state, and whether this machine can be switched off."""
-    id_, copies = accepted.job, accepted.copies
+    id_ = accepted.job
+    copies = accepted.copies
     if console.json:
         console.record(Submitted(id_, accepted.can_close))
         if warning:

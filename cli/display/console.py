@@ -170,7 +170,8 @@ class Console:
     def fail(self, error: CodedError | Problem) -> None:
         """Print an error as one line on stderr or, with `--json`, as one JSON object on stdout."""
         self.live([])
-        message, hint = one_line(error.message), one_line(error.hint)
+        message = one_line(error.message)
+        hint = one_line(error.hint)
         if self.json:
             from cli.records import Failed
 
@@ -228,7 +229,8 @@ class Console:
         if self._timer_thread is not None and self._timer_thread is not threading.current_thread():
             self._stop_timer.set()
             self._timer_thread.join()
-            self._timer_thread, self._live = None, []
+            self._timer_thread = None
+            self._live = []
         if self._is_drawn:
             self._write_stderr(_ERASE_DOWN)
             self._is_drawn = False

@@ -93,7 +93,8 @@ def by_urgency(jobs: Sequence[JobRow], failed_most: int | None = None) -> list[J
 
     Failed jobs that were retried, or are beyond the newest `failed_most`, follow the queue.
     """
-    since_s, newest_first = time.time() - FAILURE_NEWS_S, in_order(jobs)
+    since_s = time.time() - FAILURE_NEWS_S
+    newest_first = in_order(jobs)
     retried = {job.reuses for job in jobs}
     failed = [job for job in newest_first if job.state == "failed" and job.id not in retried]
     urgent_failures = {
@@ -126,7 +127,8 @@ def job_lines(
         hidden_columns.add("" if ids or len(labels) < len(shown_jobs) else "id")
     rows = []
     for job in shown_jobs:
-        id_, name = short(job.id), clean(job.name)
+        id_ = short(job.id)
+        name = clean(job.name)
         # Suggested commands use the name only if it is unique, and would not be read as the keyword
         # "last" or as an option.
         name_or_id = name if name_counts[name] == 1 and " " not in name else id_
@@ -146,9 +148,11 @@ def job_cells(job: JobRow, call: str, width: int) -> Cells:
     """Return all cells of a job's row. Suggested commands refer to the job as `call`."""
     state = state_word(job)
     style = STATE_STYLES.get(state, "cyan")
-    done, progress = f"{job.done:,}/{job.total:,}", bar(job.done, job.total, BAR_CHARS)
+    done = f"{job.done:,}/{job.total:,}"
+    progress = bar(job.done, job.total, BAR_CHARS)
     if state == "done" and job.done >= job.total:
-        done, progress = f"{job.done:,}", bar(1, 1, BAR_CHARS)
+        done = f"{job.done:,}"
+        progress = bar(1, 1, BAR_CHARS)
     elif state == "running" and job.left_s:
         state = f"{format_duration(job.left_s)} left"
     elif state == "queued" and job.place:
@@ -250,7 +254,8 @@ def _place(job: JobRow, call: str) -> str:
     error or the files, or else lists the machines too. `call` is the name or id by which that
     command refers to the job.
     """
-    state, files = job.state, job.files
+    state = job.state
+    files = job.files
     machines = ", ".join(job.machines or ())
     if state in LIVE_STATES and job.waits_for:
         return f"waits for {', '.join(map(clean, job.waits_for))}"

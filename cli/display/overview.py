@@ -80,7 +80,8 @@ def overview(
     `rate` is the number of tasks per second, if the caller has measured it. `news` selects whether
     recent events are shown.
     """
-    peers, jobs = status.peers, by_urgency(status.jobs, FAILED_FIRST_MOST)
+    peers = status.peers
+    jobs = by_urgency(status.jobs, FAILED_FIRST_MOST)
     tail = []
     if height >= SMALL or status.alone:
         tail += links.warning_lines(status, width, height // 4)
@@ -159,7 +160,8 @@ def news_line(news: News) -> Line:
 
 def plain_machines(status: Status) -> Lines:
     """Return a table with one untruncated line per machine, suitable for `grep` and `awk`."""
-    jobs, peers = status.jobs, status.peers
+    jobs = status.jobs
+    peers = status.peers
     offered = offers.columns(peers, models=True, chars_max=CELL_CHARS_MAX)
     titles = ["machine", "id", "state", "cores", "address", "owner", "role", "version", "link"]
     rows = [
@@ -245,7 +247,8 @@ def _machine_table(rows: Sequence[tuple[str, Machine, Cell]], width: int, height
     """Return a table of machines. If it has no room for the reasons why machines are idle, these
     follow it, as far as they fit into `height` lines.
     """
-    wide, peers = width >= WIDE, [peer for _, peer, _ in rows]
+    wide = width >= WIDE
+    peers = [peer for _, peer, _ in rows]
     chars_max = 2 * OFFER_CHARS_MAX if wide else OFFER_CHARS_MAX
     offer_columns = offers.columns(peers, models=wide, chars_max=chars_max)
     if width < NARROW:

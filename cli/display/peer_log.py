@@ -48,7 +48,8 @@ class LogHandler(logging.Handler):
         super().__init__(logging.DEBUG if console.debug else logging.INFO)
         self._report = report
         self._now = now
-        self._warnings, self._notes = Buckets(*WARNINGS), Buckets(*NOTES)
+        self._warnings = Buckets(*WARNINGS)
+        self._notes = Buckets(*NOTES)
         self._left_out: Counter[tuple[str, int]] = Counter()
 
     def emit(self, record: logging.LogRecord) -> None:

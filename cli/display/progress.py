@@ -133,7 +133,9 @@ class Progress:
         return [stage for stage in self._stages if stage.index not in self._ended][-STAGES_SHOWN:]
 
     def _line(self, stage: Stage, now_s: float) -> Line:
-        done, total, failed = stage.done, stage.total, stage.failed
+        done = stage.done
+        total = stage.total
+        failed = stage.failed
         started_s, done_at_start = self._first_seen[stage.index]
         elapsed_s = now_s - started_s
         where = [f"on {plural(self._machines, 'machine')}"] if self._machines else []

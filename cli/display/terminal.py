@@ -88,7 +88,9 @@ class Screen:
         undo = "\x1b[0m" if self._coloured else ""
         if self._cursor_hidden:
             undo += "\x1b[?25h"
-        self.rows, self._coloured, self._cursor_hidden = 0, False, False
+        self.rows = 0
+        self._coloured = False
+        self._cursor_hidden = False
         return undo
 
 
@@ -104,11 +106,13 @@ class Filter:
         """Return the filtered form of the next chunk. If `plain` is true, no escape sequences are
         allowed at all.
         """
-        text, self._unfinished = self._unfinished + self._decoder.decode(data), ""
+        text = self._unfinished + self._decoder.decode(data)
+        self._unfinished = ""
         return (visible(text) if plain else self._filtered(text)).encode("utf-8", "surrogateescape")
 
     def _filtered(self, text: str) -> str:
-        parts, position = [], 0
+        parts = []
+        position = 0
         for token in re.finditer(_TOKEN, text):
             parts.append(self._text(text[position : token.start()]))
             if token["command"]:

@@ -96,7 +96,8 @@ def wrap_line(line: Line, width: int) -> Lines:
     A `grid` command at the end of the line is not broken, so that the user can copy it.
     """
     text = "".join(part for part, _ in line)
-    starts, room = [0], width
+    starts = [0]
+    room = width
     for word in _WORDS.finditer(text):
         if cell_len(word[0]) > room and word[1] and word.start():
             starts.append(word.start(2))
@@ -108,7 +109,8 @@ def wrap_line(line: Line, width: int) -> Lines:
 
 def _cut(line: Line, start: int, end: int) -> Line:
     """Return the cells that hold a line's characters from `start` up to `end`."""
-    cells, offset = [], 0
+    cells = []
+    offset = 0
     for text, style in line:
         cells.append((text[max(start - offset, 0) : max(end - offset, 0)], style))
         offset += len(text)

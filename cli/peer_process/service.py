@@ -118,7 +118,8 @@ def adopt(home: Home) -> None:
     The units of earlier releases lack `ConditionHost`, so every machine that shares the home
     directory would start them. Raises ControlError if systemd can't be reached.
     """
-    unit, line = unit_path(home), f"ExecStart={_command(home)}"
+    unit = unit_path(home)
+    line = f"ExecStart={_command(home)}"
     text = re.sub(r"(?m)^ExecStart=.*", lambda _: line, unit.read_text("utf-8"))
     if "\nConditionHost=" not in text:
         text = text.replace("[Unit]\n", f"[Unit]\nConditionHost={machine_id()}\n")

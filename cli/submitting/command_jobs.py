@@ -56,7 +56,9 @@ def command_of(
         from grid.packing.commands import shell_lines
 
         return shell_lines.command(*command_items.read("--commands", path, flags))
-    first_word, patterns, sources = words[0], flags.each, flags.sources
+    first_word = words[0]
+    patterns = flags.each
+    sources = flags.sources
     if patterns and os.path.exists(patterns[-1]) and _is_stray_match(patterns[-1], first_word):
         raise UsageError(
             f"the shell has expanded the pattern of --each to {patterns[-1]!r}, {first_word!r}, …",
@@ -199,7 +201,8 @@ class BatchOutputStream(OutputStream):
     def _unseen(self, name: str, offset: int, body: bytes) -> bytes:
         """Return the part of the job's output `body` that was not shown already as a live copy."""
         self._is_live = False
-        new_bytes, shown_bytes = super()._unseen(name, offset, body), self._ahead[name]
+        new_bytes = super()._unseen(name, offset, body)
+        shown_bytes = self._ahead[name]
         overlap = min(len(new_bytes), len(shown_bytes))
         if new_bytes[:overlap] != shown_bytes[:overlap]:
             shown_bytes.clear()

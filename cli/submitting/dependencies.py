@@ -57,7 +57,8 @@ def parse(text: str) -> Iterator[Wanted]:
 
 def of_script(text: str) -> tuple[list[Wanted], bool]:
     """Return the jobs of this grid in a `#SBATCH --dependency`, and whether it names no other."""
-    requested, home = list(parse(text)), Home.open()
+    requested = list(parse(text))
+    home = Home.open()
     try:
         with Client.open(home.path) as client:
             existing = [each for each in requested if _exists(home, client, each.job)]
@@ -129,7 +130,8 @@ def _check_supported(wanted: Wanted) -> None:
 def _check_files(earlier: Description, in_place: bool) -> None:
     """Raise UsageError if the new job would miss the files of an earlier one."""
     id_ = short(earlier.id)
-    name, has_ended = f"{earlier.name} ({id_})", earlier.state in FINAL
+    name = f"{earlier.name} ({id_})"
+    has_ended = earlier.state in FINAL
     if earlier.in_place and not in_place and not has_ended:
         raise UsageError(
             f"{name} works in place, so this job would be sent its files before they are written",

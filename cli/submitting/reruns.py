@@ -57,7 +57,8 @@ def remember(
     if "submit" not in typed:
         return
     has_script = not (command and command.lines_file)
-    options_start, options_end = typed.index("submit") + 1, len(typed) - arguments - has_script
+    options_start = typed.index("submit") + 1
+    options_end = len(typed) - arguments - has_script
     keep_option = ["--keep-results-of", command.program_name] if command and command.items else []
     options, hidden = _other_options(typed[options_start:options_end])
     after = [*keep_option, *options, *typed[options_end:]]
@@ -95,7 +96,8 @@ def offer(home: Home, client: Client, job: str) -> None:
         description = client.ask(Description, "show", job=job)
     except ControlError:
         return
-    stages, is_cancelled = description.stages, description.state == "cancelled"
+    stages = description.stages
+    is_cancelled = description.state == "cancelled"
     if not (is_cancelled or description.state == "failed"):
         return
     if features.COMMANDS in description.needs and any(stage.total > 1 for stage in stages):
@@ -138,7 +140,9 @@ def line_of(home: Home, job: str) -> str:
 
 def _other_options(options: Sequence[str]) -> tuple[list[str], list[str]]:
     """Return the options without `_REUSE_OPTIONS` and possible secrets, and `Offer.hidden`."""
-    words, others, hidden = iter(options), [], []
+    words = iter(options)
+    others = []
+    hidden = []
     for word in words:
         name, equals, value = word.partition("=")
         if name not in (*_REUSE_OPTIONS, "--env"):

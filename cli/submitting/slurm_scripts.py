@@ -43,7 +43,8 @@ def adapt(
     """
     command = found if isinstance(found, Command) else Command(programs.program_of(found), None)
     program = command.program
-    text, has_suffix = text_of(program.file), program.file.endswith(programs.SLURM_SUFFIXES)
+    text = text_of(program.file)
+    has_suffix = program.file.endswith(programs.SLURM_SUFFIXES)
     # A script may also follow its interpreter and one option, as in `Rscript --vanilla fit.R`.
     has_index = INDEX_VARIABLE in " ".join([*program.words, *map(text_of, program.words[:3])])
     if not (has_index or has_suffix or "#SBATCH" in text):

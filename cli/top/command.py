@@ -33,7 +33,8 @@ def top() -> None:
         reader = GridReader(JOBS_MAX)
         wait_for_loads(reader.snapshot(client))
         snapshot = reader.snapshot(client)
-    status, machines = snapshot.status, MachineRows(snapshot, History()).columns()
+    status = snapshot.status
+    machines = MachineRows(snapshot, History()).columns()
     console.lines([headline(status.peers, status.jobs)])
     for rows, columns in (by_urgency(status.jobs), JOBS), (status.peers, machines):
         # The progress bars (the column without a title) and the load graphs are left out.

@@ -47,7 +47,9 @@ class MachinePage(_Detail):
 
     def __init__(self, machine: Machine, latest: Callable[[], Snapshot], history: History) -> None:
         super().__init__()
-        self._machine, self._latest, self._history = machine, latest, history
+        self._machine = machine
+        self._latest = latest
+        self._history = history
 
     def parts(self) -> ComposeResult:
         yield Pane(id="machine")
@@ -75,7 +77,9 @@ class JobPage(_Detail):
 
     def __init__(self, job: JobRow) -> None:
         super().__init__()
-        self._job, self._reader, self._tasks = job, JobReader(job.id), Table("tasks")
+        self._job = job
+        self._reader = JobReader(job.id)
+        self._tasks = Table("tasks")
 
     def parts(self) -> ComposeResult:
         yield Pane(id="state")
@@ -85,7 +89,9 @@ class JobPage(_Detail):
 
     def read(self, client: Client) -> tuple[Lines, list[TaskRun], dict[str, object]]:
         """Return the lines about the job's state, its tasks, and its output by stream."""
-        job, tasks, output = self._job.id, NotableTasks([], [], []), {}
+        job = self._job.id
+        tasks = NotableTasks([], [], [])
+        output = {}
         description = client.ask(Description, "show", job=job)
         if description.state != "pending":
             tasks = read_notable(client, self._reader)
@@ -120,13 +126,15 @@ class TaskPage(_Detail):
 
     def __init__(self, job: JobRow, task: TaskRun) -> None:
         super().__init__()
-        self._job, self._run = job, task
+        self._job = job
+        self._run = task
 
     def parts(self) -> ComposeResult:
         yield Pane(id="output")
 
     def read(self, client: Client) -> str:
-        task, data = self._run, b""
+        task = self._run
+        data = b""
         for _, _, body in client.stream(
             "logs", job=self._job.id, stage=task.stage, index=task.index
         ):

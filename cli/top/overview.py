@@ -48,8 +48,10 @@ class Overview(Page):
         super().__init__()
         self._reader = GridReader(JOBS_MAX)
         self._snapshot = Snapshot(Status("", ""), {}, paused=False)
-        self._history, self._rate = History(), Rate()
-        self._jobs, self._machines = Table("jobs"), Table("machines")
+        self._history = History()
+        self._rate = Rate()
+        self._jobs = Table("jobs")
+        self._machines = Table("machines")
         self._current = Static(id="current")
 
     def parts(self) -> ComposeResult:
@@ -90,16 +92,16 @@ class Overview(Page):
 
     def on_resize(self) -> None:
         """Give each table up to half of the lines, and more if the other one needs fewer."""
-        status, room = self._snapshot.status, self.size.height - FRAME_LINES
-        job_lines, machine_lines = len(status.jobs) + TITLE_LINES, len(status.peers) + TITLE_LINES
+        status = self._snapshot.status
+        room = self.size.height - FRAME_LINES
+        job_lines = len(status.jobs) + TITLE_LINES
+        machine_lines = len(status.peers) + TITLE_LINES
         graph_lines = max(
             room - job_lines - machine_lines, room // 5 if self.size.height >= TALL else 0
         )
         bottom_panel = self.query_one(Horizontal)
-        bottom_panel.display, bottom_panel.styles.height = (
-            graph_lines >= GRAPH_LINES_LEAST,
-            graph_lines,
-        )
+        bottom_panel.display = graph_lines >= GRAPH_LINES_LEAST
+        bottom_panel.styles.height = graph_lines
         room -= graph_lines if bottom_panel.display else 0
         self._machines.styles.height = max(min(machine_lines, max(room // 2, room - job_lines)), 0)
 

@@ -90,7 +90,8 @@ class MachineRows:
     """The machines' cells for one snapshot."""
 
     def __init__(self, snapshot: Snapshot, history: History) -> None:
-        self._snapshot, self._history = snapshot, history
+        self._snapshot = snapshot
+        self._history = history
         status = snapshot.status
         self._running = [job for job in status.jobs if job.state == "running"]
         self._job_names = {job.id: job.name for job in self._running}

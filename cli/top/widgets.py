@@ -74,7 +74,8 @@ class Graph(Widget):
 
     def __init__(self, history: History, peer: str) -> None:
         super().__init__()
-        self._history, self._peer = history, peer
+        self._history = history
+        self._peer = peer
 
     def render(self) -> Text:
         return as_text(self._history.graph(self._peer, *self.size))
@@ -106,7 +107,8 @@ class Table(Widget, can_focus=True):
 
     def __init__(self, title: str) -> None:
         super().__init__(id=title)
-        self._filter, self._is_typing = "", False
+        self._filter = ""
+        self._is_typing = False
         self.marked: set[object] = set()
         self.rows: list[Any] = []
         """The rows that match the filter, in the chosen order."""
@@ -130,14 +132,16 @@ class Table(Widget, can_focus=True):
 
     def show(self, rows: Sequence[Any], columns: Columns) -> None:
         """Replace the rows. The cursor follows its row, unless it is on the first line."""
-        self._all, self.columns = rows, columns
+        self._all = rows
+        self.columns = columns
         self._select(self.current if self._cursor else None)
 
     def _select(self, chosen: Any = None) -> None:
         """Filter and sort the rows, and put the cursor on `chosen` or else on the first row."""
         if self._all is None:
             return
-        rows, identity = [*self._all], self.columns.identity
+        rows = [*self._all]
+        identity = self.columns.identity
         if text := self._filter.lower():
             rows = [row for row in rows if text in self.columns.words(row).lower()]
         if self._sort:
@@ -184,13 +188,15 @@ class Table(Widget, can_focus=True):
         """Apply a key to the filter. Return False if the key has another meaning."""
         chosen = self.current
         if event.key == "escape" and (self._is_typing or self._filter):
-            self._filter, self._is_typing = "", False
+            self._filter = ""
+            self._is_typing = False
         elif event.key == ("enter" if self._is_typing else "slash"):
             self._is_typing = not self._is_typing
         elif self._is_typing and event.key == "backspace":
             self._filter = self._filter[:-1]
         elif self._is_typing and event.is_printable:
-            self._filter, chosen = f"{self._filter}{event.character}", None
+            self._filter = f"{self._filter}{event.character}"
+            chosen = None
         else:
             return False
         self._select(chosen)
@@ -229,7 +235,8 @@ class Table(Widget, can_focus=True):
     def render(self) -> Text:
         if not self.rows:
             return Text("" if self._all is None else " none", "dim")
-        width, room = self.size.width, self._room
+        width = self.size.width
+        room = self._room
         top = min(self._top, self._cursor, len(self.rows) - room)
         self._top = max(top, self._cursor - room + 1, 0)
         visible_rows = self.rows[self._top : self._top + room]

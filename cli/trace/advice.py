@@ -110,7 +110,9 @@ class _Job:
     """
 
     def __init__(self, trace: JobTrace) -> None:
-        self.trace, self.seconds, self.tasks = trace, trace.seconds, trace.tasks()
+        self.trace = trace
+        self.seconds = trace.seconds
+        self.tasks = trace.tasks()
         self.name = trace.name
         self._slice_s = max(self.seconds, 1e-3) / SLICES
         self.working = self.profile(trace.spans(*kinds.ROW_KINDS))
@@ -186,7 +188,8 @@ def _script(job: _Job) -> _Charges:
             )
     # Each new leader runs the script again. The longest run shows what the script costs by itself,
     # and the others are the cost of the takeovers.
-    longest_s, all_s = max(seconds_by_leader.values(), default=0.0), sum(seconds_by_leader.values())
+    longest_s = max(seconds_by_leader.values(), default=0.0)
+    all_s = sum(seconds_by_leader.values())
     if job.matters(longest_s, repeated_s=all_s - longest_s):
         percent = min(all_s / job.seconds, 1) * 100
         text = f"the script itself ran alone for {percent:.0f} % of the time ({job.share(all_s)})"
@@ -228,9 +231,11 @@ def _slow_task(job: _Job) -> _Charges:
     if job.matters(alone_s):
         took = "has taken" if slowest.state == kinds.RUNNING else "took"
         call = job.call(slowest.peer, task, slowest.function)
-        task_s, repeats = slowest.seconds, ""
+        task_s = slowest.seconds
+        repeats = ""
         if alone_s > task_s + 1:
-            task_s, repeats = job.total(task_profile), ", in several runs"
+            task_s = job.total(task_profile)
+            repeats = ", in several runs"
         text = f"one task {took} {job.share(task_s)}{repeats}: {call}"
         yield alone_s, Advice("slow_task", text, slowest.peer, task)
 
@@ -264,7 +269,8 @@ def _links(job: _Job) -> _Charges:
         peers = [peer for peer, wait_s in waits.items() if job.matters(wait_s)]
         if not peers:
             # The machines may have taken turns on one slow link.
-            peers, waits = [*by_peer], {"": _idle_s(job, "", [*chain(*by_peer.values())])}
+            peers = [*by_peer]
+            waits = {"": _idle_s(job, "", [*chain(*by_peer.values())])}
         if job.matters(wait_s := max(waits.values())):
             yield wait_s, _link_advice(job, peers, [*chain(*(by_peer[peer] for peer in peers))])
 

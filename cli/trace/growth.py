@@ -75,7 +75,8 @@ def _rise(lane: PlacedLane, piece: list[Span], share_min: float) -> Growth | Non
     attributed to the task that reached the top if that task began in the lower half of the range,
     and otherwise to the worker.
     """
-    low, high = min(span.size for span in piece), max(span.size for span in piece)
+    low = min(span.size for span in piece)
+    high = max(span.size for span in piece)
     if high - low < GAIN_MIN_BYTES or high < RATIO_MIN * low:
         return None
     tenths = [min(9, 10 * (span.size - low) // (high - low)) for span in piece]

@@ -123,14 +123,16 @@ class Api:
         )
 
     async def file(self, request: Request) -> Response:
-        job, name = _job(request), request.query_params.get("name", "")
+        job = _job(request)
+        name = request.query_params.get("name", "")
         return await self._with_peer(
             request, lambda client: _attachment(client, job, self._reader(job).file(client, name))
         )
 
     async def download_token(self, request: Request) -> Response:
         """Return a URL for one download. A browser that saves a URL to disk sends no token."""
-        job, name = _job(request), _field(request, "name", str)
+        job = _job(request)
+        name = _field(request, "name", str)
         file = await self._with_peer(request, lambda client: self._reader(job).file(client, name))
         return json_response({"url": DOWNLOAD_PATH + self._download_tokens.issue((job, file))})
 

@@ -21,7 +21,8 @@ class Passes(Generic[T]):
     """The valid secrets of one kind, each with the value that it grants. Threads may share it."""
 
     def __init__(self, lifetime_s: float = math.inf, *, single_use: bool = False) -> None:
-        self._lifetime_s, self._single_use = lifetime_s, single_use
+        self._lifetime_s = lifetime_s
+        self._single_use = single_use
         self._lock = threading.Lock()
         self._issued: list[tuple[bytes, float, T]] = []
         """The (secret, expiry time, value) of each issued secret, oldest first."""

@@ -98,7 +98,8 @@ class GridReader:
             ):
                 self._read_jobs(client)
                 self._listed_s = now_s
-            previous_pulse, pulse = self._pulse, self._read_pulse(client)
+            previous_pulse = self._pulse
+            pulse = self._read_pulse(client)
             machines_changed = (
                 pulse.gone != previous_pulse.gone
                 or pulse.peers.keys() != previous_pulse.peers.keys()
@@ -183,7 +184,8 @@ class JobReader:
     def __init__(self, job: str) -> None:
         """`job` is the job's full id."""
         self._job = job
-        self._trace, self._trace_lock = TraceReader(job), threading.Lock()
+        self._trace = TraceReader(job)
+        self._trace_lock = threading.Lock()
         self._tails = dict.fromkeys(("stdout", "stderr"), (0, b""))
         """The length of each stream, and its last bytes."""
         self._files: FileList | None = None

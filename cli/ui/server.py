@@ -31,7 +31,8 @@ def listen(port: int) -> socket.socket:
 async def serve(app: Guard, listener: socket.socket) -> None:
     """Serve `app` until cancelled. No request is logged, because a URL may contain a token."""
     config = Config()
-    config.loglevel, config.include_server_header = "ERROR", False
+    config.loglevel = "ERROR"
+    config.include_server_header = False
     application: Any = app
     while True:
         config.bind = [f"fd://{os.dup(listener.fileno())}"]

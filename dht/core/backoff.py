@@ -15,7 +15,8 @@ class Backoff:
 
     def take(self) -> float:
         """Return the next pause, and double the one after it."""
-        pause_s, self.pause_s = self.pause_s, min(2 * self.pause_s, self.max_s)
+        pause_s = self.pause_s
+        self.pause_s = min(2 * self.pause_s, self.max_s)
         return pause_s
 
     def reset(self) -> None:

@@ -140,7 +140,8 @@ def _descendants(keys: list[bytes], chains_by_key: Mapping[bytes, list[Chain]]) 
         for chain in chains:
             for certificate in chain:
                 children[certificate.key].append(key)
-    descendants, unvisited = set(), list(keys)
+    descendants = set()
+    unvisited = list(keys)
     while unvisited:
         child_keys = children.pop(unvisited.pop(), [])
         descendants.update(child_keys)

@@ -208,7 +208,8 @@ class Roster:
         Return the names of all statements on the page. If `vouched` is true, statements by expired
         signers are accepted too. Raises `CodecError` if the page is malformed.
         """
-        names, count = [], len(self.statements)
+        names = []
+        count = len(self.statements)
         for statement in _page(decode(page, tuple[Statement, ...])):
             names.append(name_of(statement))
             if names[-1] not in self.statements:

@@ -130,9 +130,11 @@ def make_claim(identity: Identity, name: str, title: Invite | Chain) -> Claim:
     `title` is the invite of a machine that joins, or the current chain of a member that renews.
     """
     if isinstance(title, Invite):
-        terms, proof = title.terms, title.key.sign(INVITE_USE_DOMAIN, identity.public)
+        terms = title.terms
+        proof = title.key.sign(INVITE_USE_DOMAIN, identity.public)
     else:
-        terms, proof = digest(title), b""
+        terms = digest(title)
+        proof = b""
     claim = Claim(
         identity.public, name.encode(errors="replace").decode()[:NAME_CHARS_MAX], terms, proof
     )
@@ -169,7 +171,8 @@ def verify_statement(grid: bytes, statement: Statement) -> None:
 
 
 def _verify_admission(grid: bytes, admitted: Admitted) -> None:
-    claim, leaf = admitted.claim, admitted.chain[-1]
+    claim = admitted.claim
+    leaf = admitted.chain[-1]
     verify(leaf.key, CLAIM_DOMAIN, _payload(claim), claim.signature)
     if admitted.grant is None:
         old_certificate = verify_chain(grid, admitted.sponsor, ANY_TIME)

@@ -91,7 +91,8 @@ class Trust:
             self._keep((*prefix, certificate), now_s)
 
     def _keep(self, chain: Chain, now_s: float) -> None:
-        key, amendments = chain[-1].key, self._membership.amendments
+        key = chain[-1].key
+        amendments = self._membership.amendments
         cached_chain = self.chain(key, now_s)
         if cached_chain is not None and self._worth(cached_chain) >= self._worth(chain):
             return

@@ -441,7 +441,9 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
 
     def _contacts(self, infos: Sequence[ContactInfo], source: Contact) -> list[Contact]:
         """Convert another peer's report into contacts, preferring addresses from our own table."""
-        contacts, report, table_size = [], Report(source.id, trio.current_time()), len(self.router)
+        contacts = []
+        report = Report(source.id, trio.current_time())
+        table_size = len(self.router)
         for contact in (Contact(key, (host, port)) for key, host, port in infos):
             if contact.id == self.source_node.id:
                 continue

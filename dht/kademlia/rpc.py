@@ -185,7 +185,8 @@ class Rpc:
         if kind >= Kind.ANSWER:
             self._receive_answer(envelope, address)
             return None
-        token, now_s = envelope.packet.token, trio.current_time()
+        token = envelope.packet.token
+        now_s = trio.current_time()
         has_token = token != NO_TOKEN and self._tokens.check(token, envelope.key, address, now_s)
         # In the tunnel, each member that hands us datagrams has its own allowance for strangers.
         throttled_address = address if tunnelled is None else (tunnelled.carrier.hex(), 0)
@@ -258,10 +259,13 @@ class Rpc:
         return False
 
     def _receive_answer(self, envelope: Envelope, address: Address) -> None:
-        id_, sender = envelope.packet.id, Contact(envelope.key, address)
-        pending, is_late = self._pending.get(id_), False
+        id_ = envelope.packet.id
+        sender = Contact(envelope.key, address)
+        pending = self._pending.get(id_)
+        is_late = False
         if pending is None:
-            pending, is_late = self._failed_requests.get(id_), True
+            pending = self._failed_requests.get(id_)
+            is_late = True
         if pending is None or pending.answer is not None:
             raise Dropped("unasked")
         if pending.key is not None and pending.key != envelope.key:
@@ -290,14 +294,18 @@ class Rpc:
         same path, if there is one.
         """
         if to is None or kind is Kind.PROBE:
-            receiver, token = ANYBODY, NO_TOKEN
+            receiver = ANYBODY
+            token = NO_TOKEN
         elif kind >= Kind.ANSWER:
-            receiver, token = to.id, self._tokens.give(to.key, address, trio.current_time())
+            receiver = to.id
+            token = self._tokens.give(to.key, address, trio.current_time())
         elif address == TUNNEL:
-            receiver, token = to.id, self.states.of(to.id).tunnel_token
+            receiver = to.id
+            token = self.states.of(to.id).tunnel_token
         else:
             state = self.states.of(to.id)
-            receiver, token = to.id, state.token if state.token_address == address else NO_TOKEN
+            receiver = to.id
+            token = state.token if state.token_address == address else NO_TOKEN
         packet = Packet(int(kind), id_, receiver, token, body)
         return seal(self._membership.grid, self._membership.identity, packet)
 
@@ -386,7 +394,8 @@ class Rpc:
         """
         retries = timeouts = 0
         had_route = False
-        by_udp, by_tunnel = True, contact is not None and self.is_tunnelled(contact.id)
+        by_udp = True
+        by_tunnel = contact is not None and self.is_tunnelled(contact.id)
         waits_s = list(self.waits_s(contact))
         while waits_s:
             pending.sendings += 1
@@ -405,8 +414,11 @@ class Rpc:
                 # A route that has appeared during the last wait gets one transmission too. The
                 # contact would otherwise count as gone at the moment when it became reachable.
                 if not (waits_s or had_route) and contact and self.tunnel.reaches(contact.id):
-                    waits_s, had_route = [wait_s], True
-                timeouts, by_udp, by_tunnel = timeouts + 1, True, True
+                    waits_s = [wait_s]
+                    had_route = True
+                timeouts = timeouts + 1
+                by_udp = True
+                by_tunnel = True
                 continue
             sender, packet = pending.answer
             if contact is not None:
@@ -418,7 +430,8 @@ class Rpc:
             if retries > RETRIES_MAX:
                 break
             # The new token is valid only on the way that it came.
-            by_udp, by_tunnel = not pending.tunnelled, pending.tunnelled
+            by_udp = not pending.tunnelled
+            by_tunnel = pending.tunnelled
             pending.answer, pending.answered, pending.sendings = None, trio.Event(), 0
         self._failed_requests[id_] = pending
         if contact is not None:

@@ -156,7 +156,8 @@ class Upkeep:
         peers reported. It also has the contacts that have been silent the longest, as far as the
         ping rate allows.
         """
-        protocol, now_s = self._protocol, trio.current_time()
+        protocol = self._protocol
+        now_s = trio.current_time()
         due = []
         for contact in list(protocol.suspects.values()):
             state = protocol.rpc.states.of(contact.id)
@@ -204,7 +205,8 @@ class Upkeep:
 
     async def _bootstrap(self) -> None:
         """Keep trying to reach the known addresses. Skip those of contacts in the routing table."""
-        protocol, backoff = self._protocol, Backoff(0.5, self._tuning.bootstrap_s_max)
+        protocol = self._protocol
+        backoff = Backoff(0.5, self._tuning.bootstrap_s_max)
         if not self._addresses:
             self.ready.set()
         while True:
@@ -302,7 +304,8 @@ class Upkeep:
 
     async def replicate(self) -> None:
         """Copy a batch of stored records to the contacts that have become responsible for them."""
-        storage, budget = self._protocol.storage, STORES_PER_ROUND
+        storage = self._protocol.storage
+        budget = STORES_PER_ROUND
         if not self._keys:
             storage.cull()
             self._keys = storage.held_keys()
@@ -341,17 +344,21 @@ class Upkeep:
 
         The list is empty if peers that are nearer to the key are responsible for the copying.
         """
-        protocol, now_s, target = self._protocol, trio.current_time(), self._place(key)
+        protocol = self._protocol
+        now_s = trio.current_time()
+        target = self._place(key)
         me = protocol.source_node
         nearest = protocol.router.find_neighbors(target, REPLICAS)
         nearer_contacts = [c for c in nearest if target.distance_to(c) < target.distance_to(me)]
         holders: dict[bytes, None] = {c.id: None for c in nearest}
         placement = self._placements.setdefault(key, _Placement(holders, now_s))
-        old_holders, placement.holders = placement.holders, holders
+        old_holders = placement.holders
+        placement.holders = holders
         if len(nearer_contacts) >= REPLICAS:
             return []  # This peer is no longer among the key's holders.
         if now_s - placement.offered_s > self._tuning.reoffer_s:
-            old_holders, placement.offered_s = {}, now_s
+            old_holders = {}
+            placement.offered_s = now_s
         # A nearer peer that is new has no records yet, so the copying can't be left to it.
         nearer_copies = sum(c.id in old_holders for c in nearer_contacts)
         new_holders = [c for c in nearest if c.id not in old_holders]

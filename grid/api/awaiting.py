@@ -54,7 +54,8 @@ async def _in_asyncio(future: Future[Any]) -> Any:
             "elsewhere, call its result()"
         )
     # `wrap_future` would read the result in the loop's callback, and can't carry every exception.
-    loop, done = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    done = asyncio.Event()
     result = await _until_done(future, done, lambda: loop.call_soon_threadsafe(done.set))
     if result.cancelled():
         raise asyncio.CancelledError

@@ -384,7 +384,8 @@ class _Entry:
         A new stage is needed if this stage is closed. It is also needed if the function has changed
         since this stage was opened. A change to the process counts too, if a task could observe it.
         """
-        captures, stage = self.captures, self.stage
+        captures = self.captures
+        stage = self.stage
         # A stage keeps its first pickle of each class among the arguments, which may be outdated.
         if captures is None or stage.over or stage.total is not None or stage.classes.changed():
             return True
@@ -424,7 +425,8 @@ class OpenFunctions:
         """
         is_method = type(function) is types.MethodType
         identity = identity_of(function) if is_method else id(function)
-        key, entries = (identity, options, session.task, name), self._entries
+        key = (identity, options, session.task, name)
+        entries = self._entries
         # Another thread may replace or close the stage at any time, and then we try again.
         while True:
             entry = entries.get(key)
@@ -441,10 +443,8 @@ class OpenFunctions:
                         entries.pop(key).stage.close()
                     if self._is_fresh(function, (session.task, options.pool), entry):
                         break
-                    arguments, stage_name = (
-                        (*args, *kwargs.values()),
-                        name or function_name(function),
-                    )
+                    arguments = (*args, *kwargs.values())
+                    stage_name = name or function_name(function)
                     entry = _Entry(
                         SubmitStage(session, function, arguments, stage_name, options), function
                     )

@@ -102,7 +102,8 @@ def resume(state: T) -> T:
     attempt = _attempt()
     loop = Loop(state) if attempt is None else _LoopInTask(attempt, sys._getframe(1), state)
     loop.variables = LoopState(sys._getframe(1), state, loop.state)
-    state, loop.state = loop.state, None
+    state = loop.state
+    loop.state = None
     return state
 
 

@@ -176,7 +176,8 @@ class Executor(concurrent.futures.Executor):
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
         self._limit = max_workers
-        self._limit_number, limit = -1, None
+        self._limit_number = -1
+        limit = None
         if max_workers is not None:
             # Claim the lowest unused number. `setdefault` is atomic, so this needs no lock.
             claim = object()
@@ -448,12 +449,15 @@ class Executor(concurrent.futures.Executor):
         `AHEAD_MAX`). That requires `is_uniform`, which means that all calls in flight have the same
         function. `first_call` is the number of the call with which that function began.
         """
-        limit, setup, function = self._limit, session.setup, None
+        limit = self._limit
+        setup = session.setup
+        function = None
         assert limit is not None
         # A single worker promises the order of the calls even if one is retried. In a replay, calls
         # that have been answered quickly say nothing about the next ones.
         may_send_ahead = setup.limits_calls and limit > 1 and not (session.worker or setup.replay)
-        is_uniform, first_call = False, 0
+        is_uniform = False
+        first_call = 0
 
         def ahead() -> int:
             # The leader knows the order of the unfinished calls only if they have one function, and
@@ -478,7 +482,9 @@ class Executor(concurrent.futures.Executor):
                         self._room.notify_all()
                         break
                     if self._backlog[0].function is not function:
-                        function, is_uniform, self._streak = self._backlog[0].function, False, 0
+                        function = self._backlog[0].function
+                        is_uniform = False
+                        self._streak = 0
                         first_call = self._backlog[0].future.number
                     if not is_uniform and self._streak >= STREAK_MIN:
                         oldest: Any = next(iter(self._futures.values()))

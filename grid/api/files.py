@@ -141,10 +141,8 @@ class File(pathlib.PosixPath):
 
         Raises `ValueError` if `offset` or `length` is negative.
         """
-        offset, length = (
-            operator.index(offset),
-            self.size if length is None else operator.index(length),
-        )
+        offset = operator.index(offset)
+        length = self.size if length is None else operator.index(length)
         if offset < 0 or length < 0:
             raise ValueError(
                 f"can't take {length} bytes at offset {offset} from {self.name}: "
@@ -430,10 +428,8 @@ def _is_copy(session: Session, file: File) -> bool:
         return False
     name = os.path.relpath(str(file), session.setup.code or ".")
     try:
-        local_stat, fetched_stat = (
-            os.stat(str(file)),
-            os.stat(os.path.join(session.setup.base_snapshot, name)),
-        )
+        local_stat = os.stat(str(file))
+        fetched_stat = os.stat(os.path.join(session.setup.base_snapshot, name))
     except OSError:
         return False
     return (local_stat.st_size, local_stat.st_mtime_ns) == (

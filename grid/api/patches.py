@@ -137,7 +137,8 @@ class _Patch:
         call = Call(args, kwargs, frame)
         for hook in self.before:
             hook(call)
-        after, call.after = [*call.after, *self.after], []
+        after = [*call.after, *self.after]
+        call.after = []
         caller = frame or sys._getframe()
         forward = FunctionType(
             _forwarder(caller.f_code.co_filename, caller.f_lineno or 1), caller.f_globals
@@ -298,10 +299,8 @@ def _patch(name: str) -> _Patch:
     # Patch the module that defines the function too, because pickle looks it up there (`os.chdir`
     # is `posix.chdir`). Also patch `__main__`, because the script may have imported the function by
     # name. If the script itself defined the function, its name in `__main__` is left unpatched.
-    module, defined_as = (
-        getattr(original, "__module__", None),
-        getattr(original, "__name__", attribute),
-    )
+    module = getattr(original, "__module__", None)
+    defined_as = getattr(original, "__name__", attribute)
     other_names = (
         () if module == "__main__" else (f"{module}.{defined_as}", f"__main__.{attribute}")
     )

@@ -302,7 +302,8 @@ class Pool:
     ) -> AsyncResult:
         """Start a map. `as_rows` turns a chunk into an iterable of argument tuples."""
         self._check_running()
-        items, chunk_count = _as_sequence(iterable), CHUNKS_MAX
+        items = _as_sequence(iterable)
+        chunk_count = CHUNKS_MAX
         if self._limit is not None or _has_objects(func):
             # A task's count of the slots is recorded, and so is the same after a restart.
             chunk_count = CHUNKS_PER_PROCESS * (self._limit or submit(slots).result())

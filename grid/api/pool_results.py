@@ -157,7 +157,10 @@ class IMapIterator:
         is_ordered: bool,
         ahead: int,
     ) -> None:
-        self._start, self._size, self._is_ordered, self._ahead = start, size, is_ordered, ahead
+        self._start = start
+        self._size = size
+        self._is_ordered = is_ordered
+        self._ahead = ahead
         self._items = itertools.chain(iterable)
         self._session = current()
         if self._session.worker:

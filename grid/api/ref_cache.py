@@ -149,10 +149,13 @@ class RefCache:
         is_worth_reusing = self.reuses and entry.loads and load_s > RELOAD_S_MAX
         checksum = fingerprint.fingerprint(value, entry.stored) if is_worth_reusing else None
         with self._lock:
-            entry.value, entry.user, entry.fingerprint = value, user, checksum
+            entry.value = value
+            entry.user = user
+            entry.fingerprint = checksum
             if entry.loads < 2:
                 self.overhead_s += time.monotonic() - began_s
-            entry.loads, entry.load_s = entry.loads + 1, load_s
+            entry.loads = entry.loads + 1
+            entry.load_s = load_s
             # This forces a comparison before the next use, so that we notice at once if every task
             # changes the object.
             entry.used_s = -math.inf

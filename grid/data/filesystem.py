@@ -94,7 +94,8 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
         """List all files below `path`, as a consistent snapshot of the whole tree."""
         if maxdepth is not None and maxdepth < 1:
             raise ValueError("maxdepth must be at least 1")
-        root, infos = self._strip_protocol(path), {}
+        root = self._strip_protocol(path)
+        infos = {}
         with contextlib.suppress(FileNotFoundError):
             infos = {
                 info.path: info for info in fs.ls(root, recursive=maxdepth != 1).warn_if_stale()
@@ -173,7 +174,8 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
         Lists of paths, patterns and calls with `maxdepth` are left to fsspec, which copies the
         files and then removes the originals.
         """
-        source, target = self._strip_protocol(path1), self._strip_protocol(path2)
+        source = self._strip_protocol(path1)
+        target = self._strip_protocol(path2)
         if (
             isinstance(source, list)
             or maxdepth is not None

@@ -152,7 +152,8 @@ class _RunOwner:
     _run: _Run | None = None
 
     def stop_call(self) -> None:
-        run, self._run = self._run, None
+        run = self._run
+        self._run = None
         if run is not None:
             run.close()
 

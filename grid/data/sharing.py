@@ -108,7 +108,8 @@ class Sharing:
 
         Exceptions from `grid.put` propagate.
         """
-        kind, key = type(value), id(value)
+        kind = type(value)
+        key = id(value)
         if (
             kind in _SMALL
             or (kind is str and len(value) < LARGE_BYTES)

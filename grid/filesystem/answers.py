@@ -83,7 +83,8 @@ class Listings:
         if asked.cursor:
             rows, rest = self._unsent.pop(asked.cursor, _Unsent([], iter(())))
         else:
-            rows, rest = [], _rows(state, asked.path, asked.depth, knows_packs)
+            rows = []
+            rest = _rows(state, asked.path, asked.depth, knows_packs)
         # Reading one row more than fits shows whether there is another page.
         rows.extend(islice(rest, PAGE_ROWS + 1 - len(rows)))
         if not knows_packs and any(row.part for row in rows):

@@ -168,7 +168,8 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
     def _write(self, write: Write, dot: Dot) -> Outcome:
         for content in write.contents:
             self._add_holders(content)
-        files, signatures = dict(write.files), dict(write.signatures)
+        files = dict(write.files)
+        signatures = dict(write.signatures)
         parts = write.parts if isinstance(write, WritePacked) else {}
         self.has_packs |= isinstance(write, WritePacked)
         for path, blob in files.items():
@@ -215,8 +216,11 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         return Outcome(files=sum(map(self.table.unlink, remove.paths)))
 
     def _rename(self, rename: Rename, dot: Dot) -> Outcome:
-        source, target, table = rename.source, rename.target, self.table
-        is_file, new_entries = table.get(source) is not None, table.moved(source, target, dot)
+        source = rename.source
+        target = rename.target
+        table = self.table
+        is_file = table.get(source) is not None
+        new_entries = table.moved(source, target, dot)
         if not new_entries:
             return Outcome(Errno.ENOENT, source)
         if source == target:
@@ -372,7 +376,8 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
 
     def _merge_additions(self, other: Catalogue, dot: Dot, keep: bool) -> int:
         """Add the files of `other` that our clock doesn't cover. Return the number of conflicts."""
-        whole_blocks, entries_to_expand = [], []
+        whole_blocks = []
+        entries_to_expand = []
         for key, entry in other.table.entries():
             new_files = [
                 file for file, _, _ in origins(entry) if not covers(self.clock, [file.dot])

@@ -109,7 +109,8 @@ class CatalogueClient:
         With `anyway`, a new catalogue is also created if all replicas of the existing catalogue are
         unreachable. With `anyway` or `few`, it doesn't matter how few members answer.
         """
-        began_s, forced = trio.current_time(), anyway or few
+        began_s = trio.current_time()
+        forced = anyway or few
         with trio.move_on_after(WAIT_S):
             # `ask` returns None as long as no peer has heard of a catalogue.
             while forced or await self.ask(List(), Any) is None:
@@ -168,7 +169,8 @@ class CatalogueClient:
         Returns None if no reachable peer has heard of a catalogue. Raises OSError if there is no
         answer in time.
         """
-        began_s, pause_s = trio.current_time(), 0.0
+        began_s = trio.current_time()
+        pause_s = 0.0
         while (waited_s := trio.current_time() - began_s) < WAIT_S:
             # After a network split, this peer's replica may be merging into another group of
             # replicas. Until the merge ends, that group lacks the files that were written on this

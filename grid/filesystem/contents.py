@@ -75,10 +75,13 @@ class Contents:
         outcome and the smallest number of copies that any of the files has. Raises OSError,
         StoreFull or ValueError.
         """
-        node, store, pin_owner = self._node, self._store, f"write:{next(self._numbers)}"
+        node = self._node
+        store = self._store
+        pin_owner = f"write:{next(self._numbers)}"
         await node.catalogue.ensure()
         contents: dict[BlobId, Content] = {}
-        blobs, outcome = {}, None
+        blobs = {}
+        outcome = None
         try:
             for source in dict.fromkeys(source for _, source in files):
                 blob = blobs[source] = await store.adopt(source, owner=pin_owner, guard=bool(job))

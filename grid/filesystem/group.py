@@ -208,7 +208,8 @@ class Group:
         the older log. The newest log that has entries is therefore used, and the others are
         deleted.
         """
-        self.replica, self._has_unopened_log = None, True
+        self.replica = None
+        self._has_unopened_log = True
         for log_folder in reversed(self._places()):
             try:
                 journal = await open_journal(log_folder, self._disk)
@@ -317,10 +318,8 @@ class Group:
         If `state` is given, the replica is the only voter of a new history that begins with that
         state. Otherwise the replica joins `history` with an empty log.
         """
-        node, old_folders = (
-            NodeId(self._peers.me, int.from_bytes(self._entropy(8)) >> 2),
-            self._places(),
-        )
+        node = NodeId(self._peers.me, int.from_bytes(self._entropy(8)) >> 2)
+        old_folders = self._places()
         # A history's name starts with its creation time, so that older histories sort first and win
         # a merge.
         history = history or int(time.time()).to_bytes(5) + self._rng.randbytes(5)
@@ -346,7 +345,8 @@ class Group:
         return replica
 
     def _start(self, journal: Journal) -> CatalogueReplica:
-        self.replica, self._leaderless_s = CatalogueReplica(journal, self._post, self._rng), 0.0
+        self.replica = CatalogueReplica(journal, self._post, self._rng)
+        self._leaderless_s = 0.0
         self._supervisor.start_soon(self.replica.run)
         return self.replica
 
@@ -373,7 +373,8 @@ class Group:
             began_s = trio.current_time()
             with trio.move_on_after(CHANGING_S if changing else SURVEY_INTERVAL_S):
                 await self._wake.wait()
-            woken, self._wake = self._wake.is_set(), trio.Event()
+            woken = self._wake.is_set()
+            self._wake = trio.Event()
             if (replica := self.replica) is None:
                 if self._has_unopened_log:
                     await trio.sleep(ALONE_S)
@@ -398,10 +399,8 @@ class Group:
         # A peer can falsely claim to lead, so `standings` omits any leader with too little support
         # from other peers, together with its followers. `doubted` is true if the local replica was
         # omitted.
-        leader_standing, doubted = (
-            leader_claims.best_leader(standings),
-            all(each.node != our_standing.node for each in standings),
-        )
+        leader_standing = leader_claims.best_leader(standings)
+        doubted = all(each.node != our_standing.node for each in standings)
         async with self.lock:
             if replica is not self.replica:
                 return
@@ -539,7 +538,8 @@ async def _repair_members(replica: CatalogueReplica, peers: Peers, statuses: Sta
 
     A group is complete when it has `VOTERS` voters, or when no further peer is willing to join.
     """
-    raft, config = replica.raft, replica.raft.log.config
+    raft = replica.raft
+    config = replica.raft.log.config
     if not (membership.is_settled(raft) and replica.leads()):
         return False
     # Once small files share blobs (packs), only releases that can read those may join.

@@ -198,10 +198,8 @@ class Holdings:
                 return
             reservations[blob] = needed_bytes
             self._reserved_bytes += needed_bytes
-            cold, sources = (
-                is_bulk and not self.store.has(blob),
-                [peer for peer in content.holders if peer != self._me],
-            )
+            cold = is_bulk and not self.store.has(blob)
+            sources = [peer for peer in content.holders if peer != self._me]
             self._rng.shuffle(sources)
             try:
                 path = await self._fetcher.fetch(blob, content.size, sources, owner=pin_owner)
@@ -250,7 +248,8 @@ class Holdings:
         """Flush a batch of files and link them into `held/`. Return the blob and file status for
         each success. This runs in a thread.
         """
-        disk, secured = self.store.disk, []
+        disk = self.store.disk
+        secured = []
         for _, path, size, _ in batch:
             # `uncache` starts writing a file without waiting, so the small files are written in
             # parallel before the first flush blocks. `uncache` also drops pages from the page
@@ -359,10 +358,12 @@ class Holdings:
         marked as damaged and removed from the store. Later calls hash a damaged copy again only if
         their `trust_s` is 0.
         """
-        copy, store = self.copies.get(blob), self.store
+        copy = self.copies.get(blob)
+        store = self.store
         if copy is None or (blob in self.damaged and trust_s):
             return False
-        stamp, path = self.stamp(blob), self.path(blob)
+        stamp = self.stamp(blob)
+        path = self.path(blob)
         if stamp == copy.stamp and boot_time_s() - copy.checked_s < trust_s and store.has(blob):
             return True
         with suppress(*BLOB_ERRORS, OSError):

@@ -64,10 +64,8 @@ def believed(statuses: Mapping[PeerId, Status], may_submit: PeerPredicate) -> li
     doubted_peers: set[PeerId] = set()
     for peer, standing in standings.items():
         if standing.leader == peer:
-            supporters, follower_lists = (
-                followers[standing.history][peer],
-                followers[standing.history].values(),
-            )
+            supporters = followers[standing.history][peer]
+            follower_lists = followers[standing.history].values()
             if len(supporters) < max(map(len, follower_lists)) or not (
                 2 * len(supporters) > largest_group or any(map(may_submit, supporters))
             ):

@@ -188,7 +188,8 @@ class FileNode:
                 # `CatalogueClient` then asks the other peers.
                 self.catalogue.leader = peer if self.peers.may_submit(peer) else None
             await self._last_replicas.hear(leader)
-        holdings, replica = self.holdings, self.group.replica
+        holdings = self.holdings
+        replica = self.group.replica
         return asked.Status(
             replica.standing if replica is not None else None,
             self.awake or self.group.expects_other_founder(peer, founding=founding),
@@ -211,7 +212,8 @@ class FileNode:
 
         Raises NoAnswer if this peer doesn't lead the catalogue.
         """
-        replica, operation = self.group.replica, event.operation
+        replica = self.group.replica
+        operation = event.operation
         if replica is None:
             raise NoAnswer("this peer does not keep the catalogue")
         await self._settle(

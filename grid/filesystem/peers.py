@@ -129,7 +129,8 @@ class Peers:
         learn who leads. `founding` is explained at `Survey`.
         """
         statuses: Statuses = {}
-        now_s, connected = boot_time_s(), self.mesh.connected()
+        now_s = boot_time_s()
+        connected = self.mesh.connected()
         # A machine that is switched off stays among the known contacts for a while. A peer that
         # failed to answer is therefore skipped for some time, so that it does not delay every
         # survey.
@@ -189,7 +190,8 @@ class Peers:
         """
         cut_off = {p: why for p, why in self.cut_off().items() if among is None or p in among}
         if cut_off:
-            verb, why = "is" if len(cut_off) == 1 else "are", cut_off[min(cut_off)]
+            verb = "is" if len(cut_off) == 1 else "are"
+            why = cut_off[min(cut_off)]
             return (
                 f"{self.names(cut_off)} {verb} running but can't be reached from here ({why}). "
                 "To find out what would help, type: grid doctor"

@@ -120,9 +120,11 @@ class PlacementPlan:
         """Plan to move a copy of `content` from its fullest holder to the emptiest other peer, if
         the imbalance justifies it.
         """
-        live_holders, size = self.kept(content), allocated(content.size)
+        live_holders = self.kept(content)
+        size = allocated(content.size)
         if len(live_holders) == COPIES and size and (targets := self.targets(content)):
-            source, target = max(live_holders, key=self.fill), targets[0]
+            source = max(live_holders, key=self.fill)
+            target = targets[0]
             # The bound of 1 makes a holder that exceeds its quota always give up copies.
             worth_it = self.fill(source) > min(1, IMBALANCE * self.fill(target, size))
             if worth_it and not self._statuses[target].is_borrowed and self._copy(target, content):

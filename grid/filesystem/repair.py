@@ -105,7 +105,8 @@ class Repair:
     async def round(self) -> bool:
         """Run one round, and return whether it made copies. Raises NoAnswer if leadership ends."""
         state = self._replica.state
-        contents_before, applied = list(state.contents.values()), self._replica.applied
+        contents_before = list(state.contents.values())
+        applied = self._replica.applied
         statuses = await self._peers.survey(self._replica.standing)
         now_s = trio.current_time()
         expected_back = {
@@ -168,11 +169,13 @@ class Repair:
         missing from its peer's list just because the list is older than the copy.
         """
         inventoried_peers: Statuses = {}
-        contents, now_s = self._replica.state.contents, trio.current_time()
+        contents = self._replica.state.contents
+        now_s = trio.current_time()
         self._inventories = {
             peer: inventory for peer, inventory in self._inventories.items() if peer in statuses
         }
-        previous_orphans_s, self._orphans_s = self._orphans_s, {}
+        previous_orphans_s = self._orphans_s
+        self._orphans_s = {}
 
         async def compare(peer: PeerId) -> None:
             held_blobs = await self._inventory(peer, statuses[peer].version)

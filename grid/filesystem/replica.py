@@ -119,7 +119,8 @@ class CatalogueReplica:
 
     def latest(self) -> Catalogue:
         """Return the catalogue with all entries of this log applied, including uncommitted ones."""
-        entries, end = self.raft.log, self.standing.end
+        entries = self.raft.log
+        end = self.standing.end
         if self.applied == entries.last_index:
             return self.state
         if self._latest is None or self._latest[0] != end:
@@ -180,7 +181,8 @@ class CatalogueReplica:
             case fx.Commit():
                 for entry in effect.entries:
                     self._apply(self.state, entry)
-                    self.applied, self._latest = entry.index, None
+                    self.applied = entry.index
+                    self._latest = None
                     self._batch.applied(entry.index)
                     if entry.term == self.raft.term and self.raft.role is Role.LEADER:
                         self._own_term = entry.term
@@ -211,6 +213,8 @@ class CatalogueReplica:
                 state.apply(event, (term, entry.index * BATCH_EVENTS + number))
 
     def _step_down(self) -> None:
-        self._own_term, self.complete, self.united = 0, False, False
+        self._own_term = 0
+        self.complete = False
+        self.united = False
         self._batch.lose()
         self._progress.unpark_all()

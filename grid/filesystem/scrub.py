@@ -74,8 +74,10 @@ class Scrubber:
         """Check the copies every `SWEEP_S` and repair the damaged ones, until cancelled."""
         holdings = self._holdings
         while True:
-            began_s, self._wake = boot_time_s(), trio.Event()
-            since_s, copies = max(self._asked_s, began_s - SCRUB_S), list(holdings.copies.items())
+            began_s = boot_time_s()
+            self._wake = trio.Event()
+            since_s = max(self._asked_s, began_s - SCRUB_S)
+            copies = list(holdings.copies.items())
             stamps = await holdings.store.disk.run(
                 list, (holdings.stamp(blob) for blob, _ in copies)
             )
@@ -145,8 +147,11 @@ class Scrubber:
         """Assemble a blob from the undamaged chunks of all peers, and add it to the store. Give up
         if a chunk is damaged everywhere.
         """
-        holdings, me, disk = self._holdings, self._peers.me, self._holdings.store.disk
-        chunk_hashes, temp = await disk.run(holdings.path(blob, "sums").read_bytes), holdings.temp()
+        holdings = self._holdings
+        me = self._peers.me
+        disk = self._holdings.store.disk
+        chunk_hashes = await disk.run(holdings.path(blob, "sums").read_bytes)
+        temp = holdings.temp()
         sources = [me, *(peer for peer in await self._peers.survey() if peer != me)]
         try:
             with await disk.run(temp.open, "wb") as file:

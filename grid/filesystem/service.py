@@ -191,7 +191,8 @@ class FileService:
         return self._check(await self.node.catalogue.commit(operation, job))
 
     async def _health(self) -> Health:
-        catalogue, count = self.node.catalogue, Count(cut_off=tuple(self.node.peers.cut_off()))
+        catalogue = self.node.catalogue
+        count = Count(cut_off=tuple(self.node.peers.cut_off()))
         return await catalogue.ask(count, Health) or Health(stale=not catalogue.is_conclusive)
 
     async def _report(self, scrub: bool) -> FileReport:
@@ -239,7 +240,8 @@ class FileService:
             return
         node.leaving = True
         try:
-            only_here_count, alone = len(node.holdings.copies), True
+            only_here_count = len(node.holdings.copies)
+            alone = True
             with suppress(OSError):
                 only_here_count, alone = await self._hand_over(note)
             if only_here_count and strict:
@@ -268,7 +270,9 @@ class FileService:
         Return (count, alone). `count` is the number of files that still exist only on this peer.
         `alone` is true if no other peer is available to take them.
         """
-        peers, last_usage, last_progress_s = self.node.peers, None, 0.0
+        peers = self.node.peers
+        last_usage = None
+        last_progress_s = 0.0
         while True:
             other_statuses = [
                 status for status in (await peers.survey()).values() if not status.leaving
@@ -292,7 +296,8 @@ class FileService:
             if last_usage is None and health.only_here and other_statuses:
                 await note(f"handing over {health.only_here} of the files in grid://")
             if (usage := [status.used_bytes for status in other_statuses]) != last_usage:
-                last_usage, last_progress_s = usage, trio.current_time()
+                last_usage = usage
+                last_progress_s = trio.current_time()
             if (
                 not other_statuses
                 or not (is_member or health.only_here)

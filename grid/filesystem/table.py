@@ -101,7 +101,8 @@ class Table:
         """The number of paths that refer to each blob."""
         self.bytes = 0
         """The estimated size of the entries in a snapshot."""
-        self._files, self._blocks = files, blocks
+        self._files = files
+        self._blocks = blocks
         self._keys = sorted([*files, *blocks])
         self._opened: set[str] = set()
         """The paths of the packed files that are single entries until `close` is called. They are
@@ -213,7 +214,8 @@ class Table:
 
     def close(self) -> None:
         """Compress the packed files that are single entries into blocks."""
-        paths, self._opened = sorted(self._opened), set()
+        paths = sorted(self._opened)
+        self._opened = set()
         # A block must not span another entry, so find the runs of paths that are adjacent in
         # `_keys`. Within a run, the index in `_keys` minus the index in `paths` is constant.
         runs = groupby(enumerate(paths), lambda each: bisect_left(self._keys, each[1]) - each[0])
@@ -245,7 +247,8 @@ class Table:
     def _open(self, path: str) -> None:
         """Replace the block around `path`, if there is one, with an entry for each file."""
         if (key := self._block_around(path)) is not None:
-            files, index = dict(files_of(key, self._blocks[key])), bisect_left(self._keys, key)
+            files = dict(files_of(key, self._blocks[key]))
+            index = bisect_left(self._keys, key)
             self._cut(index, index + 1)
             self._keys[index:index] = files
             self._files |= files
@@ -253,7 +256,8 @@ class Table:
 
     def _cut(self, lo: int, hi: int) -> int:
         """Remove the entries at these positions, and return their number of files."""
-        keys, self._keys[lo:hi] = self._keys[lo:hi], []
+        keys = self._keys[lo:hi]
+        self._keys[lo:hi] = []
         self._opened.difference_update(keys)
         return sum(
             self._count(key, (self._files if key in self._files else self._blocks).pop(key), -1)
@@ -309,7 +313,9 @@ def _compress(paths: list[str], files: list[PackedFile]) -> Block:
     prefix_length = len(shared_start(paths[0], paths[-1]))
     # Each (pack, time, dot) maps to [position in `origins`, number of files, total size].
     totals: dict[tuple[BlobId, float, Dot], list[int]] = {}
-    origin_indexes, gaps, end = [], [], 0
+    origin_indexes = []
+    gaps = []
+    end = 0
     for file in files:
         offset, size = file.part
         origin = totals.setdefault((file.blob, file.modified_s, file.dot), [len(totals), 0, 0])
@@ -336,7 +342,8 @@ def _decompress(key: str, block: Block) -> Sequence[tuple[str, File]]:
     """Return a block's files. A malformed block has none, because a faulty peer can send one to be
     merged, and an exception would stop every replica.
     """
-    prefix, files = shared_start(key, block.last), [file for file, _, _ in block.origins]
+    prefix = shared_start(key, block.last)
+    files = [file for file, _, _ in block.origins]
     try:
         data = zlib.decompressobj().decompress(block.columns, 2 * BLOCK_FILES_MAX * PATH_BYTES_MAX)
         names, origin_indexes, gaps, sizes = msgspec.msgpack.decode(data, type=_Columns)

@@ -57,7 +57,8 @@ class Channel:
         length = frames.size_of(buffers)
         head = frames.encode(message, length)
         with self._send_lock:
-            head, self._deferred = self._deferred + head, b""
+            head = self._deferred + head
+            self._deferred = b""
             # Joining the parts saves system calls, but for a large body the copy would cost more.
             parts = (head, *buffers)
             try:
@@ -85,7 +86,8 @@ class Channel:
         Raises ChannelClosed at the end of the stream, and FrameError for a malformed frame.
         """
         with self._receive_lock:
-            buffer, header_start = self._buffer, frames.PREFIX.size
+            buffer = self._buffer
+            header_start = frames.PREFIX.size
             try:
                 while len(buffer) < header_start:
                     self._read()
@@ -94,10 +96,8 @@ class Channel:
                 header_end = header_start + header_length
                 while len(buffer) < header_end:
                     self._read()
-                header, body = (
-                    buffer[header_start:header_end],
-                    buffer[header_end : header_end + body_length],
-                )
+                header = buffer[header_start:header_end]
+                body = buffer[header_end : header_end + body_length]
                 del buffer[: header_end + body_length]
                 if len(body) < body_length:
                     body = self._complete(body, body_length)
@@ -115,7 +115,8 @@ class Channel:
 
     def _complete(self, first_bytes: bytearray, size: int) -> bytearray:
         """Return a body of `size` bytes that starts with `first_bytes`, and read the rest."""
-        body, offset = bytearray(size), len(first_bytes)
+        body = bytearray(size)
+        offset = len(first_bytes)
         body[:offset] = first_bytes
         while offset < size:
             if not (count := self._socket.recv_into(memoryview(body)[offset:])):

@@ -83,7 +83,8 @@ class FrameReader:
         if self._buffer:
             self._buffer += data
             source = self._buffer
-        start, size = 0, len(source)
+        start = 0
+        size = len(source)
         try:
             with memoryview(source) as view:
                 while (header_start := start + PREFIX.size) <= size:

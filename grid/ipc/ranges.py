@@ -115,7 +115,8 @@ class RangeSet:
         if not removed:
             return removed
         first, last = self._overlapping(lo, hi)
-        lows, highs = [], []
+        lows = []
+        highs = []
         if self._lows[first] < lo:
             lows.append(self._lows[first])
             highs.append(lo)
@@ -129,7 +130,8 @@ class RangeSet:
 
     def take_first(self, count: int) -> Range:
         """Remove up to `count` integers from the start of the first range, and return them."""
-        lo, end = self._lows[0], self._highs[0]
+        lo = self._lows[0]
+        end = self._highs[0]
         hi = min(end, lo + count)
         if hi == end:
             del self._lows[0], self._highs[0]
@@ -254,7 +256,8 @@ class RangeSet:
         end = 0
         for position in range(0, len(deltas), 2):
             # Ranges must not touch, so only the first gap may be 0.
-            gap, length = deltas[position], deltas[position + 1]
+            gap = deltas[position]
+            length = deltas[position + 1]
             if gap < (1 if position else 0) or length < 1 or gap > INDEX_MAX or length > INDEX_MAX:
                 raise ValueError(
                     f"ranges are not in order: gap {gap} and length {length} at {position}"

@@ -75,7 +75,8 @@ def local_disk(size: int) -> str:
 
     The location has no space in its path.
     """
-    mounts, excluded_kinds = mount_table.read(), (*mount_table.REMOTE, "tmpfs")
+    mounts = mount_table.read()
+    excluded_kinds = (*mount_table.REMOTE, "tmpfs")
     # In its other temporary folders, macOS deletes files that have been unused for three days.
     places = ["/var/tmp"] if host.is_macos() else _places()
     free_bytes = {

@@ -56,7 +56,8 @@ def too_little_memory(size: int | None, name: str = "the tasks' --memory") -> st
 def parse_duration(text: str) -> float:
     """Convert text such as "90s", "24h", "1h30m", "500ms" or "90" to seconds. Raises ValueError."""
     rest = text.strip()
-    total_s, position = 0.0, 0
+    total_s = 0.0
+    position = 0
     while match := _DURATION.match(rest, position):
         unit = (match[2] or "").lower()
         if unit == "" and (position or match.end() != len(rest)):

@@ -34,7 +34,8 @@ def split(names: Iterable[str], weights: Iterable[int], limit: int) -> Iterator[
             yield slice(lo, hi)
         else:
             # Equal names are cut in the middle, or else each would become a run of its own.
-            lowest, middle = min(hashes[lo + 1 : hi]), (lo + hi) // 2
+            lowest = min(hashes[lo + 1 : hi])
+            middle = (lo + hi) // 2
             cut = middle if hashes[middle] == lowest else hashes.index(lowest, lo + 1)
             pending_runs += [(cut, hi), (lo, cut)]
 

@@ -177,7 +177,8 @@ def _recover(path: str, copy: Path) -> bool:
     That doesn't hold if a log has started over in the meantime, and False is then returned.
     """
     _remove(copy)
-    headers, changed_ns = _log_headers(path), os.stat(path).st_mtime_ns
+    headers = _log_headers(path)
+    changed_ns = os.stat(path).st_mtime_ns
     shutil.copyfile(path, copy)
     for suffix in LOGS:
         with suppress(FileNotFoundError):

@@ -95,7 +95,8 @@ class HashCache:
             self._database.close()
 
     def _save(self) -> None:
-        records, self._unsaved = self._unsaved, []
+        records = self._unsaved
+        self._unsaved = []
         if records:
             self._run("REPLACE INTO hashes VALUES (?, ?, ?)", *records)
             delete_oldest = "DELETE FROM hashes WHERE rowid <= (SELECT max(rowid) FROM hashes) - ?"

@@ -105,7 +105,8 @@ def walk(
     """
     search = [collector.script.parent if module is None else collector.cwd]
     if module and module.tool:
-        search, module = [module.tool.parent], None
+        search = [module.tool.parent]
+        module = None
     packages = {*map(name_of, declared)}
     # The user's module that `-m` names is never replaced by a package.
     main_module = top_level(module.name) if module and not module.is_installed else ""
@@ -178,14 +179,16 @@ class _Walk:
         Required imports are followed first, then conditional ones and plugins, and optional ones
         last. A module that is reachable in several ways thus counts as the strictest of them.
         """
-        imports, script = self._found, self._collector.script
+        imports = self._found
+        script = self._collector.script
         package = module.package if module else None
         self._queue = [(script, tree, package or "")]
         if module is not None:
             self._import(module.name, f"-m {module.name}")
         self._follow_required()
         required = set(map(top_level, imports.foreign))
-        conditional, self._conditional = self._conditional or {}, None
+        conditional = self._conditional or {}
+        self._conditional = None
         for name, site in conditional.items():
             self._import(name, site)
         self._follow_required()
@@ -226,7 +229,8 @@ class _Walk:
         """Analyse the queued modules and all that they require, and locate imports in batches."""
         while self._queue or self._waiting:
             self._follow(strict=True)
-            waiting, self._waiting = self._waiting, {}
+            waiting = self._waiting
+            self._waiting = {}
             locations = self._path.locate(map(top_level, waiting))
             for name, site in waiting.items():
                 self._import(name, site, locations[top_level(name)])
@@ -236,7 +240,8 @@ class _Walk:
         while self._queue:
             path, tree, package = self._queue.pop()
             relative_path = os.path.relpath(path, self._folders[0])
-            is_script, unconditional = path == self._collector.script, {*tree.body}
+            is_script = path == self._collector.script
+            unconditional = {*tree.body}
             for name, node, may_fail in _imports(tree, package):
                 self._reads_metadata |= name in READS_METADATA
                 site = f"{relative_path}:{node.lineno}"
@@ -552,7 +557,8 @@ def module_files(folder: Path, top: str) -> list[Path]:
 
     Raises PackError if there are more than `FILES_MAX`.
     """
-    place, source = folder / top, folder / f"{top}.py"
+    place = folder / top
+    source = folder / f"{top}.py"
     if not place.is_dir():
         return [path for path in (source, *extensions(place)) if path.is_file()]
     if source.is_file() and not (place / "__init__.py").is_file():

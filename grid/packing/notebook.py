@@ -175,7 +175,8 @@ def _lock(
             packages = resolver.resolve(Request(pins, complete=True))
         except PackError as error:
             # The cause is uv's error, which names the unknown packages only in its text.
-            why, uv_error = error.message, str(error.__cause__ or error)
+            why = error.message
+            uv_error = str(error.__cause__ or error)
         else:
             own += [wanted[each.name] for each in packages if not resolver.is_default(each)]
             return "".join(map(pinned.lock_line, filter(resolver.is_default, packages)))

@@ -80,7 +80,8 @@ def pack(
     text, collector, script_imports, code, specs, submission, _, launcher = prepare(
         Path(script), args, options, staging, recipient, module
     )
-    script_path, notes = collector.script, submission.notes
+    script_path = collector.script
+    notes = submission.notes
     for word in submission.argv:
         collector.take_argument(word)
     words = dict.fromkeys(word.partition("=")[0] for word in submission.argv)

@@ -198,7 +198,9 @@ class _Reader:
 
     def __init__(self, tree: ast.Module, path: Path, finder: Finder) -> None:
         self.named = References()
-        self._path, self._script, self._finder = path, finder.script, finder
+        self._path = path
+        self._script = finder.script
+        self._finder = finder
         self._near = path.parent
         self._here = ROOTED + str(finder.cwd)
         # Maps each variable to the expressions assigned to it. None stands for an unknown value.
@@ -358,7 +360,8 @@ class _Reader:
 
     def _call(self, call: ast.Call, depth: int) -> Iterable[str]:
         """Return the paths that a call may produce. A listing of a folder gives a glob pattern."""
-        name, receiver = last_name(call.func), _receiver(call)
+        name = last_name(call.func)
+        receiver = _receiver(call)
         arguments = [
             (UNKNOWN,) if isinstance(argument, ast.Starred) else self._values(argument, depth)
             for argument in call.args
@@ -446,7 +449,8 @@ class _Reader:
         Return the nodes that still have to be visited, or None if the caller should treat the call
         as an ordinary expression.
         """
-        name, receiver = last_name(call.func), _receiver(call)
+        name = last_name(call.func)
+        receiver = _receiver(call)
         if name == "addsitedir" or (
             name in ("append", "insert", "extend") and _is_search_path(receiver)
         ):

@@ -80,7 +80,8 @@ def describe(
     ignored_suffixes = () if submission.kind is JobKind.COMMANDS else SCRIPTS
     parts = [f"sent with the job: {', '.join(sent)}"] if sent and not is_whole_project else []
     ranks: dict[str, _Rank] = {}
-    count, is_count_partial = 0, False
+    count = 0
+    is_count_partial = False
     for path, shown_path, rank in _ranked(scan, collector):
         if FOR_READERS.search(path) or path.endswith(ignored_suffixes) or path in item_lists:
             continue
@@ -109,13 +110,15 @@ def _ranked(scan: unsent.Scan, collector: FileCollector) -> Iterator[tuple[str, 
     would not send. Outside the working folder and the script's, only companions and mentioned
     dotfiles count.
     """
-    script, top = collector.script, os.path.commonpath(collector.bases)
+    script = collector.script
+    top = os.path.commonpath(collector.bases)
     main_folders = f"{collector.cwd}/", f"{collector.cwd if collector.module else script.parent}/"
     input_stems = {_stem(path) for path in scan.sent - {str(script)} if not path.endswith(".py")}
     for path in dict.fromkeys([*scan.missing, *filter(scan.lacks, collector.hidden)]):
         if OF_TOOLS.search(path, len(top)):
             continue
-        name, outermost = os.path.basename(path), scan.outermost(path)
+        name = os.path.basename(path)
+        outermost = scan.outermost(path)
         if path in collector.hidden:
             yield path, path, _Rank.MENTIONED
         elif is_hidden(name, is_file=True):

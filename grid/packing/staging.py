@@ -173,7 +173,8 @@ def _write_manifest(path: Path, packs: list[_Pack], staging_prefix: str) -> None
     has_digests = sum(len(pack.files) for pack in packs) <= DIGESTS_MAX
     encode = json.JSONEncoder(separators=(",", ":")).encode
     for pack in packs:
-        blob, offset = pack.blob.hex(), 0
+        blob = pack.blob.hex()
+        offset = 0
         digests = names_in(pack.hashes[BLOB_ID_BYTES:], DIGEST_BYTES) if has_digests else []
         for index, (name, _, state) in enumerate(pack.files):
             row: list[object] = [name, state.size, blob, offset]
@@ -199,7 +200,8 @@ class _Copier:
 
     def run(self, packs: list[_Pack], show: Show) -> None:
         """Write the packs, and set their `hashes`. Raises PackError or OSError."""
-        total, free = _total(packs), shutil.disk_usage(self._folder).free
+        total = _total(packs)
+        free = shutil.disk_usage(self._folder).free
         if total > free:
             raise PackError(
                 f"the job's new input files take {format_size(total)}, but the disk of "
@@ -230,7 +232,9 @@ class _Copier:
 
     def _write(self, pack: _Pack) -> None:
         pack.began_ns = time.time_ns()
-        path, pack_hasher, digests = self._folder / f"{id(pack)}.new", blake3(), []
+        path = self._folder / f"{id(pack)}.new"
+        pack_hasher = blake3()
+        digests = []
         with path.open("w+b", buffering=0) as target:
             for index, file in enumerate(pack.files):
                 # A file that is alone in its pack needs no digest of its own.

@@ -103,7 +103,8 @@ def arguments_text(words: list[str], options: JobOptions) -> str:
     for secret in sorted(options.get("env", {}).values(), key=len, reverse=True):
         if len(secret) >= SECRET_CHARS_MIN:
             words = [word.replace(secret, "***") for word in words]
-    text, end = shlex.join(words).encode(errors="replace").decode(), ARGUMENTS_END_CHARS
+    text = shlex.join(words).encode(errors="replace").decode()
+    end = ARGUMENTS_END_CHARS
     return text if len(text) <= 2 * end else f"{text[:end]}...{text[-end:]}"
 
 

@@ -119,7 +119,8 @@ def write(path: Path, folders: Iterable[str], files: NamedFiles) -> None:
     with tarfile.open(path, "w", format=tarfile.PAX_FORMAT) as tarball:
         for name in folders:
             info = tarfile.TarInfo(name)
-            info.type, info.mode = tarfile.DIRTYPE, 0o755
+            info.type = tarfile.DIRTYPE
+            info.mode = 0o755
             tarball.addfile(info)
         for name, source in files.items():
             with source.open("rb") as file:

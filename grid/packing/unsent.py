@@ -188,9 +188,11 @@ class Scan:
     def _scan_present(self, folder: str, prefix: str) -> None:
         """List what the job lacks in a folder that it has, or else note that it lacks something."""
         if self._has_room():
-            entries, room = self._entries(folder, ENTRIES_MAX), NAMES_MAX
+            entries = self._entries(folder, ENTRIES_MAX)
+            room = NAMES_MAX
         else:
-            entries, room = self._entries(folder, 1), 0
+            entries = self._entries(folder, 1)
+            room = 0
         self._add(entries[:room], prefix)
         if len(entries) > room:
             self._names.append(("./", folder, "/"))

@@ -80,7 +80,8 @@ def choose(
         return -len(os.path.commonpath([start, path])), sizes[path], path
 
     chosen: Sizes = {}
-    excess, secrets = [], []
+    excess = []
+    secrets = []
     for path in sorted(sizes, key=rank):
         if sizes[path] > room or len(sent) + len(chosen) >= auto_files.FILES_MAX:
             excess.append(path)

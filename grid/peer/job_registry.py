@@ -112,7 +112,8 @@ class HostedJob:
 
     def attach(self, replica: Replica | None, dormant: Dormant | None) -> None:
         """Record that the job's replica is open, or that it is dormant."""
-        self.replica, self.dormant = replica, dormant
+        self.replica = replica
+        self.dormant = dormant
         self._row = None
         self.output.advance(Event.OPENED if dormant is None else Event.CLOSED)
         if dormant is not None:
@@ -143,7 +144,8 @@ class HostedJob:
             return
         is_running = False
         if self.replica is not None:
-            job_state, entry = self.replica.job_state, self._registry.board.get(self.job)
+            job_state = self.replica.job_state
+            entry = self._registry.board.get(self.job)
             is_announced = entry is not None and entry.announcement.state == RUNNING
             # A job that queues may have output from an earlier start.
             has_output = any(job_state.output_length.values()) and not queueing.queues(self.spec)
@@ -367,7 +369,8 @@ class JobRegistry:
 
     def archive(self, job: JobId, spec: JobSpec, outcome: Outcome, shown: Description) -> None:
         """Move an ended job to the archive. `shown` is its final description for `grid show`."""
-        run, hosted = self.led.pop(job, None), self.hosted.get(job)
+        run = self.led.pop(job, None)
+        hosted = self.hosted.get(job)
         self.closed.unpark_all()
         archived_job = self.archived.get(job)
         # If the job is already archived, its description is replaced only if this peer led the job,
@@ -432,7 +435,8 @@ class JobRegistry:
 
     def _write_end(self, job: JobId) -> bool:
         """Save an ended job's final announcement. Return True if it differs from the saved one."""
-        entry, folder = self.board.get(job), self.folder / job.hex()
+        entry = self.board.get(job)
+        folder = self.folder / job.hex()
         if (
             entry is None
             or entry.announcement.state not in FINAL
@@ -483,14 +487,16 @@ class JobRegistry:
 
     def has_ended(self, job: JobId) -> bool:
         """Return True if this peer knows that a job has ended, or has been removed."""
-        hosted, entry = self.hosted.get(job), self.board.get(job)
+        hosted = self.hosted.get(job)
+        entry = self.board.get(job)
         if (hosted and hosted.life.phase is Phase.ENDED) or (entry and not entry.live):
             return True
         return job in self.archived or self.archived.was_removed(job)
 
     def count_ahead(self, held: HostedJob) -> int:
         """Return the number of its owner's queued jobs that come before a job."""
-        rank, owner = queueing.rank_of(held.spec), held.spec.owner
+        rank = queueing.rank_of(held.spec)
+        owner = held.spec.owner
         queued = (each.spec for each in self.hosted.values() if each.life.phase is Phase.QUEUED)
         return sum(spec.owner == owner and queueing.rank_of(spec) < rank for spec in queued)
 
@@ -521,7 +527,8 @@ class JobRegistry:
 
     def describe(self, job: JobId) -> Description:
         """Return a job's description, which is empty if `get` doesn't find the job."""
-        source, entry = self.get(job), self.board.get(job)
+        source = self.get(job)
+        entry = self.board.get(job)
         if source is None:
             return Description()
         description = source.describe()
@@ -572,7 +579,8 @@ class JobRegistry:
 
         The archive may be very large, so only its recent jobs and those in `also` are included.
         """
-        announced_jobs, recent = dict(self.board.entries()), self.archived.newest(RECENT_JOBS)
+        announced_jobs = dict(self.board.entries())
+        recent = self.archived.newest(RECENT_JOBS)
         return self.rows(dict.fromkeys((*announced_jobs, *recent, *also, *self.hosted, *self.led)))
 
     def rows(self, jobs: Collection[JobId]) -> dict[JobId, JobRow]:

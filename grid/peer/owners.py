@@ -37,7 +37,8 @@ class Owners:
         `account` is the "user@host" of one of the owner's machines or jobs, or "". If `machine` is
         the id of the owner's first machine, its user replaces any that was known.
         """
-        name, saved_name = account.partition("@")[0][:USER_CHARS_MAX], self.users.get(owner)
+        name = account.partition("@")[0][:USER_CHARS_MAX]
+        saved_name = self.users.get(owner)
         # Only the owner's first machine may replace a saved name. A full id has 40 hex digits.
         may_save = machine == owner if saved_name else len(self.users) < OWNERS_MAX
         if name and name != saved_name and may_save and len(owner) == 40:

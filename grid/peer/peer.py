@@ -103,7 +103,9 @@ class Peer:
         self.stop = trio.CancelScope()
         self.successor: JoinOptions | None = None
         """The options for the next start, if `grid set` has stopped this peer."""
-        self._home, self._options, self._network = home, options, network
+        self._home = home
+        self._options = options
+        self._network = network
         self._reports = Reports(report, options)
         self._machine = machine or Machine()
         self._rng = random.Random(secrets.randbits(64))
@@ -116,7 +118,9 @@ class Peer:
         Raises ControlError if the machine can't join its grid, if it is revoked, or if another
         machine with the same identity displaces it.
         """
-        home, options, name = self._home, self._options, self._options.name or ""
+        home = self._home
+        options = self._options
+        name = self._options.name or ""
         membership, bootstrap = await enrol(
             home, options.invite, self.identity, self._network, name, options.via
         )
@@ -221,7 +225,9 @@ class Peer:
         self, nursery: trio.Nursery, local: Local, net: Connections, limits: Limits
     ) -> None:
         """Build and start the parts that deal with jobs, and open the sockets for the user."""
-        work, wiring, options = self._work, local.wiring, self._options
+        work = self._work
+        wiring = local.wiring
+        options = self._options
         await work.start(local, net, limits, nursery)
         leadership = Leadership(local, net, work)
         self.files, self.services, self.helper = work.files, work.services, work.helper
@@ -249,7 +255,8 @@ class Peer:
             from grid.peer.watching.metrics.collector import PeerCollector
             from grid.peer.watching.metrics.endpoint import Endpoint
 
-            holdings, refused = work.files.node.holdings, parts.grid_commands.refused
+            holdings = work.files.node.holdings
+            refused = parts.grid_commands.refused
             collector = PeerCollector(
                 local.slots, local.jobs, net.mesh, holdings, leadership.rest_controller, refused
             )

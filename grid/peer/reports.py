@@ -66,7 +66,8 @@ class Reports:
                     break
                 await trio.sleep(LOOK_S)
         why_alone = await disconnection.why_at_start()
-        membership, me = profile.membership, profile.membership.identity.id
+        membership = profile.membership
+        me = profile.membership.identity.id
         roles = members.directory.roles()
         others = [peer for peer in roles if peer != me and peer not in members.out]
         self._ready = Ready(

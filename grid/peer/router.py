@@ -61,9 +61,13 @@ class MessageRouter:
         """
         self.ready = trio.Event()
         self.counters: Counter[str] = Counter()
-        self.messages, self.requests = wiring.messages, wiring.requests
+        self.messages = wiring.messages
+        self.requests = wiring.requests
         self._blobs = BlobServer(store)
-        self._wiring, self._check, self._admit, self._name = wiring, check, admit, name
+        self._wiring = wiring
+        self._check = check
+        self._admit = admit
+        self._name = name
 
     def declare(self, wiring: Wiring) -> None:
         """Answer the peers that are about to read a blob."""

@@ -93,7 +93,8 @@ def copy_range(source: int, target: int, offset: int, length: int) -> None:
     while length:
         if not (copied := copy_some(source, target, offset, length)):
             raise OSError(errno.EIO, f"the file ends {length} bytes too early")
-        offset, length = offset + copied, length - copied
+        offset = offset + copied
+        length = length - copied
 
 
 def drop_acl(path: str) -> None:

@@ -41,7 +41,8 @@ def machine_id() -> str:
 
     # On macOS the host name changes with the network, so we use the hardware UUID.
     if get_uuid := c_function("gethostuuid"):
-        uuid_buffer, no_timeout = ctypes.create_string_buffer(16), (ctypes.c_long * 2)()
+        uuid_buffer = ctypes.create_string_buffer(16)
+        no_timeout = (ctypes.c_long * 2)()
         if get_uuid(uuid_buffer, no_timeout) == 0:
             return uuid_buffer.raw.hex()
     mac_address = uuid.getnode()

@@ -53,7 +53,8 @@ def refresh(folder: str, skipped: str) -> None:
     import ctypes
 
     statx_result = (ctypes.c_uint16 * (_STATX_BYTES // 2))()
-    pending, roots = [folder], {folder}
+    pending = [folder]
+    roots = {folder}
     while pending and time.monotonic() < expiry_s:
         path = pending.pop()
         if statx(_AT_FDCWD, os.fsencode(path), _ASK_SERVER, _STATX_BASIC_STATS, statx_result):

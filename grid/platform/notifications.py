@@ -88,4 +88,5 @@ class Notifications:
         """End all watches."""
         if self.active:
             os.close(self._fd)
-            self._fd, self.active = -1, False
+            self._fd = -1
+            self.active = False

@@ -57,7 +57,8 @@ def cards() -> tuple[Card, ...] | None:
             memory_bytes = int(pynvml.nvmlDeviceGetMemoryInfo(handle).total)
         except pynvml.NVMLError:
             memory_bytes = 0
-        uuid, name = pynvml.nvmlDeviceGetUUID(handle), pynvml.nvmlDeviceGetName(handle)
+        uuid = pynvml.nvmlDeviceGetUUID(handle)
+        name = pynvml.nvmlDeviceGetName(handle)
         return Card(uuid, name, memory_bytes)
 
     try:

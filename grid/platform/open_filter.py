@@ -246,7 +246,8 @@ def parse(message: bytes) -> tuple[str, Watched]:
 def _install(connection: socket.socket, kind: str, flags: int) -> bool:
     """Install a filter, and send its listener. Return False if the kernel refuses the filter."""
     assert ABI is not None
-    instructions, message = _instructions(ABI, kind == WIDE), _message(kind)
+    instructions = _instructions(ABI, kind == WIDE)
+    message = _message(kind)
     code = ctypes.create_string_buffer(
         b"".join(struct.pack("=HBBI", *each) for each in instructions)
     )

@@ -63,7 +63,9 @@ class OpenMonitor:
     def __init__(
         self, poll: select.poll, children: Container[int], ask: Callable[[int, bytes, bool], None]
     ) -> None:
-        self._poll, self._children, self._ask = poll, children, ask
+        self._poll = poll
+        self._children = children
+        self._ask = ask
         self._listeners: dict[int, _Process] = {}
         """The listeners, each of which stays open until all users of its filter have ended."""
         self._waiting: dict[int, tuple[PausedCall, _Process, int]] = {}
@@ -238,7 +240,8 @@ class _Process:
         mount's boundary, so those within the workspace are carried out here for the caller.
         """
         assert self._overlays is not None
-        root, is_link = self.watched.root, call.purpose == LINK
+        root = self.watched.root
+        is_link = call.purpose == LINK
         source, target = paths = [*call.both_paths()]
         overlay_paths = [path for path in paths if path.startswith(f"{root}/")]
         if is_link and source in overlay_paths:
@@ -303,7 +306,8 @@ class _Process:
         If the peer must fill a stub first, leave the call paused and return that stub's path.
         """
         assert self._table is not None
-        inputs, fd_path = self.watched.inputs, f"/proc/self/fd/{file}"
+        inputs = self.watched.inputs
+        fd_path = f"/proc/self/fd/{file}"
         is_shared = bool(inputs) and path.startswith(f"{inputs}/")
         is_exclusive = call.flags & os.O_EXCL and call.flags & os.O_CREAT
         content = self._table.content_of(file)

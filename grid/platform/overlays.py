@@ -48,7 +48,8 @@ class Overlays:
 
     def __init__(self, workspace: str, on_copied: Callable[[str, str], None]) -> None:
         self.work = f"{workspace}/work/"
-        self.snapshot, self._on_copied = f"{workspace}/code/", on_copied
+        self.snapshot = f"{workspace}/code/"
+        self._on_copied = on_copied
 
     def upper(self, path: str) -> str:
         """Return the path that a name in an overlay has in the upper layer."""
@@ -128,9 +129,11 @@ class Overlays:
         os.mkdir(folder := _unused_name(root))
         arrival = departure = f"{folder}/entry"
         if source.startswith(f"{root}/"):
-            departure, target = self.upper(departure), self.upper(target)
+            departure = self.upper(departure)
+            target = self.upper(target)
         else:
-            source, arrival = self.upper(source), self.upper(arrival)
+            source = self.upper(source)
+            arrival = self.upper(arrival)
         try:
             (os.link if is_link else os.rename)(source, arrival)
             os.rename(departure, target)

@@ -139,7 +139,8 @@ class PausedCall:
         of the last folder that exists, and the rest of the path. The caller closes the descriptor.
         Raises OSError for any other failure.
         """
-        remaining_names, links_followed = self.path.split("/")[::-1], 0
+        remaining_names = self.path.split("/")[::-1]
+        links_followed = 0
         current_fd = os.open(self._start(), O_PATH)
         try:
             while remaining_names:

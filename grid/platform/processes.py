@@ -246,5 +246,6 @@ class OwnUsage:
             0 if sys.platform == "darwin" else 10
         )
         used = cpu_us - self._cpu_us, peak_bytes if peak_bytes > self._peak_bytes else 0
-        self._cpu_us, self._peak_bytes = cpu_us, peak_bytes
+        self._cpu_us = cpu_us
+        self._peak_bytes = peak_bytes
         return used

@@ -51,12 +51,14 @@ def waits(
             tell(f"{what} is still starting, because this machine is slow or busy")
         yield LOOK_S
         if (counters := _counters(pid, processes)) != last_counters:
-            last_counters, last_progress_s = counters, time.monotonic()
+            last_counters = counters
+            last_progress_s = time.monotonic()
 
 
 def _counters(root: int, processes: int) -> list[bytes]:
     """Return the page faults and the processor times of a process and its descendants."""
-    pids, counters = [root], []
+    pids = [root]
+    counters = []
     for pid in pids:
         counters += read_kernel_file(f"/proc/{pid}/stat").rpartition(b") ")[2].split()[7:15]
         pids += children(pid)[: processes - len(pids)]

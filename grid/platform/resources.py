@@ -55,10 +55,12 @@ class Counters(NamedTuple):
 
 def machine_counters(folder: Path) -> Counters:
     """Return this machine's counters, with the free bytes on the disk of `folder`."""
-    times, (total, available) = psutil.cpu_times()._asdict(), machine_bytes()
+    times = psutil.cpu_times()._asdict()
+    (total, available) = machine_bytes()
     # Linux counts the time of virtual machines twice: as "guest", and within "user" or "nice".
     cpu_s = sum(seconds for name, seconds in times.items() if not name.startswith("guest"))
-    idle_s, free = times["idle"] + times.get("iowait", 0), None
+    idle_s = times["idle"] + times.get("iowait", 0)
+    free = None
     with suppress(OSError):
         free = psutil.disk_usage(str(folder)).free
     return Counters(cpu_s, idle_s, max(total - available, 0), total, _own_cpu_s(), free)

@@ -93,9 +93,13 @@ def _handle(file: int | str) -> str:
 
     buffer = ctypes.create_string_buffer(_HANDLE.pack(_HANDLE_BYTES_MAX, 0, b""))
     if isinstance(file, int):
-        folder, name, flags = file, b"", _AT_EMPTY_PATH
+        folder = file
+        name = b""
+        flags = _AT_EMPTY_PATH
     else:
-        folder, name, flags = _AT_FDCWD, os.fsencode(file), 0
+        folder = _AT_FDCWD
+        name = os.fsencode(file)
+        flags = 0
     mount = ctypes.byref(ctypes.c_int())
     if c_function("name_to_handle_at")(folder, name, buffer, mount, flags):
         raise OSError(error := ctypes.get_errno(), os.strerror(error), file)

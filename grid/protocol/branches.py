@@ -142,7 +142,9 @@ def _shortened(branch: Branch) -> Branch:
     user has seen its output. Otherwise the oldest ancestors after the root are replaced by an
     *elision*, whose name counts them.
     """
-    ancestors, bases, shown = list(branch.ancestors), list(branch.bases), branch.shown
+    ancestors = list(branch.ancestors)
+    bases = list(branch.bases)
+    shown = branch.shown
     if shown < DEPTH_MAX // 2:
         dropped_index = shown + 2
     else:
@@ -150,7 +152,8 @@ def _shortened(branch: Branch) -> Branch:
         is_elision = ancestors[1].startswith(ELISION)
         count_down = int.from_bytes(ancestors[1][len(ELISION) :]) if is_elision else END_MAX
         ancestors[1] = ELISION + max(0, count_down % (END_MAX + 1) - 1).to_bytes(4)
-        dropped_index, shown = 2, shown - 1
+        dropped_index = 2
+        shown = shown - 1
     del ancestors[dropped_index], bases[dropped_index : dropped_index + 1]
     return msgspec.structs.replace(
         branch, ancestors=tuple(ancestors), bases=tuple(bases), shown=shown
@@ -308,13 +311,15 @@ def precedes(a: Branch, b: Branch) -> bool:
     wins. Otherwise the lower name wins among the two children of their last common ancestor. This
     favours the branch that copied more of that ancestor's log (see `_rank`).
     """
-    path_a, path_b = path(a), path(b)
+    path_a = path(a)
+    path_b = path(b)
     # In shortened lists, the same ancestor may have different positions.
     common = [name for name in path_a if name in path_b]
     if not common:
         return path_a < path_b
     last_common = max(common, key=lambda name: (path_a.index(name) + path_b.index(name), name))
-    fork_index_a, fork_index_b = path_a.index(last_common) + 1, path_b.index(last_common) + 1
+    fork_index_a = path_a.index(last_common) + 1
+    fork_index_b = path_b.index(last_common) + 1
     has_a_shown_output = a.shown >= fork_index_a
     if has_a_shown_output != (b.shown >= fork_index_b):
         return has_a_shown_output

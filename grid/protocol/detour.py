@@ -43,7 +43,9 @@ class Detour:
     """One end's state. The leader has chosen `session` and `key`, and sent them in `UseHub`."""
 
     def __init__(self, session: int, key: bytes, is_leader: bool) -> None:
-        self.session, self.key, self.is_leader = session, key, is_leader
+        self.session = session
+        self.key = key
+        self.is_leader = is_leader
         self.offered_s = -math.inf
         """The time at which the latest `UseHub` was sent or received."""
         self.hub = b""
@@ -89,7 +91,9 @@ class Detour:
         return [self._number(part, hub) for part in parts]
 
     def _number(self, messages: list[Ordered], hub: bytes) -> Numbered:
-        earlier_count, self.sent, self.owes_receipt = self.sent, self.sent + len(messages), False
+        earlier_count = self.sent
+        self.sent = self.sent + len(messages)
+        self.owes_receipt = False
         return Numbered(self.session, earlier_count, self.received, hub, tuple(messages))
 
     def take(self, numbered: Numbered, is_direct: bool) -> list[Ordered]:
@@ -100,7 +104,8 @@ class Detour:
             self.hub = numbered.hub
         if is_direct and numbered.before > self.received:
             # The sender's queue was discarded, so the missing messages will never come.
-            self.received, self._early = numbered.before, {}
+            self.received = numbered.before
+            self._early = {}
         for number, message in enumerate(numbered.messages, numbered.before + 1):
             self.owes_receipt = True
             if number > self.received and (is_direct or number <= self.received + EARLY_MAX):
@@ -117,7 +122,8 @@ class Detour:
 
     def open(self, letter: Letter) -> Numbered:
         """Decrypt a letter. Raises RefusedError if it is forged, or CodecError if malformed."""
-        nonce, ciphertext = letter.sealed[:NONCE_BYTES], letter.sealed[NONCE_BYTES:]
+        nonce = letter.sealed[:NONCE_BYTES]
+        ciphertext = letter.sealed[NONCE_BYTES:]
         try:
             return codec.decode(self._cipher.decrypt(nonce, ciphertext, letter.to), Numbered)
         except (InvalidTag, ValueError):

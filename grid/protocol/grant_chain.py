@@ -178,7 +178,8 @@ class GrantTable:
 
 def check_chain(links: Sequence[Link], leaders: Container[Leadership]) -> None:
     """Raise RefusedError unless the last grant's tasks and arguments come from one of `leaders`."""
-    grant, table = links[-1].grant, GrantTable()
+    grant = links[-1].grant
+    table = GrantTable()
     table.prove(links[-1].signer, links[:-1], lambda link, stage: link.is_from(leaders))
     if not all(table.covers(links[-1].signer, *work) for work in grant.works):
         raise RefusedError("the grant passes on tasks that its signer was not granted")

@@ -51,7 +51,8 @@ def prove(lineage: Lineage, job: bytes, spec: JobSpec, peer: bytes) -> Lineage:
     Raises RefusedError if there is no such prefix, and BadSignature or CodecError for a damaged
     entry.
     """
-    replicas, length = {first_leader(spec), *spec.replicas}, 0
+    replicas = {first_leader(spec), *spec.replicas}
+    length = 0
     for link in lineage:
         if peer in replicas:
             break

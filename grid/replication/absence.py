@@ -88,7 +88,8 @@ class DetachedMember:
         `newcomers` returns the peers that could take its place. If there are none, it is kept as a
         learner, because its copy of the log is the only other one.
         """
-        replica, raft = self._replica, self._replica.raft
+        replica = self._replica
+        raft = self._replica.raft
         # `progress` lists the members other than the leader, so one entry means a group of two.
         if len(raft.progress) != 1:
             return False

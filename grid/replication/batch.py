@@ -145,7 +145,8 @@ class Batch:
         `proposed`.
         """
         entries: list[tuple[bytes, int]] = []
-        waiting, packed_count = self._waiting, 0
+        waiting = self._waiting
+        packed_count = 0
         while next_events := waiting[packed_count : packed_count + BATCH_EVENTS]:
             count = max(1, bisect_right(list(accumulate(map(len, next_events))), BATCH_BYTES))
             packed_count += count

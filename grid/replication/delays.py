@@ -60,7 +60,8 @@ class Delays:
     def lengthen(self, grace_s: float, now_s: float) -> None:
         """Raise the grace period to `grace_s`, but not beyond `GRACE_S_MAX`."""
         if grace_s > self.grace_s(now_s):
-            self._peak_s, self._peak_at_s = min(grace_s, GRACE_S_MAX), now_s
+            self._peak_s = min(grace_s, GRACE_S_MAX)
+            self._peak_at_s = now_s
 
     def saw(self, delay_s: float, now_s: float) -> None:
         """Record that something took `delay_s` longer than it does on a calm grid."""

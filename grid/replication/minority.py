@@ -79,7 +79,8 @@ def has_regained(replica: Replica, groups: Groups, before: Collection[bytes]) ->
 
 def changed_notes(replica: Replica, joined: Collection[bytes]) -> list[JobEvent]:
     """Return the events that bring the log's notes up to date. Usually there are none."""
-    state, groups = replica.job_state, unmet(replica, joined)
+    state = replica.job_state
+    groups = unmet(replica, joined)
     notes = _missing_notes(replica, groups)
     lacked_majority = bool(_groups_in_note(state, UNMET))
     if (

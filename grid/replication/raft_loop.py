@@ -144,7 +144,8 @@ class RaftLoop:
 
         Raises CodecError if the message is malformed.
         """
-        raft, now_s = self.raft, self._clock()
+        raft = self.raft
+        now_s = self._clock()
         if data == STEPPED_DOWN:
             self.delays.excuse(sender)
             if sender == raft.leader and raft.grace_s:
@@ -213,7 +214,8 @@ class RaftLoop:
             await next_tick(HEARTBEAT_S)
             now_s = self._clock()
             if self._is_working(now_s) and now_s < raft.quorum_until_s():
-                raft.grace_s, self.heard_s = self.delays.grace_s(now_s), now_s
+                raft.grace_s = self.delays.grace_s(now_s)
+                self.heard_s = now_s
                 is_slow = now_s - self._round_began_s > SLOW_ROUND_S
                 for node, progress in raft.progress.items():
                     if is_slow or now_s - progress.contact_s > UNANSWERED_S:
@@ -334,7 +336,8 @@ class RaftLoop:
         if now_s + CLOCK_SLACK_S >= self._batch.due_s():
             effects += self._propose(now_s)
         if self.hears_leader():
-            self.led_term, self.was_led = self.raft.term, True
+            self.led_term = self.raft.term
+            self.was_led = True
             self.heard_s = (
                 now_s
                 if self.raft.role is Role.LEADER

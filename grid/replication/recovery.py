@@ -153,7 +153,8 @@ class QuorumRecovery:
         short to justify a branch. A steady replica objects when another peer claims to have taken
         over the job.
         """
-        replica, now_s = self._replica, self._clock()
+        replica = self._replica
+        now_s = self._clock()
         is_running = not replica.empty and replica.job_state.outcome is None
         return (
             is_running
@@ -209,7 +210,8 @@ class QuorumRecovery:
         A laptop often wakes before its network does, and opens a branch. That branch was not
         running when the job failed on the other machine, so it must not outlive the failure.
         """
-        replica, provisional = self._replica, self._replica.job_state.provisional
+        replica = self._replica
+        provisional = self._replica.job_state.provisional
         if replica.resumed_at is None or provisional is None or replica.closed.is_set():
             return
         old_voters = dict.fromkeys(PeerId(peer) for group in provisional.groups for peer in group)
@@ -228,7 +230,8 @@ class QuorumRecovery:
         The request goes to the peer that sent the announcement, and then to any other holder.
         Asking only the members in this replica's log would not do, because they may all be gone.
         """
-        replica, announcement = self._replica, self._knowledge.standing(self._replica.job)
+        replica = self._replica
+        announcement = self._knowledge.standing(self._replica.job)
         # `announcement` is ((branch, term, sequence number, has ended), leader, age).
         if announcement is None or not announcement[0][3]:
             return False
@@ -302,7 +305,8 @@ class QuorumRecovery:
         replica = self._replica
         raft_log = replica.raft.log
         provisional = replica.job_state.branched(awaited)
-        state, payloads = encode_state(replica.job_state, provisional), replica.uncommitted()
+        state = encode_state(replica.job_state, provisional)
+        payloads = replica.uncommitted()
         epoch, version = base(replica, self._knowledge)
         branch = replica.standing_branch.child(
             raft_log.last_term,
@@ -319,7 +323,8 @@ class QuorumRecovery:
             raft_log.last_index,
             raft_log.last_term,
         )
-        position, was_off = replica.position, self._awake_since_s >= replica.loop.heard_s
+        position = replica.position
+        was_off = self._awake_since_s >= replica.loop.heard_s
         if opened := await self._open(replica, branch, state, payloads, survivors):
             opened.is_cancelled = replica.is_cancelled
             opened.resumed_at = position if was_off else None

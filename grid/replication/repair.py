@@ -158,7 +158,8 @@ class GroupRepair:
         It is due if most of the old voters have joined, if the branch has waited long enough, or if
         the job is only going to be cancelled.
         """
-        replica, joined = self._replica, self._joined_voters()
+        replica = self._replica
+        joined = self._joined_voters()
         events = minority.changed_notes(replica, joined)
         provisional = replica.job_state.provisional
         if provisional is not None and (
@@ -192,7 +193,8 @@ class GroupRepair:
         For the same reason, nothing is changed while a member is disconnected but does not count as
         lost yet.
         """
-        replica, config = self._replica, self._replica.raft.log.config
+        replica = self._replica
+        config = self._replica.raft.log.config
         if not membership.is_settled(replica.raft):
             return
         if self._being_removed is not None and self._being_removed not in config.members:
@@ -292,15 +294,18 @@ class GroupRepair:
 
     def _can_add_required_voter(self) -> bool:
         """Return whether `_required_voter` can be asked to join now. Learners join one by one."""
-        required, learners = self._required_voter(), self._replica.raft.log.config.learners
+        required = self._required_voter()
+        learners = self._replica.raft.log.config.learners
         return not learners and required is not None and required in self._ranked_candidates()
 
     async def _add_learner(self) -> None:
         """Ask the best peer outside the group to join as a learner."""
-        replica, candidates = self._replica, self._ranked_candidates()
+        replica = self._replica
+        candidates = self._ranked_candidates()
         if not candidates:
             return
-        peer, info = candidates[0], replica.info
+        peer = candidates[0]
+        info = replica.info
         self._backoff_until_s[peer] = self._clock() + BACKOFF_S
         enlist = Enlist(info.signed, info.branch, info.blobs, replica.key, info.lineage)
         incarnation = await self._client.enlist(peer, enlist)
@@ -318,7 +323,8 @@ class GroupRepair:
 
     def _dissolve(self) -> None:
         """Take the next step in dissolving the group, after the job's outcome was applied here."""
-        now_s, replica = self._clock(), self._replica
+        now_s = self._clock()
+        replica = self._replica
         self._ended_s = self._ended_s if self._ended_s is not None else now_s
         if not replica.leads():
             if now_s - self._ended_s > ORPHAN_S:

@@ -418,7 +418,8 @@ class ReplicaManager:
 
     def needs_repair(self, spec: JobSpec, members: Collection[PeerId]) -> bool:
         """Return True if a leader would change a group with these members."""
-        client, revoked = self._client, self._admission.revoked()
+        client = self._client
+        revoked = self._admission.revoked()
         if first_leader(spec) in revoked or any(
             p in revoked or client.has_left(p) for p in members
         ):
@@ -526,7 +527,8 @@ class ReplicaManager:
         group = self.get(job) or self._dormant.get(job)
         if group is None or not self.absences.is_unheard(job):
             return False
-        client, revoked = self._client, self._admission.revoked()
+        client = self._client
+        revoked = self._admission.revoked()
         others = [peer for peer in group.members if peer != self.me and peer not in revoked]
         # There is nobody to wait for if the group has no other member, or if one is connected.
         if not others or any(client.features_of(peer) is not None for peer in others):

@@ -40,7 +40,8 @@ class Absences:
 
     def __init__(self, clock: Clock, jobs: Callable[[], Iterable[JobId]]) -> None:
         """`jobs` returns all jobs that have a replica here."""
-        self._clock, self._jobs = clock, jobs
+        self._clock = clock
+        self._jobs = jobs
         self._unheard: set[JobId] = set()
         self._checked_s = self._current_from_s = clock()
 

@@ -39,7 +39,8 @@ class Stickiness:
 
     def admits(self, mail: Receive, now_s: float) -> bool:
         """Return whether the message should be passed on to Raft."""
-        raft, message = self._raft, mail.message
+        raft = self._raft
+        message = mail.message
         claims_this_term = message.term == raft.term and isinstance(
             message, AppendEntries | InstallSnapshot
         )

@@ -212,7 +212,8 @@ class LoggedCheckpoints(Checkpoints):
             await trio.sleep(AGAIN_S)
 
     async def _checkpoint(self, message: wire.Checkpoint, body: bytes) -> None:
-        scheduler, recorder = self._scheduler, self._recorder
+        scheduler = self._scheduler
+        recorder = self._recorder
         next_stage = scheduler.ledger.next_stage
         await self._output.drain()
         if self._output.behind or max(self._replica.job_state.checkpoints, default=0) > self._loop:
@@ -220,7 +221,8 @@ class LoggedCheckpoints(Checkpoints):
             # user saw from that run depends on results in the log. Saving the checkpoint could
             # discard those results, so we skip it.
             return
-        sizes, store = self._copies.watched(), self._place.data.store
+        sizes = self._copies.watched()
+        store = self._place.data.store
         blobs = {
             blob: size
             for blob in message.blobs

@@ -57,7 +57,8 @@ class Delivery(Generic[T]):
                 entry = self._waiting.pop(self.next, None)
                 if entry is None:
                     return
-                lo, (hi, size, item) = self.next, entry
+                lo = self.next
+                (hi, size, item) = entry
                 self.next = hi
             elif self._queue:
                 lo, hi, size, item = self._queue.popleft()

@@ -430,7 +430,8 @@ class JobRun:
         self, files: Sequence[OutputFile], copies: CopyManager, replica: Replica
     ) -> None:
         """Wait until the outcome's files are on the disks of enough machines."""
-        kept, spread = self._execution.kept or KeptOutput(), self._execution.spread
+        kept = self._execution.kept or KeptOutput()
+        spread = self._execution.spread
         refs = (*(file.blob for file in files), *kept.contents)
         blobs = {ref.id: ref.size for ref in refs if ref.id not in spread}
         await _copy_files(blobs, copies, replica)
@@ -503,7 +504,8 @@ class JobRun:
 
     async def _run(self) -> Outcome:
         """Build the scheduler and the workspace, run the script, and return its outcome."""
-        spec, options = self.spec, self.spec.options
+        spec = self.spec
+        options = self.spec.options
         defaults = StageOptions(
             options.retries,
             options.task_timeout_s,
@@ -773,7 +775,9 @@ class JobRun:
             assert execution.tenancy is not None
             driver, pipes = await start_driver(place, spec.stdin)
             script = execution.script = Script(execution.tenancy, driver, pipes)
-        driver, recorder, driver_output = script.driver, self._recorder, execution.written
+        driver = script.driver
+        recorder = self._recorder
+        driver_output = execution.written
         assert recorder is not None
         assert driver_output is not None
         script.write_to(driver_output)
@@ -839,7 +843,9 @@ class JobRun:
 
     async def _keep_files(self, place: Workspace) -> KeptOutput:
         """Stop the script, store the files that it has left, and begin to spread the large ones."""
-        execution, recorder, store = self._execution, self._recorder, self._services.store
+        execution = self._execution
+        recorder = self._recorder
+        store = self._services.store
         if (script := execution.script) is None or recorder is None:
             return KeptOutput()
         script.driver.kill("ended")

@@ -276,9 +276,11 @@ class Ledger:
             )
         if task in stage.settled:
             return None
-        failure_counts, retries_max = stage.attempts, stage.options.retries
+        failure_counts = stage.attempts
+        retries_max = stage.options.retries
         if kind == wire.DIED:
-            failure_counts, retries_max = stage.lost, limits.RETRIES_LOST_MAX
+            failure_counts = stage.lost
+            retries_max = limits.RETRIES_LOST_MAX
         failure_counts[task] = failure_counts.get(task, 0) + 1
         if failure_counts[task] <= retries_max:
             return True
@@ -305,7 +307,8 @@ class Ledger:
             if stage.total is None:
                 stage.total = stage.declared
             hi = stage.declared
-        lo, hi = max(lo, 0), min(hi, stage.declared)
+        lo = max(lo, 0)
+        hi = min(hi, stage.declared)
         if lo >= hi:
             return []
         _forget_failures(stage, lo, hi)

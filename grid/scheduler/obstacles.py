@@ -122,7 +122,8 @@ class Machines:
     def why_taken(self, peers: Iterable[PeerId]) -> list[Reason]:
         """Return the reasons why these machines start no more of the job's tasks."""
         resting: dict[str, list[PeerId]] = {}
-        working, outdated = [], []
+        working = []
+        outdated = []
         for peer in dict.fromkeys(peers):
             occupancy = self.occupancies[peer]
             assert occupancy is not None, f"peer {short_id(peer)} has not reported its occupancy"

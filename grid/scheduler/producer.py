@@ -157,7 +157,8 @@ class Producer(StageOwner):
                 self._actors.hosts.serve(self.link, message)
             case wire.ActorCreate() if message.fn in self._functions:
                 # The job's GPUs are for its tasks. An actor would hold them until the job ends.
-                scheduler, function = self._scheduler, self._functions[message.fn]
+                scheduler = self._scheduler
+                function = self._functions[message.fn]
                 options = merged(
                     scheduler.defaults, message.options, nested=True, gpus_max=scheduler.gpus_max
                 )
@@ -249,7 +250,8 @@ class Producer(StageOwner):
             # The tasks' calls to actors belong to this place. A replay must not give their results
             # to an equal stage in another place, whose own calls would then never be made.
             function = function._replace(same=blake3(function.same + repr(place).encode()).digest())
-        index, submitted = None, message.kind == wire.CALLS
+        index = None
+        submitted = message.kind == wire.CALLS
         if self._replayer is not None:
             script_message = None if self._nested else message
             index = self._replayer.open(
@@ -338,7 +340,8 @@ class Producer(StageOwner):
         """Ask the process to stop sending pages for the stage if the pending work exceeds a limit.
         Ask it to resume once the work is below half of the limits.
         """
-        tasks, size = stage.unsettled, self._scheduler.argument_bytes
+        tasks = stage.unsettled
+        size = self._scheduler.argument_bytes
         is_over_limit = tasks > limits.TASKS_AHEAD_MAX or size > limits.ARGUMENT_BYTES_AHEAD_MAX
         if is_over_limit and stage.index not in self._throttled:
             self._throttled.add(stage.index)

@@ -475,7 +475,9 @@ class EventRecorder(Recorder):
         elapsed_us: int,
         stored: Stored | None = None,
     ) -> None:
-        index, size, compute_s = stage.index, payloads.size_of(body), elapsed_us / 1e6
+        index = stage.index
+        size = payloads.size_of(body)
+        compute_s = elapsed_us / 1e6
         blobs = self._take_blobs(index, lo, hi) if index in self._blobs else ()
         if blobs and not self._has_room_for(
             [blob for _, task_blobs in blobs for blob in task_blobs]
@@ -494,7 +496,8 @@ class EventRecorder(Recorder):
         saved_s = self._saved_s + COPY_S + size / COPY_BYTES_PER_S - compute_s
         is_cheap = stage.options.pure and saved_s > 0
         if is_cheap and self._cheap_bytes + size <= CHEAP_BYTES_MAX:
-            self._cheap_bytes, is_cheap = self._cheap_bytes + size, False
+            self._cheap_bytes = self._cheap_bytes + size
+            is_cheap = False
         if is_cheap:
             self._saved_s = min(saved_s, SAVED_S_MAX)
             self._append(event(None))
@@ -565,10 +568,8 @@ class EventRecorder(Recorder):
         return leaders
 
     def failed(self, stage: int, failure: wire.Failed, exception: bytes, peer: PeerId) -> None:
-        message, traceback = (
-            failure.message[: limits.TEXT_MAX],
-            failure.traceback[-limits.TEXT_MAX :],
-        )
+        message = failure.message[: limits.TEXT_MAX]
+        traceback = failure.traceback[-limits.TEXT_MAX :]
         index = failure.index
         files = [each for each in self._blobs.get(stage, {}).pop(index, ()) if each.is_file]
         failed = TaskFailed(
@@ -643,7 +644,9 @@ class EventRecorder(Recorder):
         Raises NotLeadingError if this peer has lost the leadership.
         """
         self.retirements += 1
-        self._blobs, self._blob_count, self._argument_bytes = {}, 0, 0
+        self._blobs = {}
+        self._blob_count = 0
+        self._argument_bytes = 0
         self._file_count = event.files
         await self.shorten(event)
 
@@ -729,7 +732,8 @@ class EventRecorder(Recorder):
 
     async def _copy(self) -> None:
         """Have the blobs of all queued events about actors copied, and release those events."""
-        count, uncopied = len(self._queue), [e for e in self._queue if isinstance(e, _Uncopied)]
+        count = len(self._queue)
+        uncopied = [e for e in self._queue if isinstance(e, _Uncopied)]
         if self.keep is not None:
             await self.keep({blob: size for item in uncopied for blob, size in item.blobs.items()})
         released_items = [self._queue.popleft() for _ in range(count)]

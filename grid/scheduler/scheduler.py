@@ -118,7 +118,8 @@ class Scheduler(Dispatcher):
         self.replayer = self.actors.replayer = replayer
         self._replay_holds = replayer.held
         # Compacted tasks are counted when the replay reaches them.
-        compacted, (first, done, failed) = replayer.record.compacted_counts, self.ledger.dropped
+        compacted = replayer.record.compacted_counts
+        (first, done, failed) = self.ledger.dropped
         first = first if self.ledger.has_retired else -1
         self.ledger.dropped = first, done - compacted.done, failed - compacted.failed
         for peer, count in compacted.tallies:

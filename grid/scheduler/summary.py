@@ -162,12 +162,14 @@ def _with_commands(stages: list[Stage], counts: CommandCounts | None) -> list[St
     task yet. There are two stages if a part of the job's one stage has been compacted.
     """
     if counts and stages and min(counts.failed, counts.done_max) >= 0:
-        failed, done = counts.failed, counts.done_max
+        failed = counts.failed
+        done = counts.done_max
         for stage in stages:
             failed_commands = min(failed, stage.done)
             stage.failed += failed_commands
             stage.done = min(done, stage.done - failed_commands)
-            failed, done = failed - failed_commands, done - stage.done
+            failed = failed - failed_commands
+            done = done - stage.done
         stages[-1].total += max(0, counts.total - sum(stage.total for stage in stages))
         stages[-1].open = False
     return stages
@@ -176,7 +178,8 @@ def _with_commands(stages: list[Stage], counts: CommandCounts | None) -> list[St
 def logged_progress(job_state: JobState) -> Description:
     """Return a description with only the stages and the peers, computed from a job's log."""
     # The compacted part of a stage is counted among the removed stages.
-    dropped, is_compacted = job_state.dropped, bool(job_state.compacted_history.volumes)
+    dropped = job_state.dropped
+    is_compacted = bool(job_state.compacted_history.volumes)
     stages = _dropped(dropped.first, dropped.done, dropped.failed, job_state.has_retired) + [
         Stage(
             index=index,

@@ -152,7 +152,8 @@ class TaskCheckpoints(Extension):
 
     def _take(self, peer: PeerId, request: TaskResume | TaskCheckpoint, post: Post) -> None:
         """Handle a request. If it can't be answered yet, it is ignored, and will come again."""
-        stage, task = request.stage, request.index
+        stage = request.stage
+        task = request.index
         if not self._scheduler.granted.allows(peer, stage, task, task + 1):
             return
         if isinstance(request, TaskResume):
@@ -164,7 +165,8 @@ class TaskCheckpoints(Extension):
 
     def _resume(self, peer: PeerId, request: TaskResume, post: Post) -> None:
         """Tell a task the digest for its key, and where its latest checkpoint is if it has one."""
-        scheduler, stage = self._scheduler, request.stage
+        scheduler = self._scheduler
+        stage = request.stage
         stored_stage = scheduler.runner.store.stages.get(stage)
         if stored_stage is None or stored_stage.segments.at(request.index) is None:
             # Either the task is settled, or a replayed script has not made this call again yet.
@@ -187,7 +189,8 @@ class TaskCheckpoints(Extension):
     def _call(self, request: TaskResume) -> bytes:
         """Return a digest of the task's function and arguments, which a replay doesn't change."""
         stage = self._scheduler.ledger.stage(request.stage)
-        function, stored_stage = stage.function, self._scheduler.runner.store.stages[request.stage]
+        function = stage.function
+        stored_stage = self._scheduler.runner.store.stages[request.stage]
         segment = stored_stage.segments.at(request.index)
         assert segment is not None, f"task {request.stage}:{request.index} has no segment"
         segment_data = stored_stage.held[segment.first]
@@ -212,7 +215,9 @@ class TaskCheckpoints(Extension):
 
     def _lineage(self, key: Key) -> Lineage | None:
         """Return the lineage of a task, or None if the script has made the call itself."""
-        ledger, path, (index, task) = self._scheduler.ledger, [], key[:2]
+        ledger = self._scheduler.ledger
+        path = []
+        (index, task) = key[:2]
         while index in ledger and (stage := ledger.stage(index)).parent is not None:
             path.append((stage.place, task))
             index, task = stage.parent
@@ -320,7 +325,9 @@ class TaskCheckpoints(Extension):
                 # Log that this attempt has begun before logging its checkpoint. A new leader could
                 # otherwise give the next attempt the same number (see `tasks/reruns.py`).
                 self._scheduler.reruns.sweep()
-            obsolete, entry.saved, entry.has_new_run = entry.saved, saved, False
+            obsolete = entry.saved
+            entry.saved = saved
+            entry.has_new_run = False
             entry.note = entry.note or self._free_note()
             self._scheduler.recorder.note(entry.note, codec.encode(saved))
             answer = TaskSaved(offer.job, offer.id, blob=saved.blob)
@@ -341,7 +348,8 @@ class TaskCheckpoints(Extension):
         for ref in refs:
             if ref in self._copies:
                 self._copies.add(ref, 0, copies=2, holders=())
-        blobs, sender = [saved.blob, *refs], PeerId(saved.peer)
+        blobs = [saved.blob, *refs]
+        sender = PeerId(saved.peer)
         with trio.move_on_after(SPARE_COPY_S):
             await self._copies.copied(blobs, sender)
             return ""
@@ -367,7 +375,8 @@ class TaskCheckpoints(Extension):
         """Return True if no run can need the checkpoint. That of a cancelled nested call stays
         until its root task is over, because a rerun of the parent may inherit it.
         """
-        saved, is_over = self._entries[key].saved, self._scheduler.is_over
+        saved = self._entries[key].saved
+        is_over = self._scheduler.is_over
         if saved is not None and saved.lineage is not None and self._is_orphan(key):
             return is_over(*saved.lineage.root)
         return is_over(key.stage, key.task)

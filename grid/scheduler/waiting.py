@@ -110,7 +110,8 @@ def explain(
         return [Reason("starting", f"the job is being set up on {here}")]
     hold_reason = why_held(lead, names)
     reasons = [Reason("held", hold_reason)] if hold_reason else []
-    helpers, runner = lead.helpers, lead.place.runner
+    helpers = lead.helpers
+    runner = lead.place.runner
     peer_reasons = [
         Reason("peer", f"{names([peer])} can't run the job: {why}")
         for peer, why in (list(helpers.reasons.items())[:PEERS_MAX] if helpers is not None else ())
@@ -158,7 +159,8 @@ def _unqueued_reasons(
         what = "waiting for the results of other tasks"
         yield _reason_with_count("dependent", reserved, f"is {what}", f"are {what}")
     if unchecked := sum(work.size for work in scheduler.gate.held()):
-        one, many = "is done and waits for its check", "are done and wait for their checks"
+        one = "is done and waits for its check"
+        many = "are done and wait for their checks"
         yield _reason_with_count("verifying", unchecked, one, many)
     if scheduler.gate.shortage:
         yield Reason("too-few-owners", scheduler.gate.shortage)
@@ -185,9 +187,11 @@ def _handed_out_reason(
         return _reason_with_count(
             "moving", tasks, "is on its way to a machine", "are on their way to a machine"
         )
-    code, where = "elsewhere", f"running or queued on {names_or_count(peers, names)}"
+    code = "elsewhere"
+    where = f"running or queued on {names_or_count(peers, names)}"
     if helpers is not None and all(map(helpers.has_no_room, peers)):
-        code, where = "queued", f"waiting for room on {names_or_count(peers, names)}"
+        code = "queued"
+        where = f"waiting for room on {names_or_count(peers, names)}"
     return _reason_with_count(code, tasks, f"is {where}", f"are {where}")
 
 
@@ -229,19 +233,21 @@ def _waits_for(
         suitable = machines.suitable(needs) if machines else []
         if machines is None or not suitable:
             return LACKS[lack], f"needs {what}", f"need {what}"
-        code, what = LACKS[lack], f"{what}: {machines.names(suitable, 'or')}"
+        code = LACKS[lack]
+        what = f"{what}: {machines.names(suitable, 'or')}"
     elif not slots.working:
         now = " at the moment" if slots.total else ""
-        code, what = "no-slot", f"another machine: {here} runs no tasks{now}"
+        code = "no-slot"
+        what = f"another machine: {here} runs no tasks{now}"
     elif is_too_long:
-        code, what = "no-slot", f"another machine: {here} leaves too soon to finish such a task"
+        code = "no-slot"
+        what = f"another machine: {here} leaves too soon to finish such a task"
     elif needs.gpus:
-        code, what = "no-free-slot", "a free core and GPU"
+        code = "no-free-slot"
+        what = "a free core and GPU"
     else:
-        code, what = (
-            "no-free-slot",
-            "a free core and memory" if needs.memory_bytes else "a free core",
-        )
+        code = "no-free-slot"
+        what = "a free core and memory" if needs.memory_bytes else "a free core"
     return code, f"is waiting for {what}", f"are waiting for {what}"
 
 

@@ -670,7 +670,8 @@ class CopyManager:
         A spread blob is not moved. It passes only if no copy of it is pending and all of its
         holders are replicas.
         """
-        plan, is_done = self._plan, self.has_all_inputs.is_set()
+        plan = self._plan
+        is_done = self.has_all_inputs.is_set()
         for blob in filter(plan.__contains__, blobs):
             if plan.is_spread(blob):
                 is_done &= not self.expected(blob) and {*self.holders(blob)} <= {*plan.replicas}
@@ -682,7 +683,8 @@ class CopyManager:
 
     def willing(self, peers: Iterable[PeerId], blobs: Iterable[bytes]) -> list[PeerId]:
         """Return `peers` without those that have refused one of `blobs`, as a full disk does."""
-        plan, now_s = self._plan, trio.current_time()
+        plan = self._plan
+        now_s = trio.current_time()
         blobs = [blob for blob in blobs if not plan.is_spread(blob)]
         return [
             peer

@@ -546,7 +546,8 @@ class CopyPlan:
 
         After a refusal the peer isn't asked for any blob for a while, so waiting is useless.
         """
-        blob, peer_state = self._blobs.get(name), self._peers.get(peer)
+        blob = self._blobs.get(name)
+        peer_state = self._peers.get(peer)
         if blob is None or peer in blob.holders:
             return False
         is_pausing = (

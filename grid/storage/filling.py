@@ -52,7 +52,9 @@ class Filler:
         running: Callable[[], Sequence[tuple[int, ...]]],
     ) -> None:
         self._table = table
-        self._data, self._folder, self._running = data, folder.resolve(), running
+        self._data = data
+        self._folder = folder.resolve()
+        self._running = running
         self._turns = trio.CapacityLimiter(FILLS_MAX)
         self._locks = weakref.WeakValueDictionary[int, trio.Lock]()
 
@@ -74,7 +76,8 @@ class Filler:
         return await self._fill(path.relative_to(self._folder), keeps_inode)
 
     async def _fill(self, path: Path, keeps_inode: bool) -> None:
-        inputs, exchange = self._data.inputs, self._data.exchange
+        inputs = self._data.inputs
+        exchange = self._data.exchange
         assert exchange is not None
         async with self._turns:
             if inputs is not None and path.parts[0] == inputs.folder.name:

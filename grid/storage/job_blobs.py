@@ -362,10 +362,8 @@ class JobData:
     def _room_for(self, size: int) -> Iterator[None]:
         """Reserve `size` bytes of the job's quota for a `with` block, or raise RefusedError."""
         if self.quota is not None:
-            stored_bytes, room = (
-                self._stored_bytes,
-                self.store.pins.room_bytes(self.owner, self.store.quota_bytes),
-            )
+            stored_bytes = self._stored_bytes
+            room = self.store.pins.room_bytes(self.owner, self.store.quota_bytes)
             allowed_bytes = min(self.quota.size or math.inf, stored_bytes + max(0, room))
             if stored_bytes + self._reserved_bytes + size > allowed_bytes:
                 self._exceeded_quota = True
@@ -498,7 +496,8 @@ class JobData:
         """
 
         async def make() -> Relay:
-            header, size = frames.encode(frame)[frames.PREFIX.size :], payloads.size_of(payload)
+            header = frames.encode(frame)[frames.PREFIX.size :]
+            size = payloads.size_of(payload)
             content = payloads.read(payload)
             payloads.release(payload)
             if size <= limits.SEGMENT_INLINE_BYTES:

@@ -57,7 +57,8 @@ class JobLog:
         self.length = path.stat().st_size if path.exists() else 0
         self._sidecar = path.with_name(path.name + ".missing")
         self._missing = self._load_missing()
-        self._writes, self._synced_writes = int(self.length > 0), 0
+        self._writes = int(self.length > 0)
+        self._synced_writes = 0
 
     def _load_missing(self) -> RangeSet:
         try:
@@ -259,7 +260,8 @@ class JobOutput:
     def finish(self, outcome: Outcome) -> None:
         """Record how the job has ended, and show any output that was withheld."""
         assert self.outcome is None, f"the job has already ended in state {self.state}"
-        self.outcome, self.held_from = outcome, None
+        self.outcome = outcome
+        self.held_from = None
         self.advance(Event.OUTCOME_STORED)
 
     def hold(self, held_from: tuple[int, int] | None) -> None:

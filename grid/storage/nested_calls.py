@@ -100,7 +100,8 @@ class Relays:
     async def _drain(self, key: _Child, waiting: deque[Relay]) -> None:
         """Deliver one task's frames in order. Stop if its queue is dropped during a download."""
         while waiting and self._waiting.get(key) is waiting:
-            message, path = waiting[0], None
+            message = waiting[0]
+            path = None
             try:
                 if message.blob:
                     path = await self._data.path(message.blob, message.size, [key[0]])

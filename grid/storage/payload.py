@@ -116,7 +116,8 @@ class SharedFile(SpoolFile):
             os.close(self._fd)
             # The path is cleared too, because it contains the descriptor's number, which may be
             # reused for another file.
-            self._fd, self.path = -1, ""
+            self._fd = -1
+            self.path = ""
 
 
 @dataclass(frozen=True, slots=True)

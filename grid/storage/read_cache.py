@@ -37,7 +37,8 @@ class ReadCache:
     def __init__(self, folder: Path, store: BlobStore, storage_bytes: int) -> None:
         self.limit_bytes = max(LIMIT_BYTES_MIN, int(LIMIT_SHARE * storage_bytes))
         self.used_bytes = 0
-        self._folder, self._store = folder, store
+        self._folder = folder
+        self._store = store
         self._sizes: OrderedDict[BlobId, int] = OrderedDict()
         for path in sorted(folder.glob("*"), key=lambda path: (path.stat().st_mtime_ns, path)):
             with suppress(ValueError):

@@ -46,7 +46,8 @@ def opened(base: Path | int, name: str, needed: int = stat.S_IRUSR | stat.S_IXUS
     folder = os.dup(base) if isinstance(base, int) else os.open(base, os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         for part in filter(None, name.split("/")):
-            outer, folder = folder, _enter(folder, part, needed)
+            outer = folder
+            folder = _enter(folder, part, needed)
             os.close(outer)
         yield folder
     finally:

@@ -67,7 +67,8 @@ class Acceptor:
         """
         remote = self.remotes.of(channel.peer)
         self.remotes.addresses.learn_from(channel)
-        dial, link = remote.dial, remote.link
+        dial = remote.dial
+        link = remote.link
         for_blobs = channel.hello.purpose == BLOBS
         own_dial_is_finishing = dial is not None and dial.authenticated
         own_dial_has_won = link is not None and link.channel.initiator and began <= link.began

@@ -140,7 +140,8 @@ class _Input:
             while missing > 0:
                 parts.append(await self._receive_some(max(RECEIVE_BYTES, missing), patience_s))
                 missing -= len(parts[-1])
-            self._data, self._at = b"".join(parts), 0
+            self._data = b"".join(parts)
+            self._at = 0
         self._at += size
         return memoryview(self._data)[self._at - size : self._at]
 
@@ -232,7 +233,8 @@ class SecureChannel:
                     f"but at most {RECORD_BYTES_MAX} are allowed"
                 )
             size = len(record) + TAG_BYTES
-            prefix, rest = rest[: _LENGTH.size], rest[_LENGTH.size :]
+            prefix = rest[: _LENGTH.size]
+            rest = rest[_LENGTH.size :]
             prefix[:] = _LENGTH.pack(size)
             self._encryptor.encrypt_into(prefix, record, rest[:size])
             rest = rest[size:]
@@ -288,7 +290,8 @@ class PlainChannel:
         self._input = accepted[0] if accepted else _Input(stream)
         self._first_message = accepted[1] if accepted else None
         self._preamble_is_due = accepted is None
-        self._preamble, self._tag = _preamble(), b"" if accepted else CODE_TAG
+        self._preamble = _preamble()
+        self._tag = b"" if accepted else CODE_TAG
 
     async def send(self, message: object) -> None:
         data = self._preamble + _framed(self._tag + codec.encode(message))
@@ -299,7 +302,8 @@ class PlainChannel:
 
     async def receive(self, kind: type[T], patience_s: float = HANDSHAKE_S) -> T:
         """Return the next message. Raises WrongGrid if the other side knows no short codes."""
-        data, self._first_message = self._first_message, None
+        data = self._first_message
+        self._first_message = None
         async with _closing_on_failure(self._stream):
             with _deadline(patience_s):
                 if self._preamble_is_due:

@@ -56,7 +56,8 @@ class Connections:
         """Return the bytes of messages and blobs since the start, including those relayed for
         others. The DHT's datagrams are not counted.
         """
-        own, relayed = self._traffic, self.paths.relay.relayed_bytes
+        own = self._traffic
+        relayed = self.paths.relay.relayed_bytes
         return Traffic(own.sent_bytes + relayed, own.received_bytes + relayed)
 
     def adopt(self, remote: Remote, channel: SecureChannel, first: bytes | None = None) -> None:
@@ -76,7 +77,8 @@ class Connections:
             first,
             kept=lambda: remote.kept,
         )
-        remote.link, remote.protocol = link, None
+        remote.link = link
+        remote.protocol = None
         remote.forget_failures()
         remote.unreported_links.append(link)
         self.counters["connections"] += 1

@@ -79,7 +79,8 @@ class Connector:
         """Stay connected to `peer`, and reconnect after any break, until `unkeep` is called."""
         self.remotes.addresses.learn(peer, addresses)
         remote = self.remotes.of(peer)
-        was_wanted, remote.wanted = remote.wanted, True
+        was_wanted = remote.wanted
+        remote.wanted = True
         if remote.link is not None and not was_wanted:
             remote.link.ping()
         self.dial_if_due(remote)
@@ -102,7 +103,8 @@ class Connector:
 
         If the peer is still not connected, record the reason and the time of the next attempt.
         """
-        why, protocol = "the attempt to connect did not finish", None
+        why = "the attempt to connect did not finish"
+        protocol = None
         self.counters["dials"] += 1
         try:
             with dial.scope:  # This scope is cancelled if the other peer's dial succeeds first.

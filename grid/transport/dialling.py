@@ -154,7 +154,8 @@ def likely_address(channel: SecureChannel) -> Address | None:
 
     If the peer connected to us, the guess is the host that we see, with the port that it names.
     """
-    path, advertised = channel.path, parse_address(channel.hello.address)
+    path = channel.path
+    advertised = parse_address(channel.hello.address)
     if path.way is Way.DIALLED:
         return path.address
     if advertised is None or path.way is Way.RELAYED:

@@ -51,10 +51,8 @@ class DuplicatePeers:
 
         Nothing happens if this process has merely connected to itself.
         """
-        mine, theirs = (
-            (self._credentials.started_s, self._credentials.signature),
-            (hello.started_s, hello.signature),
-        )
+        mine = (self._credentials.started_s, self._credentials.signature)
+        theirs = (hello.started_s, hello.signature)
         if mine < theirs:
             self.found[self._credentials.identity.id] = hello.address
         elif mine > theirs:

@@ -398,5 +398,6 @@ def _remote_error(payload: Buffer) -> RemoteError:
     try:
         code, text = codec.decode(payload, tuple[str, str])
     except codec.CodecError:
-        code, text = "garbled", "the peer's error can't be read"
+        code = "garbled"
+        text = "the peer's error can't be read"
     return RemoteError(code[:100], text[:1000])

@@ -142,7 +142,9 @@ class Mesh:
         def nursery() -> Supervisor:
             return self.running
 
-        remotes, dialler, counters = self._remotes, self._dialler, self.counters
+        remotes = self._remotes
+        dialler = self._dialler
+        counters = self.counters
         self._reception = Reception(
             self.credentials,
             self._service,
@@ -180,7 +182,8 @@ class Mesh:
 
     def _offer_methods(self) -> None:
         """Expose methods of the parts as the mesh's own, such as `mesh.connect`."""
-        remotes, connector = self._remotes, self._connector
+        remotes = self._remotes
+        connector = self._connector
         self.connected, self.neighbours = remotes.connected, remotes.neighbours
         self.hello, self.path, self.channels = remotes.hello, remotes.path, remotes.channels
         self.supports = remotes.supports

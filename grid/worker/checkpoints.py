@@ -94,7 +94,8 @@ class CheckpointCourier:
 
     def connect(self, data: JobData, send: Callable[[Request], None]) -> None:
         """Use `send` to reach the current leader, whose answers must be passed to `answer`."""
-        self._data, self._send = data, send
+        self._data = data
+        self._send = send
 
     def held(self) -> list[TaskRange]:
         """Return the tasks that have stopped, but must not run elsewhere yet."""

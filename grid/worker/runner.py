@@ -286,7 +286,9 @@ class TaskRunner:
         A task that waits for calls of its own keeps its GPUs, but not its slots or its memory. An
         actor keeps its memory too.
         """
-        cpus, memory_bytes, gpus = 0, 0, 0.0
+        cpus = 0
+        memory_bytes = 0
+        gpus = 0.0
         for worker in self.workers:
             if worker.bundles:
                 gpus += worker.kind.gpus
@@ -385,7 +387,8 @@ class TaskRunner:
         """
         if self.openings <= demand.promised + len(self.supervisor.reruns):
             return False
-        kind, supervisor = self._kind_for(demand.needs), self.supervisor
+        kind = self._kind_for(demand.needs)
+        supervisor = self.supervisor
         if worker := self._idle_worker(kind):
             if self._assign(worker, demand.needs):
                 demand.tasks = self._waiting().get(demand.needs, 0)
@@ -529,7 +532,8 @@ class TaskRunner:
                 break
             stage = self.store.stages[work.stage]
             for segment in stage.segments.overlapping(work.lo, work.hi):
-                start, end = max(work.lo, segment.first), min(work.hi, segment.end)
+                start = max(work.lo, segment.first)
+                end = min(work.hi, segment.end)
                 # All tasks of a bundle must share one segment and one attempt number (a count of
                 # retries), so the range is split further.
                 while start < end:
@@ -571,7 +575,8 @@ class TaskRunner:
         checks_late = stage.options.pure and not self.supervisor.was_tainted
         if not worker.bundles:
             worker.busy_since_s = bundle.began_s = trio.current_time()
-        threads, stores = self.slots.threads * cpus, self._stores_results()
+        threads = self.slots.threads * cpus
+        stores = self._stores_results()
         worker.run(bundle, stage, held, self.spool, cpus, threads, checks_late, stores)
         if work.hi - work.lo > 1 or len(worker.bundles) > 1:
             self.slots.batched.set()

@@ -176,12 +176,10 @@ class SegmentStore:
         # The bytes are still missing, so use the new blob and holders. The holders that were named
         # before may have left the grid.
         elif existing.body is None:
-            existing.body, existing.blob, existing.holders, existing.ready = (
-                body,
-                blob,
-                holders,
-                ready,
-            )
+            existing.body = body
+            existing.blob = blob
+            existing.holders = holders
+            existing.ready = ready
 
     def forget(self, stage: int, lo: int, hi: int) -> None:
         """Release the segments that lie entirely within the tasks [lo, hi)."""

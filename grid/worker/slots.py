@@ -212,7 +212,8 @@ class Slots:
 
     def request(self, job: bytes, epoch: int, slots: int, known_stages: Ranges = ()) -> Steal:
         """Return the request with which this machine asks another for tasks to fill `slots`."""
-        reserved, free_bytes = self.reservations.held_by(job), self._free_memory_bytes()
+        reserved = self.reservations.held_by(job)
+        free_bytes = self._free_memory_bytes()
         return Steal(
             job,
             epoch,
@@ -254,7 +255,9 @@ class Slots:
     def resize(self, total: int, memory_bytes: int) -> None:
         """Change the slots and the memory, and start the tasks that fit. No running task ends."""
         self._is_shrinking |= total < self.total
-        self.total, self.memory_bytes, self.was_resized = total, memory_bytes, True
+        self.total = total
+        self.memory_bytes = memory_bytes
+        self.was_resized = True
         self.fill()
 
     def fill(self) -> None:
@@ -280,10 +283,13 @@ class Slots:
            If it is not ready, promise it the resources.
         3. If only one demand still waits, let its job's workers queue ahead.
         """
-        self._promised, self._is_holding_back = {}, False
+        self._promised = {}
+        self._is_holding_back = False
         queued: _Queued = {}
         in_use: dict[Party, Resources] = {}
-        free_slots, free_bytes, now_s = self.total, self.memory_bytes, trio.current_time()
+        free_slots = self.total
+        free_bytes = self.memory_bytes
+        now_s = trio.current_time()
         for runner in self.runners:
             if self.rests_because:
                 _guarded(runner, runner.end_workers, not self._lets_tasks_finish)
@@ -292,7 +298,8 @@ class Slots:
             in_use[runner.party] = (
                 in_use[runner.party].plus(used) if runner.party in in_use else used
             )
-            free_slots, free_bytes = free_slots - used.cpus, free_bytes - used.memory_bytes
+            free_slots = free_slots - used.cpus
+            free_bytes = free_bytes - used.memory_bytes
             for each_demand in () if self.draining else runner.demands():
                 queued[each_demand] = runner
         if self.reservations.by_job:
@@ -332,8 +339,10 @@ class Slots:
             else:
                 waiting.remove(demand)
                 continue
-            party, cpus = demand.party, min(demand.needs.cpus, self.total)
-            free_slots, free_bytes = free_slots - cpus, free_bytes - demand.needs.memory_bytes
+            party = demand.party
+            cpus = min(demand.needs.cpus, self.total)
+            free_slots = free_slots - cpus
+            free_bytes = free_bytes - demand.needs.memory_bytes
             if demand.promised > promised_before:
                 self._promised[party] = self._promised.get(party, 0) + cpus
             for name, turns in self._turns.items():
@@ -388,7 +397,8 @@ class Slots:
 
     def _advance(self, now_s: float, in_use: dict[Party, Resources], waiting: list[Demand]) -> None:
         """Bring the orders of turns up to date."""
-        elapsed_s, self._turns_updated_s = now_s - self._turns_updated_s, now_s
+        elapsed_s = now_s - self._turns_updated_s
+        self._turns_updated_s = now_s
         parties = {party for party, used in in_use.items() if used.cpus or used.gpus}
         is_alone = len(waiting) <= 1 and len(parties | {demand.party for demand in waiting}) <= 1
         if is_alone and not (self._turns and self._turns["cpus"].has_rivals):

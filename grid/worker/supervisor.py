@@ -358,7 +358,8 @@ class WorkerSupervisor:
 
     def _cut(self, worker: WorkerHandle, bundle: Bundle, first: int) -> None:
         """Move the unreported tasks from `first` on out of a bundle, and into the queue."""
-        lo, hi = max(first, bundle.at), bundle.hi
+        lo = max(first, bundle.at)
+        hi = bundle.hi
         bundle.hi = min(lo, hi)
         if bundle.at == bundle.hi:
             worker.close(bundle)
@@ -380,7 +381,8 @@ class WorkerSupervisor:
         # A worker with nested calls is killed when the leader changes. One that has merely asked
         # for a feature has its answer by now, and doesn't depend on the leader any more.
         if worker.only_asked and report.final:
-            worker.only_asked, worker.has_nested_calls = [], False
+            worker.only_asked = []
+            worker.has_nested_calls = False
             self._runner.scheduler.relay_closed(worker)
         if report.final:
             worker.close(bundle)

@@ -88,7 +88,8 @@ class Throttle:
 
     def update(self) -> None:
         """Bring `tasks` and the peaks up to date with the workers' measured memory."""
-        previous_tasks, self.tasks = self.tasks, {}
+        previous_tasks = self.tasks
+        self.tasks = {}
         for worker, index in self._running().items():
             if worker.gone:
                 continue

@@ -91,7 +91,8 @@ class WorkerTracer:
 
     def slow(self, worker: WorkerHandle, message: wire.Slow) -> None:
         """Take a worker's description of a single task."""
-        bundle, state = worker.bundles.get(message.bundle), self._seen[worker]
+        bundle = worker.bundles.get(message.bundle)
+        state = self._seen[worker]
         if bundle is None or not bundle.at <= message.index < bundle.hi:
             return
         task = self._task(state, bundle, message.index, message.elapsed_us)
@@ -114,19 +115,24 @@ class WorkerTracer:
         self, worker: WorkerHandle, bundle: Bundle, first: int, report: wire.Done | wire.Failed
     ) -> None:
         """Record the tasks from `first` to `bundle.at`, which have succeeded or failed."""
-        state, lane, now_us = self._seen[worker], self.lane, self.lane.now_us()
-        elapsed_us, end = _clamp(report.elapsed_us), bundle.at
+        state = self._seen[worker]
+        lane = self.lane
+        now_us = self.lane.now_us()
+        elapsed_us = _clamp(report.elapsed_us)
+        end = bundle.at
         peak_bytes = max(state.peak_bytes, state.last_bytes, _clamp(report.peak_bytes))
         span = Span(trace.TASKS, state.row % ROWS_MAX, now_us - elapsed_us, now_us, elapsed_us)
         span.count, span.size, span.cpu_us = end - first, peak_bytes, _clamp(report.cpu_us)
         span.wait_us = _clamp(int((time.monotonic() - bundle.arrived_s) * 1e6) - elapsed_us)
         span.function = lane.function(self._store.stages[bundle.stage].name)
-        span.stage, span.first = bundle.stage, first
+        span.stage = bundle.stage
+        span.first = first
         if isinstance(report, wire.Failed):
             task = state.ended.pop(first, None) or self._task(state, bundle, first, elapsed_us)
             task.state, task.error, task.peak_bytes = trace.RAISED, headline(report), peak_bytes
             lane.add_task(task)
-            state.current, span.failed = None, 1
+            state.current = None
+            span.failed = 1
         for index in [index for index in state.ended if index < end] if state.ended else ():
             task = state.ended.pop(index)
             task.state = trace.FAILED if task.error else trace.DONE
@@ -168,8 +174,10 @@ class WorkerTracer:
             state.last_bytes = worker.child.used_bytes
             state.peak_bytes = max(state.peak_bytes, state.last_bytes)
             if task is not None and state.last_bytes > size:
-                largest, size = task, state.last_bytes
-        since_us, now_us = self._measured_us, self.lane.now_us()
+                largest = task
+                size = state.last_bytes
+        since_us = self._measured_us
+        now_us = self.lane.now_us()
         self._measured_us = now_us
         if largest is not None:
             span = Span(trace.MEMORY, 0, since_us or now_us, now_us, size=size)

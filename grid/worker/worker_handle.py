@@ -217,7 +217,8 @@ class WorkerHandle:
         bundle's arguments. Each task takes `cpus` slots and may start `threads` threads.
         `checks_late` and `stores_results` are passed on in `wire.Run`, which explains them.
         """
-        function, options = stage.function, stage.options
+        function = stage.function
+        options = stage.options
         if not self.bundles:
             self.cpus = cpus
             if self.memory_bytes != options.memory_bytes:
@@ -368,11 +369,14 @@ class WorkerHandle:
             return wire.Failed(
                 bundle.number, index, wire.TIMEOUT, "", message, stack, 0, final=False
             )
-        status, why = self.child.status, self.child.why
+        status = self.child.status
+        why = self.child.why
         cause = why or (
             f"signal {-status}" if status is not None and status < 0 else f"exit status {status}"
         )
-        kind, message = wire.DIED, f"the worker process died while it ran the task ({cause})"
+        kind = wire.DIED
+        message = f"the worker process died while it ran the task ({cause})"
         if why == "memory":
-            kind, message = wire.MEMORY, f"{OUT_OF_MEMORY}: {self.child.explain_memory()}"
+            kind = wire.MEMORY
+            message = f"{OUT_OF_MEMORY}: {self.child.explain_memory()}"
         return wire.Failed(bundle.number, index, kind, "", message, "", 0, final=False)

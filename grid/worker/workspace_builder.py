@@ -186,9 +186,13 @@ class _Builder:
         spare: ForkServer | None,
     ) -> None:
         """Create the workspace's folder, and connect the job's `data` to it."""
-        self._job, self._spec, self._services, self._data = job, spec, services, data
+        self._job = job
+        self._spec = spec
+        self._services = services
+        self._data = data
         self._kind = kind_of(spec)
-        self._sandbox_spec, self._spare = sandbox_spec, spare
+        self._sandbox_spec = sandbox_spec
+        self._spare = spare
         self._processes: JobProcesses | None = None
         self._runner: TaskRunner | None = None
         self._links: HardLinks | None = None
@@ -210,7 +214,9 @@ class _Builder:
 
     async def place_files(self, leads: bool, inherited: Inherited | None) -> None:
         """Unpack the job's code, and place its input files where the script expects them."""
-        spec, services, data = self._spec, self._services, self._data
+        spec = self._spec
+        services = self._services
+        data = self._data
         # Models get links even without a sandbox. ONNX Runtime requires the real files of a model
         # to share a folder, as they do in Hugging Face's own cache.
         if self._sandbox_spec is not None or self._models is not None:
@@ -228,7 +234,9 @@ class _Builder:
         """Put the input files among the code, as stubs if they are large and that is possible."""
         from grid.storage.blobs.inputs import InputTree
 
-        spec, services, data = self._spec, self._services, self._data
+        spec = self._spec
+        services = self._services
+        data = self._data
         # Without stubs, the job's processes make hard links to large inputs. Those can't cross the
         # sandbox's mounts, and must not lead to a blob, since the job can write to them.
         is_writable = self._sandbox_spec is not None and self.stubs is None
@@ -268,8 +276,11 @@ class _Builder:
         self, epoch: int, caller: Caller | None, variables: _Variables, decrypted: _Variables
     ) -> wire.Setup:
         """Return the first message to each of the job's processes."""
-        spec, services, data = self._spec, self._services, self._data
-        copy_bytes, slots = self._copy_bytes(), max(services.slots.total, 1)
+        spec = self._spec
+        services = self._services
+        data = self._data
+        copy_bytes = self._copy_bytes()
+        slots = max(services.slots.total, 1)
         if caller is not None:
             script = caller.script
         elif spec.in_place and os.path.isabs(spec.script):
@@ -336,7 +347,8 @@ class _Builder:
 
     async def start_processes(self, setup: wire.Setup, environment: Environment) -> JobProcesses:
         """Start the job's fork server, and check that the program of its commands exists."""
-        services, all_see_gpus = self._services, self._all_see_gpus
+        services = self._services
+        all_see_gpus = self._all_see_gpus
 
         # The callback must not refer to `self`. It outlives the job, and would keep the job's data
         # in memory.
@@ -361,7 +373,9 @@ class _Builder:
         self, processes: JobProcesses, scheduler: SchedulerLink, nursery: trio.Nursery
     ) -> TaskRunner:
         """Serve the requests of the job's processes, and let the job compete for slots."""
-        spec, services, data = self._spec, self._services, self._data
+        spec = self._spec
+        services = self._services
+        data = self._data
         if services.files is not None:
             data.files = partial(services.files, self._job, self.spool.exchange)
             if self._links is not None:
@@ -413,7 +427,8 @@ class _Builder:
 
     async def aclose(self) -> None:
         """Kill the job's processes and delete its folder, even if the caller is cancelled."""
-        runner, slots = self._runner, self._services.slots
+        runner = self._runner
+        slots = self._services.slots
         if runner is not None:
             runner.closed = True
             runner.tracer.close()

@@ -254,7 +254,8 @@ def _show(offer: Offer, before: JoinOptions, options: JoinOptions) -> None:
     }
     values |= {name: SETTINGS[name].show(value) for name, value in offer.settings.items()}
     console.lines([[(f"{name:15}", "dim"), (clean(text), "")] for name, text in values.items()])
-    old, new = _comparable(before), _comparable(options)
+    old = _comparable(before)
+    new = _comparable(options)
     if changed := [name for name in new if new[name] != old[name]]:
         console.say(f"Changed: {', '.join(changed)}", "green")
     if not offer.running:

@@ -34,7 +34,8 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
     explain_answer = client.call("explain", job=job)
     findings, remarks, tasks = findings_of(client, job)
     show_answer = client.call("show", job=job, reach=True)
-    description, explanation = typed(Description, show_answer), typed(Explanation, explain_answer)
+    description = typed(Description, show_answer)
+    explanation = typed(Explanation, explain_answer)
     lines = state_lines(client, description, explanation, tasks)
     if advice := upgrade_line(explanation.updates or ()):
         lines.append([(advice, "yellow")])

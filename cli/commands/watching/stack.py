@@ -67,7 +67,8 @@ def _notes(job: str, answer: Stacked, found: Stacks, attached: list[str]) -> Ite
     `found` has the stacks that arrived. `attached` names the machine, if any, on which the script
     is the user's own process (`grid.connect()`).
     """
-    state, missing = answer.state, answer.missing
+    state = answer.state
+    missing = answer.missing
     if state in FINAL:
         yield f"job {job} has ended ({state}), so nothing of it runs. See: grid show {job}"
         return

@@ -41,7 +41,8 @@ def ui(
     with client:
         # A peer that is too old for the page is reported here, and not in the browser.
         client.call("pulse")
-    api, listener = Api(home.path), server.listen(port)
+    api = Api(home.path)
+    listener = server.listen(port)
     port = listener.getsockname()[1]
 
     def new_link() -> str:

@@ -88,7 +88,8 @@ class ActorCalls(open_stages.Stage):
 
     def call(self, actor: bytes, digest: bytes, arguments: wire.Parcel) -> ActorFuture:
         """Send or buffer a call, and return its future. Raises GridError if the session failed."""
-        session, future = self._session, ActorFuture(self._session, self)
+        session = self._session
+        future = ActorFuture(self._session, self)
         future.size = len(arguments.data) + wire.ACTOR_ITEM_BYTES * (1 + len(arguments.blobs))
         future.size += parcels.stored_bytes(arguments) // STORED_DIVISOR
         if self._sent_bytes - self._answered_bytes > UNANSWERED_BYTES_MAX:
@@ -137,9 +138,11 @@ class ActorCalls(open_stages.Stage):
         """
         if not self._ahead or actor != self._actor:
             return None
-        digest, session = parcels.scalar_digest(actor, args), self._session
+        digest = parcels.scalar_digest(actor, args)
+        session = self._session
         with self._lock:
-            position, batch = session.caller.calls, self._batch
+            position = session.caller.calls
+            batch = self._batch
             recorded_digest, answer = self._ahead.get(position, _UNKNOWN)
             # Line by line, `call` must take over if: the call differs from the record; it can't
             # join the open batch; it must send that batch; its answer is more than a plain value;
@@ -172,13 +175,17 @@ class ActorCalls(open_stages.Stage):
         if not self._batch:
             return
         with self._lock:
-            batch, self._batch, self._batch_bytes = tuple(self._batch), [], 0
-            first, self._first = self._first, self._first + len(batch)
+            batch = tuple(self._batch)
+            self._batch = []
+            self._batch_bytes = 0
+            first = self._first
+            self._first = self._first + len(batch)
             self._flushed_at = time.monotonic()
             # If sending fails, the session sets the error on the futures.
             with contextlib.suppress(GridError):
                 if batch:
-                    caller, droppable_range = self._session.begin_call(), self._spare(first)
+                    caller = self._session.begin_call()
+                    droppable_range = self._spare(first)
                     self._session.send(
                         wire.ActorCalls(caller, self._actor, first, batch, droppable_range)
                     )

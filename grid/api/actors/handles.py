@@ -70,7 +70,8 @@ class Method:
 
     def __init__(self, actor: Actor, name: str) -> None:
         self._actor = actor
-        self.__name__, self.__qualname__ = name, f"{actor._name}.{name}"
+        self.__name__ = name
+        self.__qualname__ = f"{actor._name}.{name}"
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Call the method, and return the future of its answer."""
@@ -104,7 +105,9 @@ def create(
         )
     if options.task_timeout_s is not None:
         raise ValueError("an actor has no task_timeout: use future.result(timeout) for its calls")
-    session, name, methods = current(), function_name(factory), _methods_of(factory)
+    session = current()
+    name = function_name(factory)
+    methods = _methods_of(factory)
     try:
         digest, parcel = parcels.pack_call(name.encode(), "", args, kwargs)
     except parcels.DependencyError as failure:
@@ -123,7 +126,8 @@ def create(
     calls = calls_of(session)
     calls.flush()
     session.enlist(calls)
-    caller, position = session.begin_call(), session.caller.next_call()
+    caller = session.begin_call()
+    position = session.caller.next_call()
     blobs = (*definition.blobs, *parcel.blobs)
     reply = session.requests.ask(
         lambda number: wire.ActorCreate(

@@ -71,7 +71,8 @@ def pack_call(actor: bytes, method: str, args: Args, kwargs: Kwargs) -> tuple[by
     This waits for the futures among the arguments, and raises DependencyError if one fails. The
     caller waits, and not the call, because the caller's later calls must not overtake this one.
     """
-    table, args = ClassTable(), (*args, method)
+    table = ClassTable()
+    args = (*args, method)
     item = pickle_call(args, kwargs, table)
     digest = hashlib.blake2b(actor, digest_size=DIGEST_BYTES)
     if isinstance(item, Pickled):
@@ -158,7 +159,8 @@ def _wrap(item: bytes | Pickled, table: ClassTable, inline_bytes_max: int) -> wi
 def stored(parts: list[wire.Buffer], size: int, blobs: dict[bytes, int]) -> wire.Parcel:
     """Store a segment that refers to `blobs`, and return a parcel that names it."""
     # The leader deletes the blob by its hash when it is obsolete, so no other may have its bytes.
-    parts, size = [*parts, os.urandom(16)], size + 16
+    parts = [*parts, os.urandom(16)]
+    size = size + 16
     name = requests.current().put(parts, size)
     return wire.Parcel(STORED, ((bytes.fromhex(name), size), *blobs.items()))
 

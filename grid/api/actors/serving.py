@@ -219,8 +219,10 @@ class _Server(open_stages.Stage):
         During a rebuild, `recorded` is the call's earlier answer. If the new one agrees, return
         `_REPLAYED`. Otherwise tell the leader, which fails the job, and never return.
         """
-        unpickle, method = parcels.unpack_call(arguments), "a method"
-        value, error = None, None
+        unpickle = parcels.unpack_call(arguments)
+        method = "a method"
+        value = None
+        error = None
         try:
             method, args, kwargs = unpickle()
             value = self._as_caller(self._number, getattr(self._object, method), args, kwargs)
@@ -267,7 +269,9 @@ class _Server(open_stages.Stage):
         with self._sending:
             if self._answers:
                 interruptions.exit_if_interrupted(self._session)
-                answers, self._answers, self._answer_bytes = tuple(self._answers), [], 0
+                answers = tuple(self._answers)
+                self._answers = []
+                self._answer_bytes = 0
                 self._session.send(wire.ActorDone(answers))
 
     def _save(self) -> None:
@@ -276,7 +280,8 @@ class _Server(open_stages.Stage):
         The first snapshot is unpickled as a test. After one failure, no further snapshot is tried.
         """
         self.flush()
-        began_s, snapshot = time.monotonic(), None
+        began_s = time.monotonic()
+        snapshot = None
         try:
             if self._can_save:
                 snapshot = parcels.pack(
@@ -286,7 +291,8 @@ class _Server(open_stages.Stage):
                     parcels.load(parcels.fetch(snapshot))
                     self._was_restored = True
         except Exception:
-            snapshot, self._can_save = None, False
+            snapshot = None
+            self._can_save = False
         self._session.send(wire.ActorSnapshot(snapshot))
         self._stored_bytes = 0
         self._snapshot_bytes = parcels.stored_bytes(snapshot) if snapshot is not None else 0
@@ -334,7 +340,8 @@ def _with_text(answer: wire.Parcel, printed: bytes, inline_bytes_max: int) -> wi
     blobs = answer.blobs
     if len(printed) > inline_bytes_max or printed == parcels.STORED:
         blob = bytes.fromhex(current().requests.put([printed], len(printed)))
-        blobs, printed = (*blobs, (blob, len(printed))), parcels.STORED
+        blobs = (*blobs, (blob, len(printed)))
+        printed = parcels.STORED
     return wire.Parcel(answer.data, blobs, answer.error, printed)
 
 

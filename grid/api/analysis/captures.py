@@ -83,7 +83,8 @@ class Captures:
         except Exception:
             # What can't be inspected counts as changed. If it can't be pickled either, sending it
             # raises an error that names the offending part.
-            self._is_unknown, self.closed = True, False
+            self._is_unknown = True
+            self.closed = False
 
     def _record(self, thing: Any) -> None:
         pickler = CloudPickler(io.BytesIO())
@@ -224,7 +225,8 @@ class Captures:
 
     def _is_warning_due(self, size: int) -> bool:
         """Count the bytes of one comparison. Return True once, when they exceed the limit."""
-        old_total, self._compared = self._compared, self._compared + size
+        old_total = self._compared
+        self._compared = self._compared + size
         return old_total <= COMPARED_BYTES_WARN < self._compared
 
     def _warn(self) -> None:

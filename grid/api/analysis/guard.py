@@ -270,7 +270,8 @@ class Guard:
 
 def _of_variable(get: Callable[[], Any], view: View) -> _Check:
     """Return a check that warns if the value of `get()` changes in the parts that `view` covers."""
-    changed, first = view.watch(get), get()
+    changed = view.watch(get)
+    first = get()
     if is_iterator(first):
         # A task is allowed to replace the script's iterator with a new one of its own.
         return _Check(lambda: get() is first and changed(), _ADVANCED)

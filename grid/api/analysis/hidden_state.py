@@ -182,7 +182,8 @@ def _repeats(source: Any) -> list[Any]:
         return gc.get_referents(source)
     if type(source) is not types.GeneratorType or source.gi_frame is None:
         return []
-    frame, code = source.gi_frame, source.gi_code
+    frame = source.gi_frame
+    code = source.gi_code
     values = [*map(frame.f_globals.get, code.co_names), *map(frame.f_locals.get, code.co_freevars)]
     # A generator expression usually takes another item of a collection in each round.
     return [value for value in values if not isinstance(value, list | tuple | dict)]

@@ -67,7 +67,9 @@ def parts_of(value: Any, attributes: bool = True, libraries: bool = False) -> li
     The search looks behind built-in iterators without advancing them. If `attributes` is true, it
     enters the script's own objects, and if `libraries` is true, those of libraries.
     """
-    parts_by_id, pending, limit = {}, [value], SEARCHED_MAX
+    parts_by_id = {}
+    pending = [value]
+    limit = SEARCHED_MAX
     for part in pending:
         kind: Any = type(part)
         if kind in SCALARS or id(part) in parts_by_id:

@@ -98,7 +98,8 @@ def plan(
     for value, ways in read_later().values:
         for thing in objects_in(value, attributes=False):
             ways_by_object.setdefault(id(thing), set()).update(of_objects(value, ways))
-    variables, arguments = {}, _Ways()
+    variables = {}
+    arguments = _Ways()
     for name, things in objects_by_variable.items():
         # `Uses` appends apostrophes to tell apart attributes of the same name.
         ways = ways_by_name.get(name.rstrip("'"), set()) - {ATTRIBUTE, CALLED}

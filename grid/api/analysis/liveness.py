@@ -187,7 +187,8 @@ def _user_frames() -> Iterator[_Frame]:
                     and comprehension[0] == code.co_filename
                     and (first_line or 0, 0) < comprehension[1] <= position
                 ):
-                    position, variables = comprehension[1], variables | comprehension[2]
+                    position = comprehension[1]
+                    variables = variables | comprehension[2]
                 comprehension = (
                     (code.co_filename, position, variables)
                     if code.co_name in _COMPREHENSIONS
@@ -234,7 +235,9 @@ def _names_read(
     for key, scope in scopes:
         if key not in tasks and key not in dict(active):
             unvisited_scopes[scope.name].append(scope)
-    found, pending, overwritten = _Found({}, {}, {}, {}), [*known], set()
+    found = _Found({}, {}, {}, {})
+    pending = [*known]
+    overwritten = set()
     for key, position in active:
         for scope in (scope for other, scope in scopes if other == key and key not in tasks):
             # This is the innermost function, the only one that is known to continue next.
@@ -296,7 +299,9 @@ class _Scope:
         self._branches: list[tuple[Span, Span]] = []
         """Each block that may not run, with the alternative that excludes it."""
         self.inner: list[ast.AST] = []
-        reads, local_names, outer_names = [], set(), set()
+        reads = []
+        local_names = set()
+        outer_names = set()
         pending = list(ast.iter_child_nodes(node))
         for part in pending:
             if isinstance(part, _SCOPES):
@@ -310,7 +315,8 @@ class _Scope:
                 case ast.Name(name, ast.Store()) | ast.arg(name) if is_function:
                     local_names.add(name)
             if name := _name_of(part):
-                position, access_paths = _takes_effect(part, paths), paths.of(part)
+                position = _takes_effect(part, paths)
+                access_paths = paths.of(part)
                 if isinstance(part, ast.Name) and access_paths == {(STORED,)}:
                     self._bindings.append((name, position, end_of(part)))
                 else:

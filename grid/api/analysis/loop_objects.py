@@ -102,7 +102,8 @@ class Walker:
     def walk(self, value: Any, enters: Callable[[Any], bool]) -> _Walked:
         """Return `value` and its parts, each with its contents, or with None if not entered."""
         parts: _Walked = []
-        pending, seen_ids = [value], {id(value)}
+        pending = [value]
+        seen_ids = {id(value)}
         for part in pending:
             contents = self._contents(part) if enters(part) and len(seen_ids) < PARTS_MAX else None
             parts.append((part, contents))
@@ -239,7 +240,8 @@ class Watch:
             for part in libraries[:LIBRARY_OBJECTS_MAX]
             if id(part) not in self._restored
         ]
-        first_summaries, first_checksums = self._sampled(value), self._whole(value)
+        first_summaries = self._sampled(value)
+        first_checksums = self._whole(value)
         self._comparisons = [
             _Budgeted(lambda value: self._sampled(value) != first_summaries),
             _Budgeted(lambda value: any(original.changed() for original in originals)),

@@ -201,7 +201,8 @@ class _Scope:
     def __init__(self, frame: FrameType, source: LoopSource, is_stream: bool) -> None:
         self._code = code = frame.f_code
         self._globals = frame.f_globals
-        self._source, self._is_stream = source, is_stream
+        self._source = source
+        self._is_stream = is_stream
         self.local = dict(frame.f_locals) if code.co_flags & OPTIMIZED else {}
         self._walker = Walker(code)
         self._found: dict[tuple[int, str], _Variable] = {}
@@ -247,7 +248,9 @@ class _Scope:
         members += filter(_is_parameter, walker.parts(members))
         # Search each variable for members, without descending into the state itself. A variable
         # that is itself a member counts only if the loop uses it.
-        member_keys, boundary_keys, referrers = keys_of(members), keys_of(members + in_place), {}
+        member_keys = keys_of(members)
+        boundary_keys = keys_of(members + in_place)
+        referrers = {}
         for place, variable in self._found.items():
             value = variable.value(self.local)
             if place in loop_places or not is_among(value, member_keys):
@@ -404,7 +407,8 @@ class _Scope:
     def _behind(self, part: Any) -> Iterator[_Variable]:
         """Yield the variables of the script that a function, module, class or instance can use."""
         if is_own_function(part):
-            code, namespace = part.__code__, part.__globals__
+            code = part.__code__
+            namespace = part.__globals__
             self._words.update(mentioned([code]))
             for name in cloudpickle._extract_code_globals(code):
                 yield _Variable(name, namespace, name)

@@ -276,11 +276,10 @@ def _read_later(
     for value, paths in later().roots:
         for path in paths:
             _follow(value, path, paths_by_id, DEPTH_MAX)
-    paths_by_name, closure_names = (
-        later().paths,
-        {name for code in uses.codes for name in code.co_freevars},
-    )
-    variables, arguments = {}, _Reads()
+    paths_by_name = later().paths
+    closure_names = {name for code in uses.codes for name in code.co_freevars}
+    variables = {}
+    arguments = _Reads()
     for name, value in sorted(values.items()):
         # `uses.py` appends ' to tell equal names apart, and `liveness.py` appends @ to locals.
         paths = paths_by_name.get(name.rstrip("'"), set()) | paths_by_id.get(id(value), set())
@@ -316,7 +315,9 @@ def _follow(value: Any, path: Path, reached: dict[int, set[Path]], depth: int) -
     parts = parts_at(value, path[0]) if len(path) > 1 else None
     rest = path[1:]
     if parts is None and depth and path[-1] != STORED and path[0] != LENGTH:
-        parts, rest, depth = parts_at(value, ANY), (VALUE,) if rest else path, depth - 1
+        parts = parts_at(value, ANY)
+        rest = (VALUE,) if rest else path
+        depth = depth - 1
     for index, part in enumerate(parts or ()):
         if id(part) in reached or (index < ITEMS_MAX and type(part) not in SCALARS):
             _follow(part, rest, reached, depth)

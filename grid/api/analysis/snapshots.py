@@ -186,7 +186,8 @@ class View:
         for *steps, way in self._paths:
             parts: list[Any] = [value]
             for step in steps:
-                parents, parts = parts, []
+                parents = parts
+                parts = []
                 for part in parents:
                     children = parts_at(part, step)
                     if children is None:

@@ -70,7 +70,8 @@ def uses_of(function: Any, loaded: Container[str] = sys.modules) -> Uses:
 
     Lazy imports are followed only into the modules in `loaded`.
     """
-    search, is_complete = _Search(function, loaded), True
+    search = _Search(function, loaded)
+    is_complete = True
     while search.pending:
         try:
             search.visit(search.unwrapped(search.pending.pop()))

@@ -137,5 +137,6 @@ def _state(name: str) -> bytes:
 
 
 def _restore(name: str, data: bytes) -> None:
-    module, state = importlib.import_module(name), pickle.loads(data)
+    module = importlib.import_module(name)
+    state = pickle.loads(data)
     getattr(module, GENERATORS[name][1])(module.ByteTensor(state) if name == "torch" else state)

@@ -196,7 +196,8 @@ def _variables(thing: Any, loaded: Container[str]) -> Iterator[tuple[str, str, A
             if not is_internal:
                 yield _home(thing.__module__), f"{thing.__name__}.{name}", value
         return
-    namespace, names = thing.__globals__, mentioned([thing.__code__])
+    namespace = thing.__globals__
+    names = mentioned([thing.__code__])
     module_name = _home(namespace.get("__name__"))
     if _is_standard(module_name):
         return

@@ -61,7 +61,8 @@ def _note_size(parameter: str, call: patches.Call) -> None:
 
 def _attach_router(pool: Any, context: Any, processes: int, calls_max: int | None) -> Router | None:
     """Give a router to a pool whose processes have not started, unless it must stay local."""
-    size, forks = getattr(pool, _SIZE, None), context.get_start_method() == "fork"
+    size = getattr(pool, _SIZE, None)
+    forks = context.get_start_method() == "fork"
     uses_dill = type(context).__module__.startswith("multiprocess.")
     try:
         if size == 1 or (processes == 1 and not forks):
@@ -142,7 +143,9 @@ class _Sender:
             self._router.terminate()
             self._put_locally(None)
             return
-        job, index, call = task[0], task[1], task[2:]
+        job = task[0]
+        index = task[1]
+        call = task[2:]
         # The pool raises the errors of an input by a call of this function.
         if call[0] is self._module._helper_reraises_exception:
             self._put_locally(task)

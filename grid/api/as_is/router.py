@@ -135,7 +135,8 @@ class Router:
             if self.is_local:
                 return run_locally(in_workers.run_locally, call)
             try:
-                scan, portable_call = Scan(), call
+                scan = Scan()
+                portable_call = call
                 if self._uses_dill:
                     scan.collect_call(call)
                 else:

@@ -35,6 +35,7 @@ class Condition(_RLock):
             self.sleepers = tuple(each for each in self.sleepers if each is not sleeper)
 
     def notify_all(self) -> None:
-        sleepers, self.sleepers = self.sleepers, ()
+        sleepers = self.sleepers
+        self.sleepers = ()
         for sleeper in sleepers:
             sleeper.release()

@@ -124,7 +124,8 @@ class OpenStages:
     def finish_some(self) -> bool:
         """Finish all open stages and those kept by `remember`. Return whether there were any."""
         with self.lock:
-            stages, self._unread = [*self._unread, *self.by_number.values()], {}
+            stages = [*self._unread, *self.by_number.values()]
+            self._unread = {}
         # Finishing a partly read map cancels it. Finish such maps first, to free their workers for
         # the other stages.
         for stage in sorted(stages, key=lambda stage: not stage.reading):

@@ -77,11 +77,13 @@ class TaskSlot:
 
     def look(self) -> None:
         """Free the slot if the task seems to be waiting for its calls, or else reclaim the slot."""
-        now_s, cpu_s = time.monotonic(), time.process_time()
+        now_s = time.monotonic()
+        cpu_s = time.process_time()
         (previous_time_s, previous_cpu_s), self._last_sample = self._last_sample, (now_s, cpu_s)
         if not previous_time_s:
             return
-        polled, self._polled = self._polled, False
+        polled = self._polled
+        self._polled = False
         if self._stages.ended != self._last_progress[0] or not self._stages.busy():
             self._last_progress = self._stages.ended, now_s
         seems_waiting = (

@@ -41,7 +41,8 @@ class OwnFiles:
     """The own files of the commands in the `lines` of a plan, by their names below `root`."""
 
     def __init__(self, lines: list[str], root: str) -> None:
-        self._lines, self._root = lines, root
+        self._lines = lines
+        self._root = root
         self._here = os.path.relpath(os.getcwd(), root)
         self._warned: set[str] = set()
         self._failures = 0
@@ -88,14 +89,16 @@ class OwnFiles:
 
         A program may have changed its folder, so the text may lack the beginning of a path.
         """
-        best_name, best_suffix = "", ""
+        best_name = ""
+        best_suffix = ""
         for name in names:
             suffix = name if os.path.basename(name) in text else ""
             # Drop leading folders until the rest occurs as a whole name, not inside a longer one.
             while suffix and not re.search(rf"(?<![\w.-]){re.escape(suffix)}(?![\w-]|\.\w)", text):
                 suffix = suffix.partition("/")[2]
             if len(suffix) > len(best_suffix):
-                best_name, best_suffix = name, suffix
+                best_name = name
+                best_suffix = suffix
         return best_name
 
     def check_miss(self, name: str, is_pattern: bool, key: Key) -> None:

@@ -98,7 +98,8 @@ def first_line(settings: Settings, pace: Pace) -> str:
 
 def read_first_line(line: str) -> tuple[Settings, Pace]:
     """Parse the first line of a plan."""
-    fields, count = json.loads(line), len(Settings._fields)
+    fields = json.loads(line)
+    count = len(Settings._fields)
     return Settings(*fields[:count]), Pace(*fields[count:])
 
 

@@ -220,7 +220,8 @@ def execute(
             status = NOT_FOUND if error.errno == errno.ENOENT else NOT_RUNNABLE
             return Ended(status, f"{argv[0]} can't be started: {error.strerror}")
         stack.callback(process.kill_all)
-        out, err = _Capture(1, stack, logs[0]), _Capture(2, stack, logs[1])
+        out = _Capture(1, stack, logs[0])
+        err = _Capture(2, stack, logs[1])
         limit = _Limit(process.pid, timeout_s, notice, steps)
         _read(process, pipes, [out, err], limit)
         status, why = process.status or 0, limit.why
@@ -264,7 +265,8 @@ def _groups() -> list[int]:
 
     Programs such as timeout(1) start groups of their own. Without /proc, those are not found.
     """
-    groups, pending_pids = [], [os.getpid()]
+    groups = []
+    pending_pids = [os.getpid()]
     while pending_pids:
         pid = pending_pids.pop()
         pending_pids += processes.children(pid)

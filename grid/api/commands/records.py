@@ -51,7 +51,8 @@ def run(settings: plan.Settings, is_serial: bool, line: str) -> task.Result:
     `is_serial` is True if each command starts after the previous one, and so may read its files.
     """
     session = current()
-    folder, marker = session.setup.workdir, patterns.marker_name(session.setup.job)
+    folder = session.setup.workdir
+    marker = patterns.marker_name(session.setup.job)
     path = os.path.join(folder, marker, patterns.RECORDS, str(session.task[1]))
     description = f"the item {plan.read_call(line).item!r}" if settings.has_items else "the command"
     is_in_doubt = False

@@ -63,7 +63,8 @@ class CommandStage(MapStage):
         """The position in the plan of each result that `outcomes` is about to yield."""
         timeout_s = settings.timeout_s + TIMEOUT_GRACE_S if settings.timeout_s else None
         options = wire.Options(task_timeout_s=timeout_s, pure=False)
-        run, is_ordered = partial(task.run, settings), not pace.fails_fast
+        run = partial(task.run, settings)
+        is_ordered = not pace.fails_fast
         if current().setup.keeps_records:
             run = partial(records.run, settings, pace.limit == 1)
         self._report()

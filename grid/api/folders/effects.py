@@ -163,7 +163,8 @@ def to_wire(effects: TaskEffects) -> list[Change]:
 
 def file_to_wire(file: FileChange) -> Change:
     """Return the wire form of one change to the job's folder."""
-    kind, before = file.kind, file.digest or _MARKS[file.basis]
+    kind = file.kind
+    before = file.digest or _MARKS[file.basis]
     if file.header_bytes:
         before += b"%d" % file.header_bytes
     if file.is_stored:

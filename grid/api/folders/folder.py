@@ -200,10 +200,12 @@ class Folder:
         4. Folder permissions that deny access to the folder's owner.
         """
         self.copy.poll()
-        events, self.copy.since_task = self.copy.since_task, {}
+        events = self.copy.since_task
+        self.copy.since_task = {}
         touches.current.add_events(events, self._layered)
         changed = self.copy.changed(events, self._base)
-        stored_states, self._stored = self._stored, {}
+        stored_states = self._stored
+        self._stored = {}
         opens.complete()
         reads = self._review(events)
         damaged = self._damaged(events, changed)
@@ -229,7 +231,8 @@ class Folder:
         file_changes: list[FileChange] = []
         closed_mtimes: dict[str, int] = {}
         for name, state in changed.items():
-            old, path = self._base.get(name), self.copy.path(name)
+            old = self._base.get(name)
+            path = self.copy.path(name)
             if state is None or name in damaged:
                 continue
             # A new file that went to `grid.store`, and has not changed since, is not returned too.
@@ -296,7 +299,8 @@ class Folder:
             path[root_length:] for path in opens.read_first
         }
         # inotify reports no read of an empty file, but it shows that a reader has closed the file.
-        closed_names, self.copy.watch.closed = self.copy.watch.closed, set()
+        closed_names = self.copy.watch.closed
+        self.copy.watch.closed = set()
         read_names.update(
             name for name in closed_names if name in self._base and not self._base[name].size
         )
@@ -353,7 +357,8 @@ class Folder:
             self._filled.pop(name, None)
             self._filled[name] = self._base[name].size
         kept_bytes_max = min(EAGER_BYTES_MAX, large_files.share_bytes)
-        excess_bytes, evicted_names = sum(self._filled.values()) - kept_bytes_max, []
+        excess_bytes = sum(self._filled.values()) - kept_bytes_max
+        evicted_names = []
         for name in list(self._filled) if excess_bytes > 0 and large_files.may_defer() else ():
             if excess_bytes > 0 and name not in events:
                 excess_bytes -= self._filled.pop(name)
@@ -482,7 +487,8 @@ class Folder:
 
     def is_written(self, name: str) -> bool:
         """Return True if a file exists, and differs from the submitted one in its size or time."""
-        state, submitted_state = changes.state_of(self.copy.path(name)), self.copy.first.get(name)
+        state = changes.state_of(self.copy.path(name))
+        submitted_state = self.copy.first.get(name)
         if state is None or submitted_state is None:
             return state is not None
         return (state.size, state.changed_ns) != (submitted_state.size, submitted_state.changed_ns)
@@ -704,7 +710,8 @@ def enter_inherited(layers: Layers) -> None:
     """Make the worker's copy consist of the caller's `layers` and the layers in `inherited`."""
     assert current is not None
     if inherited:
-        fingerprint, extra_layers = written(layers), []
+        fingerprint = written(layers)
+        extra_layers = []
         for blob, size in inherited:
             fingerprint ^= int(blob[:32], 16)
             extra_layers.append((blob, size, fingerprint))

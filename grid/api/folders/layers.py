@@ -112,7 +112,8 @@ class LayerBuilder:
 
     def begin(self, states: States, layers: Layers) -> None:
         """Start again from a folder that consists of `layers`. `states` describes its files."""
-        self._states, self._layers = states, layers
+        self._states = states
+        self._layers = layers
         self._owns_states = False
         """False while `_states` is still the dictionary passed to `begin`. We copy that dictionary
         before the first change.
@@ -240,7 +241,8 @@ class LayerBuilder:
         if not changed:
             return []
         if not self._owns_states:
-            self._states, self._owns_states = dict(self._states), True
+            self._states = dict(self._states)
+            self._owns_states = True
         newly_changed = list(changed)
         old_states = {name: self._states.get(name) for name in changed}
         for name, state in changed.items():
@@ -277,7 +279,8 @@ class LayerBuilder:
 
     def _count(self, change: Change, is_own: bool) -> None:
         """Replace a name's fingerprint in `_all`, and in the XOR of its kind."""
-        name, fingerprint = change.name, _fingerprint(change, is_own)
+        name = change.name
+        fingerprint = _fingerprint(change, is_own)
         if name in self._folder_names:
             self._folders ^= self._all[name]
             self._folder_names.remove(name)
@@ -303,7 +306,8 @@ class LayerBuilder:
             if size <= max(SMALL_LAYER_NAMES, sum(sizes[index + 1 :]) + len(old_states))
         )
         first = next(merge_starts, 0)
-        dropped, self._records = self._records[first:], self._records[:first]
+        dropped = self._records[first:]
+        self._records = self._records[:first]
         self._layers = self._layers[: -len(dropped)]
         for record in reversed(dropped):
             old_states |= record.before
@@ -373,7 +377,8 @@ def _fingerprint(change: Change, is_own: bool) -> int:
     SHA-256 is twice as fast on today's processors. But the hashes of a process's own files are part
     of its functions' identities, which all releases must compute alike.
     """
-    data, head = change.data, repr((change.name, stat.S_IMODE(change.mode))).encode()
+    data = change.data
+    head = repr((change.name, stat.S_IMODE(change.mode))).encode()
     data = data[0] if isinstance(data, tuple) else data
     digest = hashlib.blake2b(head, digest_size=16) if is_own else hashlib.sha256(head)
     digest.update(data.encode(errors="surrogatepass") if isinstance(data, str) else data)

@@ -98,7 +98,8 @@ class _Copy:
 
     def begins(self, path: str) -> bool:
         """Return True if this file's contents are a prefix of the file at `path`."""
-        data, size = memoryview(changes.read(path)), self.version.size
+        data = memoryview(changes.read(path))
+        size = self.version.size
         return len(data) >= size and zlib.crc32(data[:size]) == self.version.checksum
 
     def close_gaps(self) -> bool:
@@ -169,7 +170,8 @@ class Leftovers:
                     or version.checksum != copy.version.checksum
                 )
                 if version.held or is_modified:
-                    copy.call, copy.removed = call, False
+                    copy.call = call
+                    copy.removed = False
                 copy.version = version
             if version.base == copy.version.base and version.size >= 0:
                 copy.named = tuple(RangeSet([*copy.named, (version.start, version.size)]))
@@ -208,7 +210,9 @@ class Leftovers:
         """
         with self._lock:
             self._cleanup.close()
-            self._store, self._copies, self._removals = "", {}, {}
+            self._store = ""
+            self._copies = {}
+            self._removals = {}
             for copy, content in saved:
                 copy.path = self._new_path()
                 write(copy.path, content)
@@ -346,7 +350,9 @@ class Leftovers:
     def _deliver(self, own: dict[str, str], workdir: str) -> None:
         """Choose the copies of each file to keep, write them, and report what is incomplete."""
         paths_by_name = {name: [path] for name, path in own.items() if exists(path)}
-        duplicate_names, incomplete_names, lost_names = set[str](), set[str](), set[str]()
+        duplicate_names = set[str]()
+        incomplete_names = set[str]()
+        lost_names = set[str]()
         # The largest and most complete copies go first, so that their prefixes can be recognized.
         for copy in sorted(
             self._remaining(),
@@ -442,7 +448,8 @@ def _close(paths: Iterable[str]) -> None:
 
     Python itself would flush them only at exit, after the files have been copied.
     """
-    wanted, streams = set(paths), []
+    wanted = set(paths)
+    streams = []
     for thing in gc.get_objects() if wanted else ():
         # A closed stream raises an error, and the script's own classes may raise anything.
         with contextlib.suppress(Exception):

@@ -46,7 +46,8 @@ class Listings:
         names, self._new, self._expected = self._new - self._expected, set(), set()
         if self._has_read_module:
             # Looking for modules lists the folders once more.
-            self._expected, self._has_read_module = names, False
+            self._expected = names
+            self._has_read_module = False
             names = {name for name in names if not self._has_modules(name)}
         self.found |= names
 

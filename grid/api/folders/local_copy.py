@@ -122,7 +122,8 @@ class LocalCopy:
 
     def copy_submitted(self, name: str) -> None:
         """Copy the file or create the folder `name` from the base snapshot. Raises OSError."""
-        source, path = os.path.join(self.base_snapshot, name), self.path(name)
+        source = os.path.join(self.base_snapshot, name)
+        path = self.path(name)
         is_folder = os.path.isdir(source)
         if not is_folder or os.path.islink(path) or not os.path.isdir(path):
             changes.remove(path)
@@ -160,7 +161,8 @@ class LocalCopy:
         self.watch.entered.clear()
         self.watch.listings.found.clear()
         opens.forget()
-        self.since_task, self.since_call = {}, {}
+        self.since_task = {}
+        self.since_call = {}
         self._private: set[str] = set()
         """The names that `relink` has been given since the last `settle`."""
         self.since_ns = changes.now_ns()
@@ -235,7 +237,8 @@ class LocalCopy:
         A file that an overlay has copied up gets a new inode number when it leaves the kernel's
         cache. Copying up and filling a stub also set the change time, so the content must decide.
         """
-        path, first = self.path(name), self.first.get(name)
+        path = self.path(name)
+        first = self.first.get(name)
         is_lower = large_files.overlays is not None and old == first
         if large_files.overlays and large_files.overlays.is_original(os.path.realpath(path)):
             old = old._replace(inode=state.inode)

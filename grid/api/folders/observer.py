@@ -119,10 +119,12 @@ def _publish(
 ) -> None:
     flags = 0
     if action is Action.OPEN:
-        given, mode = call.argument(0, "file"), str(call.argument(1, "mode", "r"))
+        given = call.argument(0, "file")
+        mode = str(call.argument(1, "mode", "r"))
         flags = sum(_MODE_FLAGS.get(letter, 0) for letter in mode)
     elif action is Action.OPEN_DESCRIPTOR:
-        given, flags = call.argument(0, "path"), call.argument(1, "flags")
+        given = call.argument(0, "path")
+        flags = call.argument(1, "flags")
     elif action is Action.MATCH:
         given = _pattern(call, name)
     elif action is Action.START:

@@ -92,7 +92,8 @@ class _ScriptLog:
     """Writes the entries of the script's own process to its log, each of them once."""
 
     def __init__(self) -> None:
-        self._file, self._pid = FileIO(_log, "a"), os.getpid()
+        self._file = FileIO(_log, "a")
+        self._pid = os.getpid()
         self._file.truncate(0)
         self._written: set[Entry] = set()
 

@@ -82,7 +82,9 @@ class Outside:
         records the changes that tasks make in those folders, and is given only to a worker in a
         sandbox.
         """
-        self._setup, self._private, self._journal = setup, private, journal
+        self._setup = setup
+        self._private = private
+        self._journal = journal
 
     @property
     def machine(self) -> bytes:
@@ -204,7 +206,8 @@ class Outside:
         The files are found through inotify events, which are read together with those of the job's
         folder. The caller must therefore have polled the job's folder first.
         """
-        effects, self.new = self.new or TaskEffects(), None
+        effects = self.new or TaskEffects()
+        self.new = None
         if self._journal is not None:
             effects.leftovers += self._journal.take()
         self.has_left_files |= bool(effects.leftovers)
@@ -237,7 +240,8 @@ class Outside:
         """
         local_files = self.own()
         if local_files or self._leftovers is not None:
-            leftovers, self._leftovers = self.leftovers(), None
+            leftovers = self.leftovers()
+            self._leftovers = None
             leftovers.deliver(
                 local_files, os.getcwd() if self._setup is None else self._setup.workdir
             )
@@ -246,7 +250,8 @@ class Outside:
 
     def own(self) -> dict[str, str]:
         """Return the files to deliver from this process's own sandbox, as a map of name to path."""
-        private, leftovers = self._private, self._leftovers
+        private = self._private
+        leftovers = self._leftovers
         if private is None:
             return {}
         paths_by_name = {

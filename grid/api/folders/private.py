@@ -299,7 +299,8 @@ class Journal:
 
     def take(self) -> list[Leftover]:
         """Return the changes to attach to the finished task's result, and release its holds."""
-        touched, self._watch.elsewhere = self._watch.elsewhere, {}
+        touched = self._watch.elsewhere
+        self._watch.elsewhere = {}
         if not touched and not self._held:
             return []
         fcntl.lockf(self._fd, fcntl.LOCK_EX, 1)
@@ -376,7 +377,8 @@ class Journal:
 
     def _report(self, path: str) -> Iterator[Leftover]:
         """Yield the change for `path`, if there is one to report, and record it in the journal."""
-        old, reported = self._versions.get(path), self._reported.get(path)
+        old = self._versions.get(path)
+        reported = self._reported.get(path)
         new, data = self._compare(path, old)
         # Either this worker has reported this version and the task hasn't held the file since, or
         # the version is the unchanged work of another worker's finished task.
@@ -417,7 +419,8 @@ class Journal:
         the allowance.
         """
         new = Version(self._private.sandbox.id, self._private.name(path), self._read, self._read)
-        now_ns, state = changes.now_ns(), changes.state_of(path)
+        now_ns = changes.now_ns()
+        state = changes.state_of(path)
         if state is None or not stat.S_ISREG(state.mode):
             return old if old is not None and old.size < 0 else new, b""
         new = new._replace(

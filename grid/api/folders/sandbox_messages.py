@@ -188,7 +188,8 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
 
 def is_job_code(frame: FrameType, setup: wire.Setup) -> bool:
     """Return True if a frame runs the job's own code, or the worker code that calls a task."""
-    module, file = str(frame.f_globals.get("__name__")), str(frame.f_globals.get("__file__"))
+    module = str(frame.f_globals.get("__name__"))
+    file = str(frame.f_globals.get("__file__"))
     folders = setup.code + "/", os.path.dirname(setup.script) + "/"
     is_job_file = (
         file.startswith(folders) and "site-packages" not in file and not module.startswith("grid.")

@@ -128,11 +128,9 @@ class SavedFiles:
         }
         self._layer_builder.capture()
         self._copy.arrivals.forget()
-        now_ns, states, submitted_states = (
-            changes.now_ns(),
-            changes.scan(self._copy.root),
-            self._copy.first,
-        )
+        now_ns = changes.now_ns()
+        states = changes.scan(self._copy.root)
+        submitted_states = self._copy.first
         changed = {
             name: states.get(name)
             for name in sorted(submitted_states.keys() | states.keys())
@@ -142,7 +140,8 @@ class SavedFiles:
         origins = opens.origins()
         folder_changes = removals(changed, submitted_states)
         blobs: list[str] = []
-        cached_chunks, self._chunks = self._chunks, {}
+        cached_chunks = self._chunks
+        self._chunks = {}
 
         def stored(path: str, version: int = 0) -> Change:
             """Store a file's chunks, add their blobs to `blobs`, and return a nameless change."""
@@ -189,7 +188,8 @@ class SavedFiles:
 
     def restore(self, snapshot: Snapshot) -> None:
         """Restore the files, and the positions of open text files, from `snapshot`."""
-        root, streams = self._copy.root, self._open()
+        root = self._copy.root
+        streams = self._open()
         saved_names = {change.name for change in snapshot.changes}
         for name in changes.scan(root):
             # The script created this file before the loop but had removed it by the time of the

@@ -249,7 +249,8 @@ class _Unsent:
 
     def review(self, path: str, is_pattern: bool) -> None:
         """Warn if a path that was missing, or a pattern that was listed, means an unsent file."""
-        names, name = self._lists[1], self._relative(path)
+        names = self._lists[1]
+        name = self._relative(path)
         if not name or len(self._told) >= TOLD_MAX:
             return
         matches = names.matching(name) if is_pattern else [name]

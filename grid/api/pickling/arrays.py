@@ -181,7 +181,8 @@ def _crossing(arrays: list[Any]) -> Iterator[list[_Member]]:
         if group and (member.start >= end or member.layout.device != group[0].layout.device):
             if len(group) > 1:
                 yield group
-            group, end = [], 0
+            group = []
+            end = 0
         group.append(member)
         end = max(end, member.end)
     if len(group) > 1:
@@ -266,7 +267,8 @@ def reduce_tensor(value: Any, shared: _Place | None = None) -> Reduced | None:
     """
     if not _is_tensor(value):
         return None
-    torch, data = sys.modules["torch"], value.detach().cpu()
+    torch = sys.modules["torch"]
+    data = value.detach().cpu()
     start, end = _layout_of(data).bounds
     if not shared and end - start > data.nbytes:
         data = data.contiguous()

@@ -128,7 +128,8 @@ class Comparer:
             while request := self._asked.get():
                 message, body = request
                 differing: list[int | str] = []
-                stage, ranges = self.stage_of(message.stage), same_items(message, body, differing)
+                stage = self.stage_of(message.stage)
+                ranges = same_items(message, body, differing)
                 text = _in_words(differing[0], stage) if differing and stage else ""
                 self._send(wire.Same(message.id, ranges, text))
 

@@ -57,7 +57,8 @@ class LeftBehind:
             self._text = repr(value)[:TEXT_MAX]
             self._names = sorted(dir(value))
         except Exception:
-            self._text, self._names = f"<{type(value).__name__} object>", []
+            self._text = f"<{type(value).__name__} object>"
+            self._names = []
 
     def __repr__(self) -> str:
         return self._text
@@ -130,7 +131,9 @@ def _place(trace: types.TracebackType, with_names: bool) -> Place:
     if with_names:
         names = {*frame.f_locals, *frame.f_globals}
     if end is None or column is None or end_column is None or (line, column) > (end, end_column):
-        end, column, end_column = line, -1, -1
+        end = line
+        column = -1
+        end_column = -1
     position = line, end, column, end_column
     return Place(
         paths.portable_file(code.co_filename),

@@ -84,9 +84,11 @@ def reduce_type(kind: Any) -> Reduced | None:
     make: Any
     arguments: Args
     if kind.__base__ is ctypes._Pointer and "_type_" in attributes:
-        make, arguments = ctypes.POINTER, (kind._type_,)
+        make = ctypes.POINTER
+        arguments = (kind._type_,)
     elif kind.__base__ is ctypes.Array:
-        make, arguments = operator.mul, (kind._type_, kind._length_)
+        make = operator.mul
+        arguments = (kind._type_, kind._length_)
     elif kind.__base__ is _ctypes._CFuncPtr and "_argtypes_" in attributes:
         make = (
             ctypes.PYFUNCTYPE

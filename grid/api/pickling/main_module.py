@@ -212,7 +212,8 @@ class TaskMain(types.ModuleType):
             return
         rest = Rest(*pickle.loads(self.script.rest))
         self.missing = rest.missing
-        outer_ids, self.existing_ids = self.existing_ids, set()
+        outer_ids = self.existing_ids
+        self.existing_ids = set()
         self.definitions = rest.definitions
         try:
             for name in rest.submodules:
@@ -239,7 +240,8 @@ class TaskMain(types.ModuleType):
         refer to one of the functions or classes. Unpickling that variable calls this method
         earlier, through `__getattr__`.
         """
-        data, self.definitions = self.definitions, b""
+        data = self.definitions
+        self.definitions = b""
         if data:
             for name, value in pickle.loads(data).items():
                 _dict_of(self).setdefault(name, value)

@@ -377,7 +377,8 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
                 self._globals = main_module.Globals(base_globals)
             if self.part is not main_module.DEFINITIONS:
                 function_state.add_looked_up(func, state[1])
-            base_globals, set_state = self._globals, main_module.settle_function
+            base_globals = self._globals
+            set_state = main_module.settle_function
         return (
             cloudpickle._make_function,
             (code, base_globals, *others),
@@ -426,7 +427,8 @@ def cloud_dumps(value: Any) -> bytes:
     pickler.dump(value)
     # If arrays overlap, pickle again, this time as views of shared buffers (see `arrays.py`).
     if pickler.arrays.join():
-        out, packed_arrays = io.BytesIO(), pickler.arrays
+        out = io.BytesIO()
+        packed_arrays = pickler.arrays
         pickler = CloudPickler(out)
         pickler.arrays = packed_arrays
         pickler.dump(value)

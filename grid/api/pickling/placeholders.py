@@ -102,11 +102,13 @@ class Splitter:
         """The byte offset of each chunk."""
         self._scalars: dict[int, Any] = {}
         """The chunks of scalars that have been unpickled, by their index."""
-        first, start = 0, start + length
+        first = 0
+        start = start + length
         for length, count, _ in self._rows:
             self._firsts.append(first)
             self._starts.append(start)
-            first, start = first + (count or 1), start + length
+            first = first + (count or 1)
+            start = start + length
 
     def small(self, position: int) -> bytes | None:
         """Return a segment with only the value at `position`, or None if that value is large."""

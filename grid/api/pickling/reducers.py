@@ -144,7 +144,8 @@ def reduce_type_parameter(parameter: Any) -> tuple[Function, Args] | None:
 
     Return None if the object can be imported and should be pickled by name.
     """
-    name, module = parameter.__name__, parameter.__module__
+    name = parameter.__name__
+    module = parameter.__module__
     if _is_importable(parameter, getattr(parameter, "__qualname__", name)):
         return None
     if isinstance(parameter, typing.NewType):
@@ -169,7 +170,8 @@ def reduce_type_parameter(parameter: Any) -> tuple[Function, Args] | None:
 
 def _make_new_type(name: str, qualname: str, module: str, supertype: Any) -> Any:
     made: Any = typing.NewType(name, supertype)  # type: ignore[misc]
-    made.__qualname__, made.__module__ = qualname, module
+    made.__qualname__ = qualname
+    made.__module__ = module
     return made
 
 
@@ -446,7 +448,8 @@ def reduce_singleton(value: Any, classes: Callable[[Any], list[type]]) -> Reduce
     """
     kind = type(value)
     if kind not in _singletons:
-        module, names_by_id = str(kind.__module__), {}
+        module = str(kind.__module__)
+        names_by_id = {}
         while module not in ("", "__main__", "builtins") and not is_own_module(module):
             names_by_id.update(_names_in({module: sys.modules.get(module)}, kind))
             module = module.rpartition(".")[0]

@@ -91,7 +91,8 @@ def _is_pickled_by_name(part: Any) -> bool:
 
 def _parts_of(function: types.FunctionType) -> list[Any]:
     """Return all that `CloudPickler` writes for one of the script's functions."""
-    values, code = function.__globals__, function.__code__
+    values = function.__globals__
+    code = function.__code__
     annotations = function_state.annotations_of(function)
     names = cloudpickle._extract_code_globals(code)
     used_globals = {name: values[name] for name in names if name in values}

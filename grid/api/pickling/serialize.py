@@ -156,7 +156,8 @@ class SegmentWriter:
             self.count -= len(self._run)
             self.size -= self._run_size
             self._run_size = 0
-            scalars, self._run = self._run, []
+            scalars = self._run
+            self._run = []
             self.add_batch(scalars)
 
     def add_batch(self, values: Sequence[Any]) -> None:
@@ -322,7 +323,9 @@ def chunks_of(
     """
     view = memoryview(data)
     kind, _, rows, out_of_band, start, classes_length = read_tables(view)
-    offset, first_buffer, chunks = start + classes_length, 0, []
+    offset = start + classes_length
+    first_buffer = 0
+    chunks = []
     for length, count, buffer_count in rows:
         chunks.append(
             (
@@ -331,7 +334,8 @@ def chunks_of(
                 out_of_band[first_buffer : first_buffer + buffer_count],
             )
         )
-        offset, first_buffer = offset + length, first_buffer + buffer_count
+        offset = offset + length
+        first_buffer = first_buffer + buffer_count
     return kind, view[start : start + classes_length], chunks
 
 
@@ -449,7 +453,8 @@ class ResultWriter(SegmentWriter):
         Return False if the latest result is small, or if another of its size would not fit. Buffers
         that a later task could change are copied.
         """
-        latest_bytes, self._held_bytes = self.size - self._held_bytes, self.size
+        latest_bytes = self.size - self._held_bytes
+        self._held_bytes = self.size
         if not OUT_OF_BAND_BYTES <= latest_bytes <= GATHERED_BYTES_MAX - self.size:
             return False
         keep_freed_memory(2 * GATHERED_BYTES_MAX)

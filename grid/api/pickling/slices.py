@@ -37,7 +37,8 @@ def without_padding(dtype: Any) -> Any:
 
 
 def _reduce_records(value: Any) -> Any:
-    numpy, dtype = sys.modules["numpy"], value.dtype
+    numpy = sys.modules["numpy"]
+    dtype = value.dtype
     # numpy itself writes records with objects field by field.
     if dtype.names is None or dtype.hasobject:
         return None

@@ -181,7 +181,8 @@ def _describe(what: str, holders: list[_Holder], error: str) -> str:
         if type(thing) is types.FunctionType:
             # For example, the keys (1, "__globals__", "model") mean "f uses the global model".
             if keys[1:2] == ("__globals__",):
-                variable, place = keys[2], f"the global {keys[2]}"
+                variable = keys[2]
+                place = f"the global {keys[2]}"
             elif keys[1:2] == ("__closure__",):
                 variable = thing.__code__.co_freevars[keys[2]]
                 place = f"{variable} from the enclosing function"

@@ -108,7 +108,8 @@ def note_read(
     that have the blob. If `prefetch` is true, the blob is fetched before the task starts.
     """
     blob_read = BlobRead(name)
-    blob_read.read, blob_read.prefetch = (name, size, whole, holders), prefetch
+    blob_read.read = (name, size, whole, holders)
+    blob_read.prefetch = prefetch
     note_ref(blob_read)
 
 
@@ -299,7 +300,8 @@ def pickle_call(args: Args, kwargs: Kwargs | None, table: ClassTable) -> bytes |
 
     This is the format of an item in a segment of kind `segment_format.CALL`.
     """
-    has_large_value, has_only_scalars = False, not kwargs
+    has_large_value = False
+    has_only_scalars = not kwargs
     for value in args:
         if type(value) not in SCALARS:
             has_only_scalars = False

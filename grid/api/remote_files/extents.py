@@ -81,7 +81,8 @@ def cut(extents: Sequence[Extent], offset: int, length: int) -> Iterator[Extent]
     None of the yielded extents is empty.
     """
     for extent in extents:
-        lo, hi = max(offset, 0), min(offset + length, extent.length)
+        lo = max(offset, 0)
+        hi = min(offset + length, extent.length)
         if lo < hi:
             yield extent._replace(offset=extent.offset + lo, length=hi - lo)
         offset -= extent.length

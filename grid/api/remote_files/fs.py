@@ -187,7 +187,8 @@ def glob(pattern: str) -> Listing:
         return _list(pattern, -1)
     if has_magic(pattern):
         with contextlib.suppress(FileNotFoundError):
-            listing, matches = _list(split(pattern)[0], -1), matcher(pattern)
+            listing = _list(split(pattern)[0], -1)
+            matches = matcher(pattern)
             listing[:] = [info for info in listing if matches(info.path)]
             return listing
     return Listing()
@@ -200,7 +201,8 @@ def _list(path: str, depth: int) -> Listing:
     row of a page has the fields of an `Info`.
     """
     for _ in range(LISTING_TRIES):
-        listing, cursor = Listing(), ""
+        listing = Listing()
+        cursor = ""
         shared_fields: dict[tuple[Any, ...], list[Any]] = {}
         while cursor or not listing:
             rows, cursor, listing.stale = link.ask(file_requests.List(path, depth, cursor), path)
@@ -254,7 +256,9 @@ class Upload(io.BufferedWriter):
     """
 
     def __init__(self, path: str, overwrite: bool = True, autocommit: bool = True) -> None:
-        self.path, self.autocommit, self._overwrite = normal(path), autocommit, overwrite
+        self.path = normal(path)
+        self.autocommit = autocommit
+        self._overwrite = overwrite
         self._handling = sys.exception()
         """The exception that was being handled when the file was opened. `close` ignores it."""
         self._staged = link.staging_path()
@@ -365,13 +369,15 @@ def check_packs() -> None:
 
 
 def _batches(files: Iterable[packs.Source]) -> Iterator[tuple[list[packs.Source], int]]:
-    batch, size = [], 0
+    batch = []
+    size = 0
     for source, path in files:
         batch.append((source, normal(path)))
         size += os.stat(source).st_size
         if len(batch) >= BATCH_FILES or size >= BATCH_BYTES:
             yield batch, size
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield batch, size
 

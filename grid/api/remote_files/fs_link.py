@@ -41,7 +41,8 @@ def ask(request: Request, about: str = "") -> Any:
     or the path `about` if the peer reports none. Raises ControlError or GridError if the peer can't
     serve the request.
     """
-    data, session = msgspec.msgpack.encode(request), _job()
+    data = msgspec.msgpack.encode(request)
+    session = _job()
     answer = json.loads(
         session.requests.ask(wire.Files, data).text if session is not None else _control(data)
     )

@@ -29,7 +29,8 @@ def write(
     `digest` computes a BLAKE3 hash. The caller supplies it, because a job's processes lack that
     package. Return the offset and the size for each path in `grid://`. Raises OSError.
     """
-    parts, index = {}, []
+    parts = {}
+    index = []
     with open(pack, "xb") as out:
         for source, path in files:
             data = Path(source).read_bytes()

@@ -74,7 +74,8 @@ class Judge:
             if not isinstance(data, Part):
                 return data
             with contextlib.suppress(GridError, OSError):
-                name, size = data.blob.hex(), data.blob_size
+                name = data.blob.hex()
+                size = data.blob_size
                 path = requests.ask(lambda number: wire.Fetch(number, name, size, holders)).path
                 return bytes(serialize.map_file(path)[data.offset : data.offset + data.size])
             return None
@@ -172,7 +173,8 @@ class Pairing:
                 Segment(self._doubt) if self._doubt else self._judged(first, count, parts)
             )
             first += count
-        failed_tasks, self._unfit = self._unfit, ()
+        failed_tasks = self._unfit
+        self._unfit = ()
         source = self._source.index if self._source else -1
         return msgspec.msgpack.encode(
             Verdict(source, self._is_vouched, tuple(judgements), failed_tasks)
@@ -211,11 +213,9 @@ class Pairing:
     def _changed(self, reach: Reach, files: list[Any], is_confined: bool) -> str:
         """Return why calls with this reach differ from the earlier stage's, or ""."""
         assert self._source is not None
-        earlier_book, sources, earlier_key = (
-            self._judge.book,
-            self._judge.sources,
-            Key.read(self._source.key),
-        )
+        earlier_book = self._judge.book
+        sources = self._judge.sources
+        earlier_key = Key.read(self._source.key)
         is_opaque = reach.is_opaque(names_of(files))
         if earlier_book.changed:
             return earlier_book.changed

@@ -86,7 +86,8 @@ class _Budget:
     """Limits one kind of work to `seconds` of processor time, plus `share` of the run time."""
 
     def __init__(self, seconds: float, share: float) -> None:
-        self._left_s, self._share = seconds, share
+        self._left_s = seconds
+        self._share = share
         self._began_s = time.monotonic()
 
     def spend(self, work: Callable[[], T], otherwise: T) -> T:

@@ -56,7 +56,8 @@ class Outline:
         """False if the pickle could not be outlined, so that `globals` and `codes` lack parts."""
         self._classes = classes or {}
         self._steps: list[Any] = []
-        outer, _loading.outline = getattr(_loading, "outline", None), self
+        outer = getattr(_loading, "outline", None)
+        _loading.outline = self
         try:
             root = _Unpickler(io.BytesIO(data), buffers=map(digest, buffers)).load()
             out = io.BytesIO()
@@ -67,7 +68,8 @@ class Outline:
             self.is_whole = False
             self.text = b"".join((data, *map(digest, buffers)))
         finally:
-            _loading.outline, self._steps = outer, []
+            _loading.outline = outer
+            self._steps = []
 
     @functools.cached_property
     def digest(self) -> bytes:

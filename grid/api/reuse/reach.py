@@ -160,9 +160,11 @@ class Reach:
 
     def add_code(self, code: types.CodeType) -> None:
         """Add the names in one code object, without those of the code that is nested in it."""
-        last_import, instructions = "", list(dis.get_instructions(code))
+        last_import = ""
+        instructions = list(dis.get_instructions(code))
         for instruction in instructions:
-            operation, name = instruction.opname, instruction.argval
+            operation = instruction.opname
+            name = instruction.argval
             if operation == "IMPORT_NAME":
                 self.imports.add(last_import := "pickle" if name == "cloudpickle" else name)
                 self.globals.update({"__builtins__"} if name == "builtins" else ())
@@ -385,7 +387,8 @@ def _text(path: Path) -> bytes | None:
 
 def _differs(path: Path, before: bytes | None) -> bool:
     """Return True unless both versions of a file compile to the same code, apart from positions."""
-    old, new = _compiled(before), _compiled(_text(path))
+    old = _compiled(before)
+    new = _compiled(_text(path))
     if old is None or new is None:
         return True
     return Outline(cloud_dumps(old)).text != Outline(cloud_dumps(new)).text
@@ -394,7 +397,8 @@ def _differs(path: Path, before: bytes | None) -> bool:
 @functools.lru_cache(4096)
 def _reach_of(path: Path) -> Reach:
     """Return the names in a file. The result is shared, and must not be changed."""
-    reach, code = Reach(), _compiled(_text(path))
+    reach = Reach()
+    code = _compiled(_text(path))
     for part in nested(code) if code is not None else ():
         reach.add_code(part)
         constants = [each for each in part.co_consts if not isinstance(each, types.CodeType)]

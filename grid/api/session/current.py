@@ -164,7 +164,9 @@ def retire() -> None:
     The script may still hold its futures and iterators, so that grid runs until the script ends.
     """
     global _embedded
-    session, embedded, _embedded = _session, _embedded, None
+    session = _session
+    embedded = _embedded
+    _embedded = None
     assert session is not None
     assert embedded is not None
     detach()

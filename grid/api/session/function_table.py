@@ -117,7 +117,8 @@ class Functions:
 
         Raises TypeError if the function can't be pickled, and GridError if the peer is gone.
         """
-        uses, is_fixed = uses_of(function), type(function) is Fixed
+        uses = uses_of(function)
+        is_fixed = type(function) is Fixed
         is_direct = _is_direct_call()
         standard_pool = getattr(function, "standard_pool", None) if is_fixed else None
         states = {**process_state.capture()}
@@ -138,7 +139,8 @@ class Functions:
         refs: BlobNames = ()
         name = function_name(function)
         # `own_files` becomes (loose identity, files, names of logs). See `identity.py`.
-        own_files, key_tail = None, b""
+        own_files = None
+        key_tail = b""
         if self.identities is not None:
             own_files, key_tail = self.identities.describe(name, pickled, states, uses)
         if own_files is not None:
@@ -168,7 +170,8 @@ class Functions:
         blobs = ((bytes.fromhex(refs[0]), size),) if refs else ()
         described = self.describe(pickled, states) if self.describe else None
         key = b"".join((*described.key, key_tail)) if described else b""
-        script, files = states[DEFINITIONS.name], own_files[1] if own_files else ()
+        script = states[DEFINITIONS.name]
+        files = own_files[1] if own_files else ()
         return Defined(lease, refs, script, blobs, described, is_direct, key, files)
 
 

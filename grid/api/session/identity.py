@@ -69,7 +69,9 @@ class Identities:
         `data` is the pickle of the function `name`, wrapped with the process's `states`. `uses` has
         the code and the variables that the function refers to.
         """
-        state, loose_identity, checksums = None, b"", {}
+        state = None
+        loose_identity = b""
+        checksums = {}
         settings, logs = self._without_logs(states.get(PROCESS.name))
         has_files = bool(written(states.get(folder.ASPECT.name, ())))
         is_new = name not in self._described and len(self._described) < FUNCTIONS_MAX
@@ -120,7 +122,8 @@ def _own_files(
     files = [(name, version & _VERSION_MASK, False) for name, version in versions.items()]
     # The pickle lacks the code of the script's own modules.
     text = b"\0".join((unwrap(data)[1], *map(os.fsencode, map(_encodable, texts_in(uses)))))
-    named_files, inputs = file_use.named_in(files, text), folder.current.copy.first
+    named_files = file_use.named_in(files, text)
+    inputs = folder.current.copy.first
     files = [(name, version, name in named_files or name in inputs) for name, version, _ in files]
     return *files, *existence.entries(folder.current.copy.root, versions.keys() - logs, uses)
 

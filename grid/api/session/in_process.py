@@ -211,7 +211,8 @@ class InProcess(Session):
         for attempt in range(retries + 1):
             attempt_token = self._attempt.set(Attempt(saved))
             segment = serialize.load_segment(data)
-            outer_task, self.task = self.task, (stage, index, attempt)
+            outer_task = self.task
+            self.task = (stage, index, attempt)
             try:
                 with _seeded(task_seed(stage_seed(self.setup.seed, stage), index)):
                     value = bind(segment, function)(segment.items[0])

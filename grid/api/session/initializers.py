@@ -31,10 +31,8 @@ on_end: Callable[[], object] | None = None
 
 def run(initializer: Callable[..., object], args: Args) -> Callable[[], None]:
     """Call `initializer`, and return a function that makes its changes to the settings again."""
-    old_settings, streams = (
-        PROCESS.read_all(),
-        {name: vars(sys)[name] for name in ("stdout", "stderr")},
-    )
+    old_settings = PROCESS.read_all()
+    streams = {name: vars(sys)[name] for name in ("stdout", "stderr")}
     initializer(*args)
     changed_settings = {
         name: value for name, value in PROCESS.read_all().items() if value != old_settings[name]

@@ -180,7 +180,10 @@ class Setups:
     def _own(self) -> list[Step]:
         """Return this process's own set-ups. In a worker, first drop those of an earlier task."""
         if self.running_task is not None and self._task != (task := self.running_task()):
-            self._task, self._steps, self._snapshots, self._codes = task, [], {}, {}
+            self._task = task
+            self._steps = []
+            self._snapshots = {}
+            self._codes = {}
         return self._steps
 
     def _call(self, key: str, function: _SetUp) -> None:
@@ -201,7 +204,8 @@ class Setups:
 
     def release(self) -> None:
         """Drop the references to the script's objects, so that they can be freed when it ends."""
-        self._steps, self._snapshots = [], {}
+        self._steps = []
+        self._snapshots = {}
         own_variables.release()
 
     # ---- sending ----

@@ -56,7 +56,8 @@ class Trail(list[Any]):
 
 def show_trail(trail: Trail) -> None:
     """Write the printed text of all calls that a call depends on, in the order of the calls."""
-    keys, unvisited_trails = [], [trail]
+    keys = []
+    unvisited_trails = [trail]
     while unvisited_trails:
         entries = unvisited_trails.pop()
         while entries:

@@ -170,7 +170,8 @@ class _Missing(logging.Handler):
         self._loss = warning
 
     def emit(self, record: logging.LogRecord) -> None:
-        warning, self._loss = self._loss, ""
+        warning = self._loss
+        self._loss = ""
         if warning:
             tell(warning)
 

@@ -372,12 +372,15 @@ class Process:
     def _read(self, seen: _Reading) -> None:
         """Update `seen` with each setting that may have changed. Drop its pickle if any has."""
         self._watch()
-        version, context = self._version, contextvars.copy_context()
-        has_changed, seen.effects = seen.effects != self._effects.version, self._effects.version
+        version = self._version
+        context = contextvars.copy_context()
+        has_changed = seen.effects != self._effects.version
+        seen.effects = self._effects.version
         polled_copy = tuple(
             part.copy() if isinstance(part, list | dict) else part for part in polled_values()
         )
-        same_context, same_polled = seen.context == context, seen.polled_values == polled_copy
+        same_context = seen.context == context
+        same_polled = seen.polled_values == polled_copy
         for name, setting in self._table.items():
             is_touched = seen.versions.get(name) != self._versions[name] or (
                 setting.contextual and not same_context
@@ -394,7 +397,9 @@ class Process:
             if name not in seen.values or value != seen.values[name]:
                 seen.values[name] = value
                 has_changed = True
-        seen.version, seen.polled_values, seen.context = version, polled_copy, context
+        seen.version = version
+        seen.polled_values = polled_copy
+        seen.context = context
         if has_changed:
             seen.state = _UNKNOWN
             seen.changes += 1

@@ -203,7 +203,10 @@ class Prototypes:
 
     def release(self) -> None:
         """Drop all references to the script's objects, so that they can be freed when it ends."""
-        self._modules, self._held, self._baseline, self._last = {}, {}, {}, (None, [])
+        self._modules = {}
+        self._held = {}
+        self._baseline = {}
+        self._last = (None, [])
 
     # ---- the caller ----
 
@@ -257,7 +260,8 @@ class Prototypes:
         for function, parts in self._replaced.values():
             _set(function, parts)
         # Unpickling may import a module, and `note` must not apply the previous changes then.
-        self._replaced, self._entered = {}, {}
+        self._replaced = {}
+        self._entered = {}
         if state is not None:
             self._entered = pickle.loads(state)
             self._apply()

@@ -92,7 +92,9 @@ class _Version:
     """The source code that a module runs, and the module's names and functions at that time."""
 
     def __init__(self, module: types.ModuleType, source: bytes) -> None:
-        self.module, self.source, self.path = module, source, str(module.__file__)
+        self.module = module
+        self.source = source
+        self.path = str(module.__file__)
         self.stamp = _stamp(self.path)
         self.values = dict(vars(module))
         self.functions = (
@@ -150,10 +152,12 @@ class Sources:
 
     def note(self, module: types.ModuleType, source: bytes | None = None) -> None:
         """Record that a module has run `source`, or else its file."""
-        name, path = module.__name__, str(module.__file__)
+        name = module.__name__
+        path = str(module.__file__)
         if not path.endswith(".py") or (text := _read(path) if source is None else source) is None:
             return
-        old_version, self.versions[name] = self.versions.get(name), _Version(module, text)
+        old_version = self.versions.get(name)
+        self.versions[name] = _Version(module, text)
         # The same module object has run its file again, so this is a reload.
         if old_version is not None and old_version.module is module and source is None:
             # A reload of the same text may have other effects, as when a variable of the
@@ -172,7 +176,8 @@ class Sources:
 
     def release(self) -> None:
         """Drop all references to the script's objects, so that they can be freed when it ends."""
-        self.versions, self.borrowed = {}, {}
+        self.versions = {}
+        self.borrowed = {}
 
     # ---- the caller ----
 

@@ -176,7 +176,8 @@ def _pack_environment(value: Environment, base: Environment) -> Any:
     for key in sorted({**base, **value}):
         if value.get(key) != base.get(key):
             name = os.fsdecode(key)
-            text, base_text = os.fsdecode(value.get(key, b"")), os.fsdecode(base.get(key, b""))
+            text = os.fsdecode(value.get(key, b""))
+            base_text = os.fsdecode(base.get(key, b""))
             pieces = (
                 text.split(base_text) if base_text and name in PER_MACHINE_VARIABLES else [text]
             )
@@ -359,7 +360,8 @@ class Handler:
     """
 
     def __init__(self, handler: Function | None, data: bytes = b"") -> None:
-        self._handler, self._data = handler, data
+        self._handler = handler
+        self._data = data
 
     def __reduce__(self) -> Reduced:
         return Handler, (None, self._data or cloud_dumps(self._handler))

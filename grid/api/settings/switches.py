@@ -139,7 +139,8 @@ def _read() -> _Values:
 def _apply(values: _Values) -> None:
     to_restore = {key: _originals.pop(key) for key in list(_originals) if key not in values}
     for key, value in (to_restore | values).items():
-        library, switch = importlib.import_module(key[0]), KNOWN[key[0]][key[1]]
+        library = importlib.import_module(key[0])
+        switch = KNOWN[key[0]][key[1]]
         if key in values:
             _originals.setdefault(key, switch.get(library))
         switch.set(library, value)

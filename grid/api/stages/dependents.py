@@ -187,7 +187,8 @@ class Dependents:
 
     def _decide(self, call: _Call) -> bool:
         """Return True if the call is ready or has failed, and False if it waits or is cancelled."""
-        future, dependencies = call.future, call.dependencies
+        future = call.future
+        dependencies = call.dependencies
         while future.settled < 0 and call.done < len(dependencies):
             dependency = dependencies[call.done]
             if dependency.notify_later(call):

@@ -133,7 +133,8 @@ class OrderedFuture(awaiting.AwaitableFuture):
             if outcome is CANCELLED:
                 self._state = CANCELLED_AND_NOTIFIED
             else:
-                self._outcome, self._state = outcome, FINISHED
+                self._outcome = outcome
+                self._state = FINISHED
             self.kept = outcome.kept or outcome
             self.settled = next(_settled)
             if self.inputs:
@@ -147,17 +148,20 @@ class OrderedFuture(awaiting.AwaitableFuture):
                     waiter.add_result(self)
             if self._condition.sleepers:
                 self._condition.notify_all()
-        hook, self.on_settled = self.on_settled, None
+        hook = self.on_settled
+        self.on_settled = None
         if hook is not None:
             hook(self)
         if self._dependents is not None:
-            dependents, self._dependents = self._dependents, None
+            dependents = self._dependents
+            self._dependents = None
             dependents[0].owner.advance(dependents)
 
     def run_callbacks(self) -> None:
         """Run each callback of a finished future once, and log the exceptions that they raise."""
         with self._condition:
-            callbacks, self._done_callbacks = self._done_callbacks, []
+            callbacks = self._done_callbacks
+            self._done_callbacks = []
         for callback in callbacks:
             try:
                 callback(self)

@@ -51,7 +51,8 @@ def inherit(dependencies: Iterable[OrderedFuture], seen_until: int) -> tuple[Lay
     layer_by_call: dict[int, Layer] = {}
     for future in dependencies:
         if future.has_files:
-            future.layers, future.has_files = (*future.layers, _store(future)), False
+            future.layers = (*future.layers, _store(future))
+            future.has_files = False
         for layer in future.layers:
             layer_by_call[layer.call] = layer
     if not layer_by_call:

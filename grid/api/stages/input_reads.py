@@ -56,10 +56,12 @@ def _inputs(session: Session) -> files.Inputs:
 
     The list is empty if the inputs are so small that every machine has them.
     """
-    rows, folder = files._manifest(session), files.script_folder()
+    rows = files._manifest(session)
+    folder = files.script_folder()
     if sum(size for _, size, _ in rows) <= SMALL_INPUTS_BYTES_MAX:
         return []
-    join, normpath = os.path.join, os.path.normpath
+    join = os.path.join
+    normpath = os.path.normpath
     return sorted((normpath(join(folder, name)), size, pack) for name, size, pack in rows)
 
 

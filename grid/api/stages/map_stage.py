@@ -163,7 +163,8 @@ class MapStage(Stage):
     def add(self, item: Any) -> None:
         """Pickle and add one item, and send a page if one is due. Pickling errors propagate."""
         with self._lock:
-            writer, cuts = self._writer, self._cuts
+            writer = self._writer
+            cuts = self._cuts
             old_size = writer.size
             try:
                 writer.add(item)
@@ -254,7 +255,8 @@ class MapStage(Stage):
 
     def _send_page(self, final: bool = False, cut: bool = True) -> None:
         """Send a page, unless it is a whole map whose recorded results were prefetched."""
-        session, previews = self.session, self.session.stages.previews
+        session = self.session
+        previews = self.session.stages.previews
         if self.flushed or session.worker or not session.setup.replay:
             super()._send_page(final, cut)
             return
@@ -418,7 +420,8 @@ class MapStage(Stage):
                     # doesn't include this generator.
                     yield map(exceptions.throw, (exceptions.adopt(error),))
                     return
-                lo, skip = arrived.lo, arrived.skip
+                lo = arrived.lo
+                skip = arrived.skip
                 data = open_results(self.session.requests, arrived.body, arrived.path)
                 files = {} if self._files_arrived else effects.in_segment(data)
                 values = serialize.load_results(data, skip, skip + arrived.tasks)
@@ -520,7 +523,8 @@ class MapStage(Stage):
         with self._lock:
             if self.held or self.over or self.total is not None:
                 return
-            now, (last_count, last_growth_at) = time.monotonic(), self._seen
+            now = time.monotonic()
+            (last_count, last_growth_at) = self._seen
             if last_count != self.sent:
                 self._seen = self.sent, now
             is_stalled = last_count == self.sent and now - last_growth_at > self._stall_s
@@ -567,4 +571,5 @@ class MapStage(Stage):
             refusals.shown(first_error)
             report_unread(self._failed, self.name, first_error)
             # `finish` may be called again, and must not report the errors twice.
-            self._failed, self.input_error = 0, None
+            self._failed = 0
+            self.input_error = None

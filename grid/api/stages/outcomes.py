@@ -109,7 +109,8 @@ class Failure(Outcome):
 
     def load(self, index: int) -> Loaded:
         if self._error is None:
-            self._error, self._body = _exception_of(self._failure, self._body), b""
+            self._error = _exception_of(self._failure, self._body)
+            self._body = b""
         return None, self._error
 
 
@@ -149,7 +150,8 @@ class Unloaded(Outcome):
         with contextlib.suppress(GridError):
             self._path = self._session.requests.spool([self._body])
             self._own(self._path)
-            self._body, self._splitter = b"", None
+            self._body = b""
+            self._splitter = None
 
     def open(self) -> wire.Buffer:
         """Return the segment, in memory that the caller may change. Raises OSError."""

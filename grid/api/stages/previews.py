@@ -65,13 +65,15 @@ class Preview:
             return None
         if not self._stages:
             reply = session.requests.ask(lambda id_: wire.Preview(id_, stage, self._size))
-            self._stages, self._lease = deque(_decoder.decode(base64.b64decode(reply.text))), lease
+            self._stages = deque(_decoder.decode(base64.b64decode(reply.text)))
+            self._lease = lease
             self._size = min(2 * len(self._stages), STAGES_MAX) or 1
         if not self._stages or self._stages[0].arguments != arguments:
             self._drop()
             self._paused, self._pause = self._pause, min(2 * self._pause, PAUSE_MAX)
             return None
-        recorded_map, self._pause = self._stages.popleft(), 1
+        recorded_map = self._stages.popleft()
+        self._pause = 1
         session.send(wire.Repeated(stage, lease.number, recorded_map.index))
         return recorded_map
 

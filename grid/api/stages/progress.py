@@ -70,7 +70,8 @@ class Meter:
         if (stage := self.stage) is None:
             return
         # This is read before the counts, so that the counts of an ended map are its last.
-        has_ended, (done, failed) = stage.has_ended, stage.arrivals
+        has_ended = stage.has_ended
+        (done, failed) = stage.arrivals
         self.done, self.failed = max(self.done, done), max(self.failed, failed)
         self.total = stage.expected if stage.total is None else stage.total
         elapsed_s = time.monotonic() - self.began_s

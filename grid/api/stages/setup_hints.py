@@ -61,7 +61,8 @@ def _hint(error: BaseException) -> str:
     library_match = _LIBRARY.search(files[-1]) if files else None
     if library_match is None or library_match[1] not in sys.modules or isinstance(error, OSError):
         return ""
-    library, text = library_match[1], str(error)[:TEXT_CHARS_MAX]
+    library = library_match[1]
+    text = str(error)[:TEXT_CHARS_MAX]
     line = text.partition("\n")[0]
     names = _NAME.findall(line) if _UNKNOWN.search(line) else []
     is_known_here = any(name in table for name in names for table in _tables(library))

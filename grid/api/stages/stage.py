@@ -92,7 +92,8 @@ class Stage(open_stages.Stage):
         if options.gpus:
             session.need("gpus")
         definition = session.functions.define(function, given, pool=options.pool)
-        self._lease, self._function_refs = definition.lease, definition.refs
+        self._lease = definition.lease
+        self._function_refs = definition.refs
         description = definition.described
         self.session = session
         self.name = name
@@ -163,7 +164,8 @@ class Stage(open_stages.Stage):
             self._segments.append((parts, length, writer.count, writer.refs))
             self._segment_bytes += length
             self._writer = serialize.SegmentWriter(writer.kind, self.classes)
-            cuts, count = self._cuts, writer.count
+            cuts = self._cuts
+            count = writer.count
             while cuts and count >= cuts[0]:
                 count -= cuts.popleft()
             # If this segment ended inside a segment of the earlier run, the next segment gets the
@@ -183,7 +185,8 @@ class Stage(open_stages.Stage):
         if not segments and not final:
             return
         self._segments = []
-        size, self._segment_bytes = self._segment_bytes, 0
+        size = self._segment_bytes
+        self._segment_bytes = 0
         buffers, lengths, counts, segment_refs = (
             zip(*segments, strict=True) if segments else ((), (), (), ())
         )
@@ -193,14 +196,16 @@ class Stage(open_stages.Stage):
         if function_refs or any(segment_refs):
             refs = tuple((*function_refs, *blobs) for blobs in segment_refs)
         reads = (*self._reads, *self._input_reads[:PAGE_INPUT_READS_MAX])
-        self._reads, self._input_reads = [], []
+        self._reads = []
+        self._input_reads = []
         first_task = self.flushed
         if self._pairing:
             verdict = self._pairing.verdict(first_task, zip(buffers, counts, strict=True))
             self.session.send(wire.Reusable(self.number), verdict)
         self.flushed += sum(counts)
         self._flushed_at = time.monotonic()
-        path, is_shared = "", False
+        path = ""
+        is_shared = False
         if size > wire.INLINE_BYTES_MAX:
             path = self.session.shared_memory.write(parts, size)
             is_shared = bool(path)
@@ -247,7 +252,8 @@ class Stage(open_stages.Stage):
             self._credit += size
             if self._credit < CREDIT_BYTES or self.session.error is not None:
                 return
-            size, self._credit = self._credit, 0
+            size = self._credit
+            self._credit = 0
         with contextlib.suppress(GridError):
             self.session.send(wire.Consumed(self.number, size))
 

@@ -226,7 +226,8 @@ class SubmitStage(Stage):
         A worker loads all arguments of a segment, so a call that reads blobs gets its own.
         """
         self._send_page()
-        released, writer = self._released, self._writer
+        released = self._released
+        writer = self._writer
         first_index, item = heapq.heappop(released)
         if first_index not in self._futures:
             return

@@ -63,14 +63,17 @@ class _Partd:
 
     def store(self) -> Written:
         """Store the appended shares in blobs, and return the list of those blobs."""
-        written, blob, size = Written(), {}, 0
+        written = Written()
+        blob = {}
+        size = 0
         for reader in sorted(self._shares):
             blob[reader] = self._shares.pop(reader)
             size += sizeof(blob[reader])
             if size >= BLOB_BYTES_MIN or not self._shares:
                 ref = grid.put(blob)
                 written.append((reader, ref.name, ref.size))
-                blob, size = {}, 0
+                blob = {}
+                size = 0
         return written
 
 

@@ -94,7 +94,8 @@ def to_table(
     # Only a large table is reduced to what the query needs. A small table keeps all its columns, so
     # that the error for a misspelt column can suggest the right name.
     if sum(map(_cost, whole_files)) > TASK_BYTES:
-        needed_columns, rows = text.columns(query), text.rows(query)
+        needed_columns = text.columns(query)
+        rows = text.rows(query)
         whole_files = [chunk._replace(columns=needed_columns, rows=rows) for chunk in whole_files]
     try:
         return _converted(
@@ -127,9 +128,11 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
     In the first round, each task picks the types that suit its own share. The second round repeats
     the shares that were not written with the types and notations of the whole table.
     """
-    shares, read_task = list(_shares(chunks)), progress.Named("read", read_share)
+    shares = list(_shares(chunks))
+    read_task = progress.Named("read", read_share)
     results = list(progress.counted(grid.map(read_task, shares), "reading files", len(shares)))
-    evidence, options = _combined(results), chunks[0].options or {}
+    evidence = _combined(results)
+    options = chunks[0].options or {}
     if not evidence:
         raise SqlError(f"{name} is empty: it has no columns. Name a file that holds data")
     if not chunks[0].columns:
@@ -298,13 +301,15 @@ def _cost(chunk: Chunk) -> int:
 
 def _shares(chunks: list[Chunk]) -> Iterator[list[Chunk]]:
     """Group consecutive chunks into one list for each task."""
-    share, size = [], 0
+    share = []
+    size = 0
     for chunk in chunks:
         share.append(chunk)
         size += _cost(chunk)
         if size >= TASK_BYTES:
             yield share
-            share, size = [], 0
+            share = []
+            size = 0
     if share:
         yield share
 

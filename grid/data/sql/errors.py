@@ -38,7 +38,8 @@ def shortened(text: str, chars_max: int) -> str:
 
 def at(message: str, text: str, start: int, end: int) -> SqlError:
     """Return an error that quotes a line of the query `text` and underlines `text[start:end]`."""
-    before, after = text[:start].rpartition("\n")[2], text[start:].partition("\n")[0]
+    before = text[:start].rpartition("\n")[2]
+    after = text[start:].partition("\n")[0]
     number = text.count("\n", 0, start) + 1
     shown = "…" + before[-CONTEXT_CHARS:] if len(before) > CONTEXT_CHARS else before
     lead = f"  line {number}: {shown}".replace("\t", " ")

@@ -96,7 +96,8 @@ def created(path: StrPath) -> Iterator[Any]:
     """
     import lzma
 
-    name, codec = os.fspath(path), codec_of(path)
+    name = os.fspath(path)
+    codec = codec_of(path)
     local_path = str(grid.scratch()) if fs.is_url(name) else name
     with (
         lzma.open(local_path, "wb") if codec == "xz" else pa.output_stream(local_path, codec) as out
@@ -111,7 +112,8 @@ def write_parquet(reader: Any, out: Any, **options: Any) -> None:
     """Write a `RecordBatchReader`'s rows as Parquet. Intervals become text (`types.storable`)."""
     schema = types.storable(reader.schema)
     with pq.ParquetWriter(out, schema, **options) as writer:
-        row_group, size = [], 0
+        row_group = []
+        size = 0
         for batch in reader:
             if schema != reader.schema:
                 batch = pa.record_batch(list(map(_without_intervals, batch.columns)), schema=schema)
@@ -119,7 +121,8 @@ def write_parquet(reader: Any, out: Any, **options: Any) -> None:
             size += batch.nbytes
             if size >= ROW_GROUP_BYTES:
                 writer.write_table(pa.Table.from_batches(row_group))
-                row_group, size = [], 0
+                row_group = []
+                size = 0
         if row_group:
             writer.write_table(pa.Table.from_batches(row_group))
 

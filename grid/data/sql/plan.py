@@ -233,9 +233,11 @@ class Node:
         """Return a plan that computes only partitions `[lo, hi)`. This plan must be separable."""
         if hi - lo == self.partitions:
             return self
-        inputs, input_offset = [], 0
+        inputs = []
+        input_offset = 0
         for index, node in enumerate(self.inputs):
-            start, end = max(lo - input_offset, 0), min(hi - input_offset, node.partitions)
+            start = max(lo - input_offset, 0)
+            end = min(hi - input_offset, node.partitions)
             if index == 0 and self.collects:
                 inputs.append(node)
             elif start < end:

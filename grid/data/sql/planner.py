@@ -123,7 +123,8 @@ def plan_query(query: str, tables: Tables, partitions: int, frugal: bool, explai
 
 def _sizes(size: int, partitions: int, frugal: bool) -> dict[str, object]:
     """Return DataFusion's settings for partitioning and broadcasting tables of `size` bytes."""
-    pool, slots = resources.pool_bytes(), partitions or grid.slots()
+    pool = resources.pool_bytes()
+    slots = partitions or grid.slots()
     rounds = 1 if partitions else max(1, math.ceil(size / min(pool, PARTITION_BYTES) / slots))
     broadcast = 0 if frugal else min(BROADCAST_BYTES_MAX, pool // 16)
     target = slots * rounds * (FRUGAL_FACTOR if frugal else 1)

@@ -42,7 +42,8 @@ def fields(message: bytes) -> Iterator[tuple[int, Any, slice]]:
                 if key & 7 == _BYTES
                 else (_FIXED_SIZES[key & 7], offset)
             )
-            value, offset = message[offset : offset + size], offset + size
+            value = message[offset : offset + size]
+            offset = offset + size
         yield key >> 3, value, slice(start, offset)
 
 
@@ -59,7 +60,9 @@ def get(message: bytes, number: int, default: Any = 0) -> Any:
 
 def packed(message: bytes, number: int) -> list[int]:
     """Return the values of a packed repeated field of integers."""
-    data, offset, values = b"".join(every(message, number)), 0, []
+    data = b"".join(every(message, number))
+    offset = 0
+    values = []
     while offset < len(data):
         value, offset = _read_varint(data, offset)
         values.append(value)
@@ -84,6 +87,8 @@ def _read_varint(data: bytes, offset: int) -> tuple[int, int]:
     value = shift = 0
     while True:
         byte = data[offset]
-        value, shift, offset = value | (byte & 0x7F) << shift, shift + 7, offset + 1
+        value = value | (byte & 0x7F) << shift
+        shift = shift + 7
+        offset = offset + 1
         if byte < 0x80:
             return value, offset

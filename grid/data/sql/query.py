@@ -131,7 +131,8 @@ def _share(query: str, tables: Tables, scope: ViewScope | None) -> tuple[str, Vi
 
     new_names: ViewScope = {}
     while shared := shared_queries.first(query, quoted(key := f"with {len(tables)}")):
-        cte_query, cte_tables = shared.alone, dict(tables)
+        cte_query = shared.alone
+        cte_tables = dict(tables)
         if scope is not None:
             # Run it as a view, so that its names mean the tables of the view that it is cut from.
             cte_query, cte_tables[key] = (
@@ -148,7 +149,8 @@ def _share(query: str, tables: Tables, scope: ViewScope | None) -> tuple[str, Vi
             ) from None
         parts = [file.part() for file in files]
         tables[key] = Table(parts, hidden=scope is not None, is_rewritable=True)
-        query, new_names[key] = shared.rest, key
+        query = shared.rest
+        new_names[key] = key
     return query, new_names
 
 

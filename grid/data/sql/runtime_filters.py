@@ -122,7 +122,8 @@ class _Placer:
         if not has_condition or get(join.settings, plan.JOIN_IS_NULL_AWARE):
             return
         for pair in every(join.settings, plan.JOIN_KEYS):
-            left, right = _column(get(pair, 1)), _column(get(pair, 2))
+            left = _column(get(pair, 1))
+            right = _column(get(pair, 2))
             if left is not None and right is not None and _types(scan)[left.at] in _EXACT_TYPES:
                 keys = _Keys(_distinct(scan, left.at), get(join.settings, plan.JOIN_NULL_EQUALITY))
                 if self._sink(join.inputs[1], right, keys, small_side_stages):

@@ -85,7 +85,8 @@ def _files(batches: Iterable[Any], stem: Path) -> Iterator[tuple[Path, int, int]
     nonempty_batches = (batch for batch in batches if batch.num_rows)
     # Both loops consume the same iterator, so each file starts where the previous one ended.
     for number, first_batch in enumerate(nonempty_batches):
-        path, rows = stem.with_suffix(f".{number}"), 0
+        path = stem.with_suffix(f".{number}")
+        rows = 0
         schema = pa.schema(
             (str(index), kind) for index, kind in enumerate(first_batch.schema.types)
         )

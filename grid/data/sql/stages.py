@@ -89,7 +89,8 @@ class Stage:
         """Return the plan of each task. With `coalesce`, partitions with little input share a
         task.
         """
-        body, count = self.body, self.tasks_max
+        body = self.body
+        count = self.tasks_max
         # A join can produce many rows from a small input, so the number of tasks is not reduced for
         # a stage with a join.
         if coalesce and not body.kinds & {*JOINS}:

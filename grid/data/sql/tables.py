@@ -109,7 +109,8 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
         constant_columns["filename"] = [entry.path for entry in found]
         partition_texts.pop("filename", None)
     kind, files = _identified(name, [shared(entry.file) for entry in found], reader.format)
-    paths, union_by_name = [entry.path for entry in found], flags.get("union_by_name", False)
+    paths = [entry.path for entry in found]
+    union_by_name = flags.get("union_by_name", False)
     if remarks and kind == "parquet":
         remarks = _unless_typed(remarks, files[0])
     remarks += copies.remarks(kind, files, paths, constant_columns)

@@ -136,7 +136,8 @@ def columns(text: str) -> tuple[str, ...]:
     """
     from sqlglot import exp
 
-    words, tree = names(text), _tree(text)
+    words = names(text)
+    tree = _tree(text)
     if not tree or is_describe(text) or words & {"natural", "information_schema"}:
         return ()
     for node in tree.walk():
@@ -158,7 +159,8 @@ def rows(text: str) -> int | None:
         return None
     if {key for key, value in tree.args.items() if value} != {"expressions", "from_", "limit"}:
         return None
-    table, limit = tree.args["from_"].this, tree.args["limit"].expression
+    table = tree.args["from_"].this
+    limit = tree.args["limit"].expression
     is_plain = tree.expressions == [exp.Star()] and isinstance(table, exp.Table)
     is_plain = is_plain and not table.args.get("sample") and not table.args.get("pivots")
     return int(limit.name) if is_plain and limit and limit.is_int else None

@@ -80,9 +80,11 @@ def write(reader: Any, rows: int, path: StrPath) -> None:
 
 def _fill(book: Any, reader: Any) -> dict[str, str]:
     """Add the sheet. Return one example from each column in which a value had to become text."""
-    sheet, names = book.add_worksheet(), reader.schema.names
+    sheet = book.add_worksheet()
+    names = reader.schema.names
     styles = [book.add_format({"num_format": _style(kind)}) for kind in reader.schema.types]
-    widths, bold = list(map(len, names)), book.add_format({"bold": True})
+    widths = list(map(len, names))
+    bold = book.add_format({"bold": True})
     inexact_examples: dict[str, str] = {}
     sheet.freeze_panes(1, 0)
     for column_index, name in enumerate(names):

@@ -101,12 +101,14 @@ def read(source: str, follow: bool, position: Position | None) -> Batch:
     its lines were read, or if the files never stay in place. Raises ValueError for an overlong line
     or a file that can't be decompressed, and GridError if the sandbox hides the source.
     """
-    deadline_s, failed_polls = time.monotonic() + WAIT_S, 0
+    deadline_s = time.monotonic() + WAIT_S
+    failed_polls = 0
     while failed_polls < SPOILED_POLLS_MAX:
         failed_polls += 1
         with contextlib.suppress(MovedError):
             batch = poll(source, follow, position)
-            position, failed_polls = batch.position, 0
+            position = batch.position
+            failed_polls = 0
             if batch.records or batch.behind or not follow or time.monotonic() > deadline_s:
                 return batch
         time.sleep(POLL_S)
@@ -143,7 +145,9 @@ class _Poll:
     """
 
     def __init__(self, source: str, follow: bool, before: Position | None) -> None:
-        self._source, self._follow, self._before = source, follow, before
+        self._source = source
+        self._follow = follow
+        self._before = before
         self._single = log_files.is_single(source)
         self._state = _State(waiting=True) if before is None else _state_of(before)
         self._messages: list[str] = []
@@ -191,7 +195,8 @@ class _Poll:
 
     def _check_machine(self) -> None:
         """Raise OSError if the previous poll saw another machine's files."""
-        before, after = self._before, self._after
+        before = self._before
+        after = self._after
         if before is None or before.machine == after.machine or before.folder == after.folder:
             return
         if not self._state.waiting:
@@ -202,7 +207,8 @@ class _Poll:
                 else self._absence()
             )
         # Nothing has been read, so the stream can begin again here.
-        self._before, self._state.generations = None, []
+        self._before = None
+        self._state.generations = []
 
     def _check_presence(self, files: list[File]) -> None:
         """Wait for a source that has not appeared, or raise FileNotFoundError."""
@@ -293,7 +299,8 @@ class _Poll:
             )
         if data:
             generation.offset = start + len(data)
-            data, generation.carried = generation.carried + data, b""
+            data = generation.carried + data
+            generation.carried = b""
         if not file.compressed:
             generation.fingerprint = file.fingerprint(min(generation.offset, file.length))
         return data

@@ -134,7 +134,8 @@ class _Connection:
 
     def __init__(self, url: str) -> None:
         parts = urlsplit(url)
-        self._topic, self._brokers = parts.path.strip("/"), parts.netloc
+        self._topic = parts.path.strip("/")
+        self._brokers = parts.netloc
         if not self._brokers or not self._topic or "@" in self._brokers:
             raise ValueError(
                 "a Kafka source must have the form kafka://HOST:PORT/TOPIC, "
@@ -184,7 +185,9 @@ class _Connection:
         """Return the next batch. Retry failed attempts, and raise OSError on giving up."""
         is_first_read = position is None
         retry_limit_s = CONNECT_S if is_first_read else RECONNECT_S
-        deadline_s, pause_s, refusals = time.monotonic() + retry_limit_s, RETRY_S, 0
+        deadline_s = time.monotonic() + retry_limit_s
+        pause_s = RETRY_S
+        refusals = 0
         self._consumer.poll(0)
         self._reports.clear()
         while True:

@@ -68,7 +68,8 @@ class Backlog:
         """The number of bytes that the batch would have after the latest `trim`."""
         self.silent = set(offsets)
         """The partitions that have given neither a message nor their end."""
-        self._offsets, self._end_of = offsets, end_of
+        self._offsets = offsets
+        self._end_of = end_of
         self._runs: dict[int, list[_Run]] = {partition: [] for partition in offsets}
         self._spans: dict[int, tuple[int, int]] = {}
         """The first offset and the length of each partition's backlog."""
@@ -78,7 +79,9 @@ class Backlog:
 
     def add(self, message: Any) -> None:
         """Add the next message of a partition, unless the partition is full."""
-        partition, offset, value = message.partition(), message.offset(), message.value()
+        partition = message.partition()
+        offset = message.offset()
+        value = message.value()
         if partition in self._full:
             return
         runs = self._runs[partition]
@@ -88,7 +91,8 @@ class Backlog:
         # The first runs are short, so that a slow partition doesn't get far ahead of the others.
         if not runs or runs[-1].size >= RUN_BYTES or len(runs[-1].values) >= len(runs):
             first, length = self._spans[partition]
-            timestamp, fraction = message.timestamp()[1], (offset - first) / length
+            timestamp = message.timestamp()[1]
+            fraction = (offset - first) / length
             if runs:
                 # Sort keys must not decrease, or sorting would reorder the partition's runs.
                 timestamp = max(timestamp, runs[-1].timestamp)

@@ -49,7 +49,9 @@ class File:
         self, path: str, status: os.stat_result, named: bool, rotated: bool, follow: bool
     ) -> None:
         self.path = path
-        self.inode, self.size, self.mtime_ns = status.st_ino, status.st_size, status.st_mtime_ns
+        self.inode = status.st_ino
+        self.size = status.st_size
+        self.mtime_ns = status.st_mtime_ns
         self.named = named
         """True if the source itself matches the file's name."""
         self.wanted = named or rotated
@@ -93,7 +95,8 @@ class File:
         With `stored`, the hash is that of the bytes on disk. Checkpoints contain fingerprints, so
         the formula can't change.
         """
-        read, size = self.stored if stored else self.text, min(length, FINGERPRINT_BYTES)
+        read = self.stored if stored else self.text
+        size = min(length, FINGERPRINT_BYTES)
         return hashlib.blake2b(read(0, size) + read(length - size, size), digest_size=8).digest()
 
     def agrees_with(self, other: File) -> bool:
@@ -170,7 +173,9 @@ class _Decompressor:
     def _rewind(self) -> None:
         self._stored.offset = 0
         self._stream = self._module.open(self._stored)
-        self._recent, self._end, self._damage = bytearray(), 0, ""
+        self._recent = bytearray()
+        self._end = 0
+        self._damage = ""
 
     def _advance(self, end: int, keep: int = 0) -> None:
         """Decompress up to the offset `end`, unless the text ends or is damaged before it.
@@ -320,7 +325,8 @@ def current_paths(files: Iterable[File]) -> set[str]:
 
 def _relatives(known: dict[int, str], listed: dict[str, None], follow: bool) -> list[str]:
     """Return the unlisted files that have a known inode, or a name derived from a known path."""
-    known_paths, relatives = set(known.values()), []
+    known_paths = set(known.values())
+    relatives = []
     for folder in dict.fromkeys(map(os.path.dirname, known.values())):
         prefix = os.path.join(folder, "")
         with contextlib.suppress(OSError), os.scandir(folder or ".") as entries:

@@ -162,7 +162,8 @@ def _open(source: str, follow: bool, tags: Iterable[str], has_checkpoints: bool)
     ):
         # After `grid.connect`, a relative path names a file on the user's machine, so by default
         # only that machine's peer reads it.
-        source, tags = os.path.abspath(source), tuple(tags) or (f"peer:{session.setup.peer[:16]}",)
+        source = os.path.abspath(source)
+        tags = tuple(tags) or (f"peer:{session.setup.peer[:16]}",)
     elif (
         follow
         and (copy_root := job_copy_root()) is not None
@@ -183,7 +184,8 @@ def _run(
     source: Source, rules: Rules, state: dict[Any, Any] | None, follow: bool, until_s: float
 ) -> Iterator[Window]:
     """Run the stream's main loop. If there is a checkpoint, restore it and continue from there."""
-    progress, loop = _Progress(), None
+    progress = _Progress()
+    loop = None
     if state is not None:
         loop = Loop((progress, state))
         # The calling frame runs the user's loop. Its variables are watched for `_may_save`.

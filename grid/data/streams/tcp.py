@@ -52,7 +52,8 @@ class Socket:
     def __exit__(self, *_: object) -> None:
         if self._socket is not None:
             self._socket.close()
-        self._socket, self._rest = None, b""
+        self._socket = None
+        self._rest = b""
 
     def _read(self, position: bool | None) -> Batch:
         """Return the next lines. While connected, the batch lists partition 0 as `behind`, so that

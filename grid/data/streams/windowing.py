@@ -92,7 +92,8 @@ def aggregate(rules: Rules, records: list[bytes]) -> Partial:
     Exceptions from the user's `parse` and `reduce` propagate.
     """
     result = Partial()
-    cells, overlap = result.cells, rules.size_s / rules.slide_s
+    cells = result.cells
+    overlap = rules.size_s / rules.slide_s
     for record in records:
         try:
             event = rules.parse(
@@ -186,7 +187,9 @@ class OpenWindows:
         for number in sorted(
             number for number in self._cells if rules.end_s(number) <= self.watermark_s
         ):
-            cells, start, end = self._cells.pop(number), number * rules.slide_s, rules.end_s(number)
+            cells = self._cells.pop(number)
+            start = number * rules.slide_s
+            end = rules.end_s(number)
             closed += [
                 Window(start, end, key, cells[key].count, cells[key].value)
                 for key in _in_order(list(cells))

@@ -206,7 +206,8 @@ class Description(Struct):
     @property
     def progress(self) -> str:
         """A phrase such as "7 of 10 tasks done, 1 failed", or "" for a job without tasks."""
-        total, done = sum(s.total for s in self.stages), sum(s.done for s in self.stages)
+        total = sum(s.total for s in self.stages)
+        done = sum(s.done for s in self.stages)
         failed = sum(stage.failed for stage in self.stages)
         text = f"{done:,} of {plural(total, 'task')} done"
         if failed > 0:

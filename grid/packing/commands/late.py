@@ -118,7 +118,8 @@ def _compare_matches(source: Source, submitted: Items) -> None:
     for text in source.texts:
         with suppress(PackError):
             matches.update((path,) for path in items.matching(text))
-    added, gone = matches.difference(submitted.rows), set(submitted.rows) - matches
+    added = matches.difference(submitted.rows)
+    gone = set(submitted.rows) - matches
     for rows, what in ((added, "it leaves out"), (gone, "it has the removed")):
         if names := sorted(path for (path,) in rows if not os.path.isabs(path)):
             tell(

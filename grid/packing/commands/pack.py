@@ -110,8 +110,10 @@ def pack_command(
     _, collector, script_imports, code_files, specs, submission, has_conda, _ = prepare(
         command, options, staging, recipient
     )
-    program, cwd = command.program, collector.cwd
-    job_options, notes = submission.options, submission.notes
+    program = command.program
+    cwd = collector.cwd
+    job_options = submission.options
+    notes = submission.notes
 
     has_items = command.items is not None
     template = Template(program.words, command.headings, command.named)
@@ -204,7 +206,8 @@ def write_plan(
     A job with `--after` may also get a recipe for rebuilding its plan (see `late.py`). Return the
     paths of the plan, the recipe and the stdin by their names in the manifest.
     """
-    has_items, files = command.items is not None, {plan.PLAN: str(staging / "plan")}
+    has_items = command.items is not None
+    files = {plan.PLAN: str(staging / "plan")}
     options = submission.options
     (staging / "commands.py").write_text(SOURCE)
     if "after" in options:
@@ -218,7 +221,8 @@ def write_plan(
             submission.needs += [features.LATE_INPUTS] if recipe.is_needed else []
     if stdin := options.pop("stdin", None):
         files[plan.STDIN] = str(stdin)
-    retries, timeout_s = options.get("retries") or 0, options.get("task-timeout") or 0.0
+    retries = options.get("retries") or 0
+    timeout_s = options.get("task-timeout") or 0.0
     settings = plan.Settings(has_items, bool(stdin), retries, timeout_s)
     pace = plan.Pace(command.limit, command.fails_fast) if has_items else plan.Pace()
     lines = [plan.first_line(settings, pace), *map(plan.line_of, calls)]
@@ -251,11 +255,14 @@ def calls_of(
     template = Template(program.words, command.headings, command.named)
     for number, row in enumerate(command.items or [("",)], 1):
         if command.items is None:
-            words, paths = program.words, []
+            words = program.words
+            paths = []
         elif command.lines_file:
-            words, paths = [*program.words, *row], shell_lines.words_of(*row)
+            words = [*program.words, *row]
+            paths = shell_lines.words_of(*row)
         else:
-            words, paths = template.command(row, number), template.paths(row, number)
+            words = template.command(row, number)
+            paths = template.paths(row, number)
         call = add_files(
             plan.Call(command.label(row), [*program.interpreter, *words], {}, []), paths
         )
@@ -287,12 +294,15 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     A Python script brings its modules, and the packages, files and options in its header. Any other
     program gets only the packages of `--with` and `-r`, or with `--as-is` those of the environment.
     """
-    program, cwd = command.program, Path.cwd()
+    program = command.program
+    cwd = Path.cwd()
     script = Path(program.file) if program.file else cwd / SCRIPT.replace("/", "-")
-    collector, script_imports = FileCollector(cwd, script), imports.Imports()
+    collector = FileCollector(cwd, script)
+    script_imports = imports.Imports()
     if "as-is" in options:
         collector.is_withheld = whole_project.is_secret
-    text, header = "", script_header.Header(exists=False)
+    text = ""
+    header = script_header.Header(exists=False)
     if program.is_python:
         text, tree = imports.parse(script)
         header = script_header.read(script, text)

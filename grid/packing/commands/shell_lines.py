@@ -27,10 +27,12 @@ EXPANSION: Final = re.compile(r"\$?\{[^{}]*\}|\$\w+")
 
 def command(source: Source, found: items.Items) -> Command:
     """Return the job that runs the lines that `source` has listed. Raises PackError."""
-    lines, path = [line for (line,) in found.rows], source.texts[0]
+    lines = [line for (line,) in found.rows]
+    path = source.texts[0]
     items.check_count(len(lines))
     program = Program([DEFAULT_SHELL, "-c"], required=[DEFAULT_SHELL])
-    text, name = "\n".join(lines), "commands" if path == "-" else path
+    text = "\n".join(lines)
+    name = "commands" if path == "-" else path
     python_paths = python_files.used_by_shell(paths_in(text), text)
     return Command(
         program, found.rows, named=python_paths, lines_file=name, sources=[(source, found)]

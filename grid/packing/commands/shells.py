@@ -46,7 +46,8 @@ def scripts(words: Words) -> dict[str, str]:
     """Map each word that a shell may run as code to an example of safe use for that shell."""
     example_by_script: dict[str, str] = {}
     for next_index, word in enumerate(words, 1):
-        name, arguments = os.path.basename(word), words[next_index:]
+        name = os.path.basename(word)
+        arguments = words[next_index:]
         if name in WRAPPERS:
             example_by_script |= dict.fromkeys(_wrapper_scripts(arguments), EXAMPLE)
         elif name == "flock":

@@ -37,7 +37,8 @@ class Source(NamedTuple):
 
     def read(self) -> Items:
         """Return the items. Raises PackError."""
-        option, text = self.option, self.texts[0]
+        option = self.option
+        text = self.texts[0]
         label = f"{option} {text}"
         if option == "--each-row":
             return tables.table(self._bytes(), label, has_headings=self.has_headings)

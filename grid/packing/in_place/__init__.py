@@ -60,10 +60,12 @@ class InPlacePacker:
 
     def command(self, command: Command) -> Submission:
         """Return the submission of a batch job. Raises PackError."""
-        program, staging = command.program, self.staging
+        program = command.program
+        staging = self.staging
         prepared = commands.prepare(command, self.options, staging, self.recipient)
         submission = prepared.submission
-        calls, files = [*commands.calls_of(command)], {}
+        calls = [*commands.calls_of(command)]
+        files = {}
         # Only a Slurm script has `adjust`. Its commands run the copy that is sent.
         if command.adjust and commands.is_shell_script(program):
             runnable = commands.runnable_copy(program, staging, submission.notes)
@@ -83,7 +85,8 @@ class InPlacePacker:
         self, prepared: Prepared, snapshot: _InPlaceSnapshot, files: InputPaths
     ) -> Submission:
         """Write the tarball, stage `files` and the job's models, and name the folder."""
-        submission, specs = prepared.submission, prepared.specs
+        submission = prepared.submission
+        specs = prepared.specs
         if submission.options.get("verify", "none") != "none":
             raise PackError(
                 "--verify runs tasks twice, and in place both runs would write the same files",

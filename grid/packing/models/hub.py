@@ -64,7 +64,8 @@ class Hub:
         return Path(self._ask(["download", model, commit, name], progress)).resolve()
 
     def _ask(self, request: list[str], progress: Callable[[int, int], None]) -> Any:
-        stdin, stdout = self._process.stdin, self._process.stdout
+        stdin = self._process.stdin
+        stdout = self._process.stdout
         assert stdin is not None
         assert stdout is not None
         with contextlib.suppress(BrokenPipeError):
@@ -129,7 +130,8 @@ def _interpreters() -> Iterator[tuple[Words, Variables]]:
     # These imports are slow, because they load trio.
     from grid.worker.processes import indexes, tools
 
-    uv, variables = tools.uv_program(), tools.uv_variables()
+    uv = tools.uv_program()
+    variables = tools.uv_variables()
     variables |= indexes.configured(uv, variables).variables
     variables.pop("PYTHONPATH", None)
     run = [uv, "tool", "run", "--quiet", "--python", sys.executable, "--from", str(LIBRARY)]

@@ -93,7 +93,8 @@ def _is_refusal(error: Exception) -> bool:
 
 def _explain(error: Exception, model: str, revision: str) -> tuple[str, str]:
     """Return the message and the hint for a failed request."""
-    url, page = f"hf://{model}", f"{constants.ENDPOINT}/{model}"
+    url = f"hf://{model}"
+    page = f"{constants.ENDPOINT}/{model}"
     if isinstance(error, errors.LocalEntryNotFoundError) and isinstance(error.__cause__, Exception):
         error = error.__cause__
     reason = " ".join(str(error).split()) or type(error).__name__

@@ -185,7 +185,8 @@ def _ask(python: Path, names: list[str]) -> Locations:
 
 def _location(paths: Iterable[Path]) -> Location:
     """Return the location of a module, given its file or the folders of a namespace package."""
-    user_places, is_installed = [], False
+    user_places = []
+    is_installed = False
     for path in filter(os.path.exists, paths):
         stem = path.name.partition(".")[0]
         if path.is_dir():
@@ -223,7 +224,8 @@ def _in_layout(project: Project, variable: list[Path], names: list[str]) -> Loca
     The folders of PYTHONPATH, in `variable`, would take precedence. A folder that is named like one
     of the project's dependencies, such as `docker/`, is not taken for that module.
     """
-    pyproject, root = project.pyproject, project.root
+    pyproject = project.pyproject
+    root = project.root
     if not ("project" in pyproject or "build-system" in pyproject or _has(root, "setup.py")):
         return {}
     if is_peergrid(root) or compiles(root):

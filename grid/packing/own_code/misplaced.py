@@ -44,7 +44,8 @@ def imports(script: Path, typed: str, missing: ImportSites) -> PackError | None:
 
 def module(name: str, script: Path) -> PackError | None:
     """Return the error for `-m name` if that module is the user's own, or else None."""
-    folder, top = _folder_with_module(_folders(script), name), top_level(name)
+    folder = _folder_with_module(_folders(script), name)
+    top = top_level(name)
     if folder is None:
         return None
     return PackError(
@@ -74,7 +75,8 @@ def _folder_with_module(folders: list[Path], name: str) -> Path | None:
 
 def _folders(script: Path) -> list[Path]:
     """Return the folders around the script that could be put on the import path, nearest first."""
-    project, package_parent = projects.find(script), script.resolve().parent
+    project = projects.find(script)
+    package_parent = script.resolve().parent
     while (
         os.path.isfile(package_parent / "__init__.py") and package_parent != package_parent.parent
     ):

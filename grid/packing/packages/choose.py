@@ -121,7 +121,8 @@ def choose(wanted: Wanted, cache: Path | None = None, show: Show = lambda text: 
 
 class _Chooser:
     def __init__(self, wanted: Wanted, resolver: Resolver) -> None:
-        self._wanted, self._resolver = wanted, resolver
+        self._wanted = wanted
+        self._resolver = resolver
         self._imports = wanted.imports
         self._script = wanted.script.absolute()
         header = wanted.header
@@ -153,7 +154,8 @@ class _Chooser:
             return self._without_conda()
         from grid.packing.packages import conda
 
-        wanted, resolver = self._wanted, self._resolver
+        wanted = self._wanted
+        resolver = self._resolver
         declared = conda.read(files)
         self._files = [file for file in self._files if file not in files] + declared.pip_files
         for text, folder in declared.pip:
@@ -167,7 +169,8 @@ class _Chooser:
 
     def _for_conda(self, solved: Solved, files: str) -> Choice:
         """Return the packages that conda's Python needs in addition to conda's own."""
-        wanted, resolver = self._wanted, self._resolver
+        wanted = self._wanted
+        resolver = self._resolver
         requires = wanted.header.requires_python
         if not sources.allows(requires, solved.python, f"in the header of {wanted.script}"):
             raise PackError(
@@ -208,7 +211,8 @@ class _Chooser:
         user's environment are searched. A module that the job may never import only causes a note.
         One that is certainly missing is returned in `Choice.absent`.
         """
-        wanted, resolver = self._wanted, self._resolver
+        wanted = self._wanted
+        resolver = self._resolver
         header = wanted.header
         where = f"in the header of {wanted.script}"
         if not sources.allows(header.requires_python, platform.python_version(), where):
@@ -583,7 +587,8 @@ class _Chooser:
 
     def _choose_python(self, installed: Installed | None) -> None:
         """Give the job the Python of the user's environment, or else the project's."""
-        resolver, default_python = self._resolver, self._resolver.python
+        resolver = self._resolver
+        default_python = self._resolver.python
         if not self._wanted.any_python:
             return
         if installed is not None and installed.environment.version != default_python:

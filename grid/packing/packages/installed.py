@@ -84,10 +84,8 @@ class Installed:
 
     def has_other_commit(self, package: Package) -> bool:
         """Return whether a package from Git is installed from the same branch at another commit."""
-        distribution, wanted_vcs = (
-            self.distributions.get(package.name),
-            package.entry.get("vcs", {}),
-        )
+        distribution = self.distributions.get(package.name)
+        wanted_vcs = package.entry.get("vcs", {})
         origin = distribution.read_text("direct_url.json") if distribution else None
         installed_vcs = json.loads(origin or "{}").get("vcs_info")
         return bool(wanted_vcs and installed_vcs) and (
@@ -247,7 +245,8 @@ class Installed:
 
     def _matches(self, name: str, folder: Path) -> bool:
         """Return whether an installed package is the one whose wheel is unpacked in `folder`."""
-        distribution, files = self.distributions[name], wheels.files_in(folder)
+        distribution = self.distributions[name]
+        files = wheels.files_in(folder)
         tags = wheels.tags_in(next(folder.glob("*.dist-info/WHEEL")).read_text("utf-8"))
         is_same_build = self._is_from_wheel(name) and tags == wheels.tags_in(
             distribution.read_text("WHEEL") or ""

@@ -104,7 +104,8 @@ def ship(choice: Choice, staging: Path, peers_index: PeersIndex = None) -> Shipm
 
 def _ship_python_packages(choice: Choice, staging: Path, peers_index: PeersIndex) -> Shipment:
     """Do what `ship` does for all packages but conda's."""
-    resolver, packages = choice.resolver, choice.packages
+    resolver = choice.resolver
+    packages = choice.packages
     if not packages:
         return Shipment(resolver.python, notes=choice.notes)
     public = [each for each in packages if resolver.is_default(each)]

@@ -131,7 +131,8 @@ def _options_for(project: Project, names: Collection[str]) -> list[str]:
     ):
         if isinstance(lists_by_name, dict):
             lists += [(option, *item) for item in lists_by_name.items()]
-    unlisted_names, options = {*names}, []
+    unlisted_names = {*names}
+    options = []
     for option, name, requirements in lists:
         listed_names = (
             {name_of(str(text)) for text in requirements}

@@ -124,7 +124,8 @@ class Archive(Mapping[JobId, ArchivedJob]):
         self.keep_s = keep_s
         self._folder = folder
         self._me = me
-        self._pin, self._unpin = pin, unpin
+        self._pin = pin
+        self._unpin = unpin
         self._index = Index(folder.with_name(f"{folder.name}.index"))
         self._tombstones = Index(folder.with_name(f"{folder.name}.removed"))
         # This is an LRU cache, with the least recently used job first.
@@ -167,14 +168,13 @@ class Archive(Mapping[JobId, ArchivedJob]):
         """
         self._index.load()
         self._tombstones.load()
-        unmatched_entries, changed_paths = (
-            {job.hex(): entry for job, entry in self.entries.items()},
-            [],
-        )
+        unmatched_entries = {job.hex(): entry for job, entry in self.entries.items()}
+        changed_paths = []
         with os.scandir(self._folder) as listing:
             names = sorted(each.name for each in listing if each.is_dir())
         for name in names:
-            path, entry = f"{self._folder}/{name}", unmatched_entries.get(name)
+            path = f"{self._folder}/{name}"
+            entry = unmatched_entries.get(name)
             if name.endswith(DELETING_SUFFIX):
                 shutil.rmtree(path, ignore_errors=True)
             elif (stamp := folders.stamp(path)) and _is_current(entry, stamp):
@@ -316,7 +316,8 @@ class Archive(Mapping[JobId, ArchivedJob]):
         job, if there is one. A job is kept if its folder can't be read or renamed. None of the jobs
         may have a replica that is running. A journal that a failing disk has left behind goes too.
         """
-        now_s, records = time.time(), list[IndexRecord]()
+        now_s = time.time()
+        records = list[IndexRecord]()
         for job in jobs:
             if (ended := self.get(job)) is not None:
                 entry = self.entries[job]
@@ -443,7 +444,8 @@ class Archive(Mapping[JobId, ArchivedJob]):
         The result has up to `count` matches by name, preferring the newest jobs, and up to `count`
         matches by id. Names are compared by their hashes, so the caller must check the real names.
         """
-        text_hash, prefix = name_hash(text), text.lower()
+        text_hash = name_hash(text)
+        prefix = text.lower()
         by_name = (entry for entry in self.listed() if entry.name_hash == text_hash)
         by_id = (entry for entry in self.listed() if entry.job.hex().startswith(prefix))
         matches = (

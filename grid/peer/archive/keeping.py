@@ -79,7 +79,8 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
     Return the blobs that it needs. An error of the disk is only logged, and the job then can't be
     reused from this machine.
     """
-    state, spec = replica.job_state, replica.spec
+    state = replica.job_state
+    spec = replica.spec
     # A job that has opened stages is reusable only if a leader has logged what reuse needs.
     if state.outcome is None or (state.next_stage and not exposure.is_recorded(state.notes)):
         return []
@@ -134,7 +135,8 @@ async def whole(kept: Kept, job: bytes, store: BlobStore) -> bytes:
     """
     if kept.sealed is None:
         return kept.earlier
-    state, epochs = decode_state(kept.sealed[0]), kept.sealed[1]
+    state = decode_state(kept.sealed[0])
+    epochs = kept.sealed[1]
     paths = [
         (each, await store.path(BlobId(each.blob))) for each in state.compacted_history.volumes
     ]

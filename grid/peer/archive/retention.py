@@ -77,7 +77,9 @@ class Retention:
         `archive` must already be loaded. A job for which `is_open` returns True is still in use,
         and is never removed. Nor are the jobs that `awaited` returns, whose files others wait for.
         """
-        self._archive, self._is_open, self._store = archive, is_open, store
+        self._archive = archive
+        self._is_open = is_open
+        self._store = store
         self._awaited = awaited
         entries = archive.entries.values()
         spread = {blob: None for entry in entries if entry.is_spread for blob in entry.blobs}
@@ -95,7 +97,9 @@ class Retention:
 
     def sweep(self) -> None:
         """Remove the expired jobs, and then evict jobs until the rest fit into the share."""
-        now_s, archive, share = time.time(), self._archive, self.share_bytes
+        now_s = time.time()
+        archive = self._archive
+        share = self.share_bytes
         awaited = self._awaited()
 
         def may_go(job: JobId) -> bool:
@@ -138,7 +142,8 @@ class Retention:
 
     def _victims(self, now_s: float, is_removable: Callable[[JobId], bool]) -> list[JobId]:
         """Return the jobs to evict, in order."""
-        entries, job_bytes_min = self._counted_entries(), self.share_bytes // KEPT_JOBS_MAX
+        entries = self._counted_entries()
+        job_bytes_min = self.share_bytes // KEPT_JOBS_MAX
         if (
             sum(max(entry.folder_bytes, job_bytes_min) + entry.blob_bytes for entry in entries)
             <= self.share_bytes
@@ -178,7 +183,8 @@ class _Usage:
 
     def __init__(self, store: BlobStore, least_bytes: int) -> None:
         self.size = 0
-        self._store, self._least_bytes = store, least_bytes
+        self._store = store
+        self._least_bytes = least_bytes
         self._reference_counts: Counter[bytes] = Counter()
 
     def count(self, entry: Entry, step: int) -> None:

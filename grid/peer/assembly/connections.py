@@ -42,8 +42,12 @@ class Connections:
         stop_helping: Callable[[JobId], None],
         stop: Callable[[], None],
     ) -> None:
-        self.mesh, self.node, self.supervisor = mesh, node, supervisor
-        profile, jobs, name = local.profile, local.jobs, local.names.look_up
+        self.mesh = mesh
+        self.node = node
+        self.supervisor = supervisor
+        profile = local.profile
+        jobs = local.jobs
+        name = local.names.look_up
         self.outgoing = OutgoingQueue(mesh, supervisor, local.wiring.lost, name=name)
         # Reachability: who is there, who can't be reached and why, and who can relay traffic.
         self.presence = Presence(local.names, node, mesh, jobs, reports.news)

@@ -66,9 +66,15 @@ class Leadership:
     """The parts that announce, lead and replicate jobs, and answer questions about them."""
 
     def __init__(self, local: Local, net: Connections, work: Work) -> None:
-        self._local, self._net = local, net
-        jobs, store, membership, machine = local.jobs, local.store, local.membership, local.machine
-        mesh, post, supervisor = net.mesh, net.outgoing.post, net.supervisor
+        self._local = local
+        self._net = net
+        jobs = local.jobs
+        store = local.store
+        membership = local.membership
+        machine = local.machine
+        mesh = net.mesh
+        post = net.outgoing.post
+        supervisor = net.supervisor
         # Disk space. Loading the ended jobs raises the store's quota, so it must come before
         # `CopyHolder` gets its fraction of that quota.
         self.retention = local.load_ended_jobs()
@@ -238,7 +244,9 @@ class Leadership:
 
     def _replicas(self, hosted: HostedJobs) -> ReplicaManager:
         """Build the manager of this peer's Raft replicas, which reports changes to `hosted`."""
-        local, net, machine = self._local, self._net, self._local.machine
+        local = self._local
+        net = self._net
+        machine = self._local.machine
         return ReplicaManager(
             local.home.jobs,
             local.membership.identity,

@@ -56,10 +56,14 @@ class Local:
         gpus: Iterable[str],
         idle_because: Callable[[], str],
     ) -> None:
-        self.home, self.membership, self.machine, self.network = home, membership, machine, network
+        self.home = home
+        self.membership = membership
+        self.machine = machine
+        self.network = network
         self.rng = rng
         self.wiring = Wiring()
-        me, name = membership.identity.id, options.name or ""
+        me = membership.identity.id
+        name = options.name or ""
         self.directory = Directory(home, name, membership, load_roster(home, membership))
         self.names = Names(me, name, self.directory.machines)
         quota = max(STORE_BYTES_MIN, int(shutil.disk_usage(home.blobs).free * STORE_SHARE))

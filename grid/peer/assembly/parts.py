@@ -49,8 +49,14 @@ class Parts:
         lead: Leadership,
         stop: Callable[[], None],
     ) -> None:
-        self._local, self._net, self._work, self._lead = local, net, work, lead
-        profile, mesh, node, wall_s = local.profile, net.mesh, net.node, local.machine.wall_s
+        self._local = local
+        self._net = net
+        self._work = work
+        self._lead = lead
+        profile = local.profile
+        mesh = net.mesh
+        node = net.node
+        wall_s = local.machine.wall_s
         self._ledgers = LedgerExchange(local.home, profile, net.members, node, mesh, wall_s)
         self.leaving = Leaving(
             local.home, profile, lead.hosted, self._ledgers, lead.repair, work.files.leave
@@ -114,8 +120,14 @@ class Parts:
         - The replicas hear of a lost peer before the runs that they lead.
         - After a change of the policy, runs are given up before the helper looks at their jobs.
         """
-        local, net, work, lead = self._local, self._net, self._work, self._lead
-        home, profile, jobs, mesh = local.home, local.profile, local.jobs, net.mesh
+        local = self._local
+        net = self._net
+        work = self._work
+        lead = self._lead
+        home = local.home
+        profile = local.profile
+        jobs = local.jobs
+        mesh = net.mesh
         hubs = Hubs(
             mesh,
             net.outgoing,

@@ -41,7 +41,8 @@ def local_workspaces(home: Home, scratch_bytes: int) -> Iterator[None]:
     A space in the home's path breaks scripts with an unquoted `cd $SLURM_SUBMIT_DIR`. Such a home
     may have been chosen for its large disk, so the workspaces don't move to a much smaller one.
     """
-    path, place = os.path.realpath(home.path), ""
+    path = os.path.realpath(home.path)
+    place = ""
     if mount_table.is_remote(path):
         place = temporary.local_disk(max(scratch_bytes, LOCAL_BYTES_MIN))
     elif " " in f"{path}{home.path}":
@@ -70,7 +71,10 @@ class Work:
         self, local: Local, net: Connections, limits: Limits, nursery: trio.Nursery
     ) -> None:
         """Start the file system and the pool of processes, which may use at most `limits`."""
-        home, options, jobs, slots = local.home, local.profile.options, local.jobs, local.slots
+        home = local.home
+        options = local.profile.options
+        jobs = local.jobs
+        slots = local.slots
         self.files = await self._open_files(local, net)
         shares = shares_of(options)
         self.services = Services(

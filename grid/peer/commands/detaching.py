@@ -126,7 +126,8 @@ class Detaching:
 
     async def _hand_over(self, run: ReplicatedRun, other: PeerId, *, stays: bool) -> None:
         """Name this machine in the log as detached, and wait until `other` leads the job."""
-        jobs, replica = self.candidates.jobs, run.replica
+        jobs = self.candidates.jobs
+        replica = run.replica
         with trio.move_on_after(HAND_OVER_S), suppress(NotLeadingError):
             await replica.committed(replica.propose([Noted(DETACHED, jobs.me)]))
             # Once the queue has chosen a script's machine, the job goes there and stays there.

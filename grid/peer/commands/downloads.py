@@ -89,7 +89,8 @@ class Holders:
                 ]
                 with suppress(ControlError):
                     candidates += machines_in(await self.queries.show(self.job))
-                mesh, connected_peers = self.queries.mesh, self.connected()
+                mesh = self.queries.mesh
+                connected_peers = self.connected()
                 await for_each(
                     lambda peer: try_request(mesh, peer, Fetching(blob), CONNECT_S, Chunks),
                     [
@@ -120,8 +121,10 @@ class Download:
 
     async def early(self) -> None:
         """Download the files that the job finishes, until it ends."""
-        queries, job = self._holders.queries, self._holders.job
-        list_author, index = "", 0
+        queries = self._holders.queries
+        job = self._holders.job
+        list_author = ""
+        index = 0
         async with trio.open_nursery() as nursery:
             with self.listing:
                 while True:
@@ -131,7 +134,8 @@ class Download:
                             answer, _ = await queries.ask(job, "finished_files", {"index": index})
                             # Each leader has its own list. Files that are already here cost little.
                             if answer.by != list_author:
-                                list_author, index = answer.by, 0
+                                list_author = answer.by
+                                index = 0
                                 continue
                             if not answer.files:
                                 break

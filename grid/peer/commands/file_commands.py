@@ -54,7 +54,8 @@ class KnownMembers(Members):
     """A function that returns the revoked machines."""
 
     def all(self) -> Collection[PeerId]:
-        amendments, now_s = self.membership.amendments, self.clock()
+        amendments = self.membership.amendments
+        now_s = self.clock()
         chains = [
             chain for machine in self.directory.machines().values() for chain in machine.chains
         ]

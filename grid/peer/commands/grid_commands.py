@@ -118,7 +118,8 @@ class GridCommands:
         rows_with_owner: list[Machine | JobRow] = [own_row, *rows.values(), *job_rows]
         for each in rows_with_owner:
             each.owner_label = self.jobs.owners.label(each.owner, each.owner_name)
-        now_s, wall_s = trio.current_time(), self.wall_s()
+        now_s = trio.current_time()
+        wall_s = self.wall_s()
         return Status(
             grid=self.profile.membership.grid.hex(),
             me=me.hex(),
@@ -153,7 +154,8 @@ class GridCommands:
         async def ask(contact: Contact) -> None:
             with suppress(OSError, Unanswered, CodecError):
                 row = read_any_info(await self.node.ask_info(contact, STATUS_S), contact.id)
-                row.address, rows[contact.id] = format_address(contact.address), row
+                row.address = format_address(contact.address)
+                rows[contact.id] = row
                 self.presence.met(contact.id, row.name)
                 self.jobs.owners.label(row.owner, row.owner_name, row.id)
 
@@ -162,7 +164,8 @@ class GridCommands:
                 nursery.start_soon(ask_jobs)
                 nursery.start_soon(ask_resources)
                 for contact in contacts[:STATUS_PEERS_MAX]:
-                    name, address = self.presence.name(contact.id), format_address(contact.address)
+                    name = self.presence.name(contact.id)
+                    address = format_address(contact.address)
                     rows[contact.id] = Machine(contact.id.hex(), name, address, state="silent")
                     nursery.start_soon(ask, contact)
         return rows, occupancies
@@ -191,7 +194,8 @@ class GridCommands:
         unreachable: dict[PeerId, str],
     ) -> None:
         """Fill in each machine's role, link, resources, copy and quarantines."""
-        roles, copies = self.members.directory.roles(), self.presence.copies()
+        roles = self.members.directory.roles()
+        copies = self.presence.copies()
         for peer, row in rows.items():
             row.role, row.copy = roles.get(peer, ""), copies.get(peer, UNSET)
             row.unreachable_because = unreachable.get(peer, "")

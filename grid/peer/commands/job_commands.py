@@ -162,8 +162,10 @@ class Commands:
             else:
                 await call.event("copying", Copying(missing))
 
-        submission, pins = call.params["submission"], f"submit:{secrets.token_hex(8)}"
-        script_machine, queue = script_on(submission), self.detaching.queue
+        submission = call.params["submission"]
+        pins = f"submit:{secrets.token_hex(8)}"
+        script_machine = script_on(submission)
+        queue = self.detaching.queue
         with _submission_errors():
             spec, signed, blobs, key = await self.submissions.accept(
                 submission, pins, is_detached=True
@@ -214,7 +216,8 @@ class Commands:
         A job waits like that after this machine was off or asleep, because it may have continued
         elsewhere in the meantime.
         """
-        job, replicas = job_in(call.params), self.hosted.replicas
+        job = job_in(call.params)
+        replicas = self.hosted.replicas
         was_held = replicas.awaits_other_replicas(job)
         if was_held:
             replicas.absences.dismiss(job)
@@ -327,7 +330,8 @@ class Commands:
         The reply to `result` has an entry for each file. The client may pass the fields of that
         entry as parameters. This handler then doesn't have to fetch the list of files again.
         """
-        job, name = job_in(call.params), str(call.params["name"])
+        job = job_in(call.params)
+        name = str(call.params["name"])
         try:
             files = (
                 [msgspec.convert(call.params, File)]
@@ -344,8 +348,11 @@ class Commands:
                 f"to get all of its files: grid result {short_id(job)} -o DIR",
             )
         holders = Holders(self.queries, self.node, job)
-        store, fetcher = self.services.store, self.services.fetcher
-        blob, start, size = BlobId(bytes.fromhex(entry.blob)), entry.start, entry.size
+        store = self.services.store
+        fetcher = self.services.fetcher
+        blob = BlobId(bytes.fromhex(entry.blob))
+        start = entry.start
+        size = entry.size
         pin_owner = f"file:{secrets.token_hex(8)}"
         try:
             assert fetcher is not None
@@ -411,7 +418,8 @@ class Commands:
 
     async def all_jobs(self, call: Call) -> str:
         """Stream all known jobs, with a note if some may be missing. Return this owner's id."""
-        job_list, answered = self.job_list, list[PeerId]()
+        job_list = self.job_list
+        answered = list[PeerId]()
         rows = await job_list.rows(older=True, answered=answered, room=math.inf)
         for first in range(0, len(rows), BATCH_JOBS):
             await call.event("jobs", JobBatch(rows[first : first + BATCH_JOBS]))
@@ -434,9 +442,11 @@ class Commands:
         if call.params.get("reach") and description.state in FINAL:
             await add_reach(description, self.holdings, self.hosted.held_files)
         # A machine that this one has never met keeps the name that the answering machine gave it.
-        remote_names, description.names = description.names or {}, {}
+        remote_names = description.names or {}
+        description.names = {}
         for peer in machines_in(description):
-            name, id_ = self.presence.name(peer), peer.hex()
+            name = self.presence.name(peer)
+            id_ = peer.hex()
             description.names[id_] = remote_names.get(id_, name) if name == id_[:8] else name
         return description
 

@@ -147,12 +147,14 @@ class OutputStream:
 
     async def _leader_changed(self, answer: Poll) -> bool:
         """Return whether the answer is from a new leader or epoch. Tell the user of a move."""
-        leadership, old_leadership = answer.by, self._by
+        leadership = answer.by
+        old_leadership = self._by
         if not leadership or leadership == old_leadership:
             return False
         self._by = leadership
         self._progress_version = -1
-        old, new = old_leadership.partition(":")[0], leadership.partition(":")[0]
+        old = old_leadership.partition(":")[0]
+        new = leadership.partition(":")[0]
         if old_leadership and new != old:
             old, new = (
                 self._queries.local.jobs.names([peer_from_hex(peer)]) for peer in (old, new)

@@ -75,15 +75,18 @@ class Settings:
             return msgspec.structs.replace(offer, running=True, busy=slots.busy)
 
     async def _apply(self, change: Change, devices: tuple[str, ...]) -> None:
-        services, slots = self.services, self.services.slots
+        services = self.services
+        slots = self.services.slots
         new_values = change.applied_to(self.profile.options)
         self.home.settle(JoinOptions(**new_values))
         options = self.profile.options = msgspec.structs.replace(self.profile.options, **new_values)
         services.limits = replace(services.limits, memory_bytes=options.memory_bytes or None)
         services.worker_bytes_max = worker_bytes_of(options)
-        slot_count, memory_bytes = slots_of(options), options.memory_bytes or 0
+        slot_count = slots_of(options)
+        memory_bytes = options.memory_bytes or 0
         slots.pool.reconfigure(memory_bytes, services.worker_bytes_max, keeps_spares=slot_count > 0)
-        slots.given_tags, slots.gpus.devices = frozenset(options.tags or ()), devices
+        slots.given_tags = frozenset(options.tags or ())
+        slots.gpus.devices = devices
         await self.secrets_changed()
         slot_count = descriptors.fit_slots(slot_count, log.warning)
         slots.resize(slot_count, memory_bytes or resources.machine_bytes()[0])

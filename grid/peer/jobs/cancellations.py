@@ -46,7 +46,9 @@ class Cancellations:
     """The jobs that this machine's user has cancelled. `path` is the small file."""
 
     def __init__(self, path: Path, queries: JobQueries, nursery: Nursery) -> None:
-        self._path, self._queries, self._nursery = path, queries, nursery
+        self._path = path
+        self._queries = queries
+        self._nursery = nursery
         self._force_by_job = BoundedTable[bytes, bool](REMEMBERED_MAX)
         self._asking: set[JobId] = set()
         self._whole_path = path.with_name(f"{path.name}.all")

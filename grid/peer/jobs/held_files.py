@@ -90,7 +90,8 @@ class HeldFiles:
 
     def _begin(self, job: JobId, end: Outcome | Entry) -> None:
         """Pin the job's copies under a temporary name, and start `_keep_output_copies`."""
-        store, owner = self.copy_holder.store, f"ending:{job.hex()}:{id(end)}"
+        store = self.copy_holder.store
+        owner = f"ending:{job.hex()}:{id(end)}"
         for blob in (*store.pinned_by(owner_of(job)), *store.pinned_by(job.hex())):
             store.pin(owner, blob)
         self.sorting += 1
@@ -156,7 +157,8 @@ class HeldFiles:
         The pages are fetched, and pinned under the name `owner`. Raises ValueError, OSError or one
         of `BLOB_ERRORS`.
         """
-        store, files = self.copy_holder.store, list(map(listing.entry_of, outcome.files))
+        store = self.copy_holder.store
+        files = list(map(listing.entry_of, outcome.files))
         for file in outcome.files:
             if file.name == listing.PLACEHOLDER and file.start:
                 if file.blob.size > listing.PAGE_BYTES_MAX:
@@ -170,7 +172,8 @@ class HeldFiles:
 
     async def _held(self, job: JobId, outcome: Outcome, owner: str) -> BlobSizes:
         """Return the size of each blob here that holds output files. Missing pages are fetched."""
-        store, files = self.copy_holder.store, await self.listed(job, outcome, owner)
+        store = self.copy_holder.store
+        files = await self.listed(job, outcome, owner)
         blobs = (BlobId(bytes.fromhex(file.blob)) for file in files)
         return {blob: size for blob in blobs if (size := store.size(blob)) is not None}
 
@@ -180,7 +183,8 @@ class HeldFiles:
         All of the job's blobs are then recorded at once, because one record for each further blob
         would take quadratic time. Raises what `listed` raises.
         """
-        job, pins = ended.job, self.copy_holder.store.pins
+        job = ended.job
+        pins = self.copy_holder.store.pins
         entry = self.jobs.archived.entries[job]
         is_pinned = pins.has(pins_of(job), BlobId(blob))
         if not is_pinned or (features.OUTPUTS in ended.shown.needs and not entry.is_spread):
@@ -190,7 +194,8 @@ class HeldFiles:
 
     def _record(self, job: JobId, held: BlobSizes) -> None:
         """Also keep these blobs for as long as the job is archived. Raises OSError."""
-        store, path = self.copy_holder.store, self.jobs.folder / job.hex() / folders.HELD
+        store = self.copy_holder.store
+        path = self.jobs.folder / job.hex() / folders.HELD
         held = (folders.sizes_in(str(path)) or {}) | held
         write_file(path, codec.encode(list(held.items())))
         for blob in map(BlobId, held):

@@ -229,7 +229,8 @@ class HostedJobs:
 
     def copies(self, job: JobId) -> list[PeerId]:
         """Return the other peers that store a replica of a running job's log."""
-        hosted, replica = self.jobs.hosted.get(job), self.replicas.get(job)
+        hosted = self.jobs.hosted.get(job)
+        replica = self.replicas.get(job)
         if replica is None or (hosted is not None and hosted.output.outcome is not None):
             return []
         return [peer for peer in replica.voters if peer != self.jobs.me]
@@ -365,7 +366,8 @@ class HostedJobs:
         # Once this peer has an outcome, a snapshot from another branch doesn't change it.
         if hosted is None or hosted.output.outcome is not None:
             return
-        output, provisional = hosted.output, replica.job_state.provisional
+        output = hosted.output
+        provisional = replica.job_state.provisional
         if hosted.history != replica.branch.name:
             # An unconfirmed (provisional) branch records how much output it shares with its parent.
             # If our files are the parent's, they keep that much. Otherwise they are emptied.
@@ -576,7 +578,8 @@ class HostedJobs:
         Raises RefusedError unless the sender is the job's leader.
         """
         job = JobId(message.job)
-        replica, entry = self.replicas.get(job), self.jobs.board.get(job)
+        replica = self.replicas.get(job)
+        entry = self.jobs.board.get(job)
         if peer not in (
             replica.leader if replica is not None else None,
             entry.leader if entry is not None else None,
@@ -599,7 +602,8 @@ class HostedJobs:
         unless the sender is the job's leader.
         """
         job = JobId(message.job)
-        replica, helped_job = self.replicas.get(job), self.helper.jobs.get(job)
+        replica = self.replicas.get(job)
+        helped_job = self.helper.jobs.get(job)
         leader_record = replica or self.jobs.board.get(job)
         if leader_record is None or leader_record.leader != peer:
             raise RefusedError("only a job's leader may ask a peer to release its blobs")
@@ -668,10 +672,12 @@ class HostedJobs:
         backoff = Backoff(FILL_AGAIN_S, REPLACE_PAUSE_S_MAX)
         try:
             for _ in range(REPLACEMENTS_MAX):
-                archived_job, entry = self.jobs.archived.get(job), self.jobs.board.get(job)
+                archived_job = self.jobs.archived.get(job)
+                entry = self.jobs.board.get(job)
                 if archived_job is None or entry is None:
                     return
-                branch, archived_branch = entry.announcement.branch, archived_job.shown.branch or ""
+                branch = entry.announcement.branch
+                archived_branch = archived_job.shown.branch or ""
                 alone_in = archived_job.outcome.alone_in
                 # Our outcome stands if it is from the announced branch, if it is a regular end of
                 # the original history (named ""), or if the announced branch is unconfirmed.
@@ -699,7 +705,8 @@ class HostedJobs:
         This peer can then become a replica again. The leader repeats its announcement, so nothing
         is lost if the failure has to stay for now.
         """
-        branch, failed_job = entry.announcement.branch, self.jobs.archived.get(job)
+        branch = entry.announcement.branch
+        failed_job = self.jobs.archived.get(job)
         answer = await self.replicas.survey(entry.leader, Survey(job, branch.name))
         is_unchanged = self.jobs.archived.get(job) is failed_job and not self.jobs.is_open(job)
         if answer is None or not answer.led:
@@ -720,7 +727,8 @@ class HostedJobs:
         for peer in self.queries.holders(job)[:HOLDERS_ASKED]:
             with suppress(ControlError, CodecError, OSError):
                 description, data = await self.queries.request(peer, job, "outcome", {})
-                new_outcome, archived_job = codec.decode(data, Outcome), self.jobs.archived.get(job)
+                new_outcome = codec.decode(data, Outcome)
+                archived_job = self.jobs.archived.get(job)
                 # A minority failure never replaces a regular outcome.
                 if archived_job is None or (
                     new_outcome.alone_in is not None and archived_job.outcome.alone_in is None
@@ -762,7 +770,8 @@ class HostedJobs:
         Also return True if the job has been removed from those peers, provided that its leader has
         signed its end. A peer's word alone must not delete what may be the only replica.
         """
-        hosted, is_removed = self.jobs.hosted.get(replica.job), False
+        hosted = self.jobs.hosted.get(replica.job)
+        is_removed = False
         for peer in peers if hosted is not None else ():
             try:
                 # A peer that has removed the job says so only to a question meant for a replica.

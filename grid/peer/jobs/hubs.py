@@ -96,7 +96,8 @@ class Hubs:
 
     def offer(self, peer: PeerId, helpers: ListPeers) -> None:
         """Offer `peer` a hub if that is due. `helpers` lists the longest-serving ones first."""
-        detour, now_s = self._detours.get(peer), trio.current_time()
+        detour = self._detours.get(peer)
+        now_s = trio.current_time()
         if detour and now_s < detour.offered_s + OFFER_S:
             return
         hubs = list(islice(helpers(), HUBS_MAX))

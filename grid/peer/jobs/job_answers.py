@@ -151,7 +151,8 @@ class JobAnswers:
             and (self.may_be_behind(hosted) or method not in DORMANT_METHODS)
         ):
             await self.wake(job)
-        run, source = self.jobs.running(job), self.jobs.get(job)
+        run = self.jobs.running(job)
+        source = self.jobs.get(job)
         notice = params.get("notice", "") if method == "forget" else ""
         if method in ("forget", "fetched") and (source is not None or notice):
             await self.for_owner(job, method, asker, notice)
@@ -166,7 +167,8 @@ class JobAnswers:
                 raise ControlError("unknown-job", error.message, error.hint)
             raise error
         if source is None:
-            code, entry = "unknown-job", self.jobs.board.get(job)
+            code = "unknown-job"
+            entry = self.jobs.board.get(job)
             if method == "credentials" and entry is not None and not entry.live:
                 # A job's end is announced only once. In a large grid, a machine that was off then
                 # is seldom connected to a replica, so it needs this announcement to find one.
@@ -229,7 +231,8 @@ class JobAnswers:
         """Return the reasons why a job that this peer leads, or its tasks, are waiting."""
         share_reasons = await self.why_stalled(run, for_progress)
         if isinstance(run, ReplicatedRun):
-            reasons, hosted = run.why_waiting(), self.jobs.hosted.get(run.job)
+            reasons = run.why_waiting()
+            hosted = self.jobs.hosted.get(run.job)
             # `run.search` is set if the job waits for a machine that can run its script, and not
             # for its turn in the queue.
             if hosted and hosted.life.phase in WAITING and run.search is None and not run.is_ending:
@@ -282,7 +285,8 @@ class JobAnswers:
             else self.jobs.known([*matching_jobs, *newest])
         )
         await self.reasons.add(rows_by_job)
-        rows, remaining_bytes = [], LIST_BYTES_MAX
+        rows = []
+        remaining_bytes = LIST_BYTES_MAX
         ordered = sorted(rows_by_job, key=lambda job: rows_by_job[job].state != RUNNING)
         ordered.sort(
             key=lambda job: job not in matching_jobs and rows_by_job[job].state in (*FINAL, REMOVED)
@@ -359,8 +363,10 @@ class JobAnswers:
 
         Raises ControlError if the job has no such task, or if only the job's leader could know.
         """
-        description, task = source.describe(), f"{stage}:{index}"
-        prints, error = source.output.prints, self.jobs.error_of(source.job, stage, index)
+        description = source.describe()
+        task = f"{stage}:{index}"
+        prints = source.output.prints
+        error = self.jobs.error_of(source.job, stage, index)
         if printed := prints.of_task(stage, index):
             return TaskLog(error), printed
         if description.leader != self.jobs.me.hex():
@@ -481,7 +487,8 @@ def _finished_files(run: JobRun | None, first: int) -> FinishedFiles:
     """
     if run is None or run.output.outcome is not None:
         return FinishedFiles("", [])
-    description, files = run.describe(0), run.finished_files(max(first, 0), FINISHED_FILES_MAX)
+    description = run.describe(0)
+    files = run.finished_files(max(first, 0), FINISHED_FILES_MAX)
     return FinishedFiles(
         f"{description.leader}:{description.epoch}",
         [(blob.hex(), size, [peer.hex() for peer in holders]) for blob, size, holders in files],

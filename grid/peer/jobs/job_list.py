@@ -67,7 +67,8 @@ class _Report(NamedTuple):
         4. The row has a later epoch (term of leadership).
         5. The sender is the job's leader.
         """
-        row, has_ended = self.row, self.row.state in FINAL
+        row = self.row
+        has_ended = self.row.state in FINAL
         is_archived = has_ended and row.ended_s is not None
         return is_archived, row.state == REMOVED, has_ended, row.epoch, row.leader == self.sender
 
@@ -118,7 +119,8 @@ class JobList:
 
     def rest(self, listed: list[JobRow]) -> Iterator[list[JobRow]]:
         """Yield the rows of the archived jobs that `listed` lacks, in batches, newest first."""
-        archive, gone = self.jobs.archived, {peer.hex() for peer in self.presence.gone()}
+        archive = self.jobs.archived
+        gone = {peer.hex() for peer in self.presence.gone()}
         seen = {row.id for row in listed}
         jobs = [job for job in archive.newest(archive.count_listed()) if job.hex() not in seen]
         for first in range(0, len(jobs), BATCH_JOBS):
@@ -189,7 +191,8 @@ class JobList:
         """Choose among jobs of one name, newest first. `answers` peers have sent their lists."""
         owner = self.membership.owner.hex()
         row = next((row for row in named if row.owner == owner), named[0])
-        job, warnings = f"{row.name} ({row.id[:8]})", []
+        job = f"{row.name} ({row.id[:8]})"
+        warnings = []
         if row.owner != owner:
             label = self.jobs.owners.label(row.owner, row.owner_name)
             warnings.append(f"you have no job of that name, and {job} is {label}'s")

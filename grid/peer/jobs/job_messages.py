@@ -152,7 +152,8 @@ class JobMessages:
         )
 
     async def _steal(self, job: JobId, peer: PeerId, message: Steal) -> Message:
-        run, helped = self.jobs.led.get(job), self.helper.jobs.get(job)
+        run = self.jobs.led.get(job)
+        helped = self.helper.jobs.get(job)
         if run is not None and run.helpers is not None:
             return _with_key(await run.helpers.steal(peer, message), run.key)
         if helped is not None and helped.remote is not None and helped.ready.is_set():

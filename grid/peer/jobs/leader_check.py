@@ -158,7 +158,8 @@ class Witnesses:
             own_replica is not None and _follows(own_replica, claim)
         ):
             return True
-        signers, objectors = voters & _signers(claim), set[bytes]()
+        signers = voters & _signers(claim)
+        objectors = set[bytes]()
 
         async def ask(peer: PeerId) -> None:
             answer = await self.survey(peer, Survey(job, branch))

@@ -206,7 +206,9 @@ class LedJobs:
         leave the job, because every release from 0.10.0 on has the features that are requested
         here.
         """
-        feature, needs, error = request.feature, self.jobs.board.needs, ""
+        feature = request.feature
+        needs = self.jobs.board.needs
+        error = ""
         if feature not in needs.own:
             leader = self.jobs.names([self.jobs.me])
             error = f"{leader} leads the job and lacks {in_words([feature])}: update peergrid there"

@@ -201,7 +201,8 @@ class JobQueries:
     def replicas(self, job: JobId) -> list[PeerId]:
         """Return the other peers that are known to keep a job's log, or to have kept it."""
         jobs = self.local.jobs
-        entry, hosted = jobs.board.get(job), jobs.hosted.get(job)
+        entry = jobs.board.get(job)
+        hosted = jobs.hosted.get(job)
         voters = hosted.replica.voters if hosted is not None and hosted.replica is not None else ()
         holders = entry.holders if entry is not None else ()
         return [peer for peer in dict.fromkeys((*voters, *holders)) if peer != jobs.me]
@@ -230,8 +231,11 @@ class _Search:
     """
 
     def __init__(self, queries: JobQueries, job: JobId, method: str, params: QueryParams) -> None:
-        self._queries, self._jobs = queries, queries.local.jobs
-        self._job, self._method, self._params = job, method, params
+        self._queries = queries
+        self._jobs = queries.local.jobs
+        self._job = job
+        self._method = method
+        self._params = params
         self._poll_until_s = trio.current_time() + min(
             float(params.get("wait_s", 0.0)), limits.POLL_S_MAX
         )
@@ -263,7 +267,8 @@ class _Search:
 
     def _raise_if_hopeless(self, waited_s: float) -> None:
         """Raise ControlError if waiting any longer is unlikely to produce an answer."""
-        entry, hosted = self._entry, self._jobs.hosted.get(self._job)
+        entry = self._entry
+        hosted = self._jobs.hosted.get(self._job)
         if self._is_task_log_lost():
             raise self._error
         if hosted is None and (removed := self._error_if_removed(entry)) is not None:
@@ -293,7 +298,8 @@ class _Search:
             )
             raise ControlError("leader-unreachable", text, hint)
         elif not entry.live or waited_s > GIVE_UP_S:
-            leader, role = self._jobs.names([entry.leader]), "runs" if entry.live else "ran"
+            leader = self._jobs.names([entry.leader])
+            role = "runs" if entry.live else "ran"
             text = (
                 f"neither {leader}, which {role} {entry.spec.name}, nor another machine that "
                 "stores the job can be reached"
@@ -323,7 +329,8 @@ class _Search:
     # ---- places to ask ----
 
     def _status(self) -> _JobStatus:
-        entry, hosted = self._entry, self._jobs.hosted.get(self._job)
+        entry = self._entry
+        hosted = self._jobs.hosted.get(self._job)
         has_outcome = self._job in self._jobs.archived or (
             hosted is not None and hosted.output.outcome is not None
         )
@@ -355,7 +362,8 @@ class _Search:
         entry = self._entry
         if entry is None or entry.leader == self._jobs.me:
             return None
-        leader, leadership = entry.leader, _leadership(entry)
+        leader = entry.leader
+        leadership = _leadership(entry)
         if (
             trio.current_time() - self._failed_at_s.get(leadership, -RETRY_LEADER_S)
             < RETRY_LEADER_S
@@ -385,7 +393,8 @@ class _Search:
 
     async def _ask_unannounced(self) -> Reply | None:
         """Ask the connected peers that are not known replicas, unless the job was recently live."""
-        entry, known_replicas = self._entry, self._queries.replicas(self._job)
+        entry = self._entry
+        known_replicas = self._queries.replicas(self._job)
         if recently_live(entry):
             return None
         others = [peer for peer in self._queries.holders(self._job) if peer not in known_replicas]

@@ -63,7 +63,8 @@ class RowReasons:
         for job, row in rows.items():
             text, is_stuck = await self._reason(job, row, until_s)
             if text:
-                text, place = text[:NAME_CHARS_MAX], queue_positions.get(job, UNSET)
+                text = text[:NAME_CHARS_MAX]
+                place = queue_positions.get(job, UNSET)
                 rows[job] = replace(row, wait_reason=text, is_stuck=is_stuck, place=place)
 
     async def _reason(self, job: JobId, row: JobRow, until_s: float) -> tuple[str, bool]:

@@ -46,7 +46,8 @@ class Snapshots:
     async def answer(self, job: JobId) -> tuple[Snapshot, bytes]:
         """Return a snapshot and the page that lists its files. Raises ControlError."""
         async with self._lock:
-            workspace, run = self.services.open.get(job), self.jobs.running(job)
+            workspace = self.services.open.get(job)
+            run = self.jobs.running(job)
             if workspace is None:
                 return Snapshot(), listing.pack_page([])
             root = run.script_root() if run is not None else None
@@ -64,7 +65,8 @@ async def send_all(call: Call, queries: JobQueries, job: JobId) -> None:
     names = queries.local.jobs.names
 
     async def ask(machine: str) -> list[str]:
-        peer, params = peer_from_hex(machine), {"wait_s": COPY_S_MAX}
+        peer = peer_from_hex(machine)
+        params = {"wait_s": COPY_S_MAX}
         try:
             snapshot, page = await queries.ask_peer(peer, job, "snapshot", params)
         except ControlError as error:

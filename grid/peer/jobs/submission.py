@@ -127,7 +127,8 @@ class Submissions:
         has stay pinned until the client disconnects. "size" is the size of all the job's packs. If
         the others can't fit, the request fails before the client has copied anything.
         """
-        store, pins = self.store, f"stock:{secrets.token_hex(8)}"
+        store = self.store
+        pins = f"stock:{secrets.token_hex(8)}"
         try:
             expected_packs = names_in(await trio.Path(str(call.params["hashes"])).read_bytes())
             stored_packs = [blob for blob in expected_packs if await self._hold(blob, pins)]
@@ -380,7 +381,8 @@ class Submissions:
                 ) from None
             needed(BlobRef(bytes(blob), store.size(blob) or 0))
         wheels = [WheelRef(path.name, await adopt(str(path))) for path in _wheels(submission)]
-        stdin, lock = options.get("stdin"), submission.get("lock")
+        stdin = options.get("stdin")
+        lock = submission.get("lock")
         spec = JobSpec(
             nonce=secrets.token_bytes(16),
             grid=self.membership.grid,

@@ -94,7 +94,8 @@ class Adoption:
 
     async def ask(self, ended: ArchivedJob, order: Order) -> Collection[bytes] | None:
         """Have a peer keep parts of a job. Return those that it keeps, or None if it takes none."""
-        job, entry = ended.job, self._jobs.archived.entries.get(ended.job)
+        job = ended.job
+        entry = self._jobs.archived.entries.get(ended.job)
         try:
             signed_spec, own_lineage = codec.decode(
                 self._jobs.credentials(job), tuple[SignedSpec, lineage.Lineage]
@@ -175,7 +176,8 @@ class Adoption:
         self, ended: ArchivedJob, sender: PeerId, proof: lineage.Lineage
     ) -> None:
         """Store this machine's proof, and fetch the script's output. Raises OSError."""
-        job, output = ended.job, ended.output
+        job = ended.job
+        output = ended.output
         if proof := lineage.prove(proof, job, ended.spec, self._jobs.me):
             write_file(self._jobs.folder / job.hex() / folders.LINEAGE, codec.encode(proof))
         # Filling is the background download of the printed output that this machine lacks.

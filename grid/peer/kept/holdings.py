@@ -85,7 +85,8 @@ class Holdings:
         """Return the state of a part on this machine."""
         job, name = part
         if name == job:
-            entry, hosted = self.jobs.archived.entries.get(job), self.jobs.hosted.get(job)
+            entry = self.jobs.archived.entries.get(job)
+            hosted = self.jobs.hosted.get(job)
             # A job that has just ended is not archived yet, but already has its record.
             if entry is None:
                 return KEPT if hosted is not None and hosted.output.outcome else ABSENT

@@ -181,7 +181,8 @@ class OwnerRequests:
             except (ValueError, *INVALID) as error:
                 raise ControlError("not-owner", str(error)) from None
             return
-        source, entry = self.jobs.get(job), self.jobs.board.get(job)
+        source = self.jobs.get(job)
+        entry = self.jobs.board.get(job)
         assert source is not None
         self._check_owner(asker, job, source.spec.owner.hex(), source.spec.owner_name)
         if method == "fetched":

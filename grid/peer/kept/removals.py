@@ -107,7 +107,8 @@ class Removals:
         jobs_with_copies = self.hosted.copy_holder.jobs()
         jobs = list(dict.fromkeys([*self._jobs.hosted, *jobs_with_copies, *self._jobs.archived]))
         while jobs and self.holdings.understands(peer):
-            batch, jobs = jobs[:PARTS_ASKED_MAX], jobs[PARTS_ASKED_MAX:]
+            batch = jobs[:PARTS_ASKED_MAX]
+            jobs = jobs[PARTS_ASKED_MAX:]
             running = tuple(job for job in batch if job not in self._jobs.archived)
             wanted = NoticesWanted(running, tuple(filter(self._jobs.archived.__contains__, batch)))
             answer = await try_request(self.holdings.mesh, peer, wanted, ASK_S, Notices)
@@ -157,7 +158,8 @@ class Removals:
         Raises ControlError if there was no job to remove, or if it is still here. Raises one of
         `INVALID` if the order is not that of the job's owner.
         """
-        job, archive = JobId(notice.job), self._jobs.archived
+        job = JobId(notice.job)
+        archive = self._jobs.archived
         self._check(notice)
         unshared_inputs = await inputs.unshared(job, notice.inputs, self._jobs, self._store)
         notice = replace(notice, inputs=notice.inputs[:INPUTS_KEPT_MAX])
@@ -177,7 +179,8 @@ class Removals:
         """Raise one of `INVALID` unless the job's owner has signed the order for this job."""
         if notice.order is None:
             raise RefusedError("the request to forget a job has no signed order")
-        job, certificate = JobId(notice.job), self.membership.check(notice.chain, time.time())
+        job = JobId(notice.job)
+        certificate = self.membership.check(notice.chain, time.time())
         _, signed_job = open_signed(notice.order, ORDER_DOMAIN, bytes)
         is_signed = signed_job == job and notice.order.key == certificate.key
         # A machine that doesn't know the job has nothing of it but cached inputs.

@@ -117,7 +117,8 @@ class Repair:
 
         All jobs are checked when a holder is lost, and every `RECHECK_S`.
         """
-        backoff, recheck_s = Backoff(RETRY_S, RECHECK_S), trio.current_time()
+        backoff = Backoff(RETRY_S, RECHECK_S)
+        recheck_s = trio.current_time()
         while True:
             retry_s = trio.current_time() + backoff.take() if self._under_replicated else math.inf
             with trio.move_on_at(min(recheck_s, retry_s)):
@@ -128,7 +129,8 @@ class Repair:
             if await self._has_lost_holder() or trio.current_time() >= recheck_s:
                 recheck_s = trio.current_time() + RECHECK_S
                 self._due.update(dict.fromkeys(self.jobs.archived))
-            due, self._due = [*{**self._due, **self._under_replicated}], {}
+            due = [*{**self._due, **self._under_replicated}]
+            self._due = {}
             if not self.holdings.is_leaving:
                 self._under_replicated = dict.fromkeys(
                     job for job, _ in await self._meet(SAFE, due)
@@ -229,7 +231,9 @@ class Repair:
         self, ended: ArchivedJob, goal: Goal, census: Census, targets: Collection[PeerId]
     ) -> None:
         """Have `targets` make the copies that one job's parts lack, until none will make more."""
-        me, job, counted = self.jobs.me, ended.job, goal.machines(census)
+        me = self.jobs.me
+        job = ended.job
+        counted = goal.machines(census)
         plan = CopyPlan(me, may_run=targets.__contains__)
         plan.set_departing([] if me in counted else [me])
         for peer in counted:

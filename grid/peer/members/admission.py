@@ -129,7 +129,8 @@ class Admission:
         Raises ControlError if this member is not allowed to make such an invite.
         """
         self.check_may_invite(role)
-        member, still_open = self.membership, self._open()
+        member = self.membership
+        still_open = self._open()
         lifetime_s = int(min(max(expires_s, 1.0), INVITE_LIFETIME_S_MAX))
         owner = bytes(member.owner) if same_owner else b""
         try:
@@ -310,7 +311,8 @@ class Admission:
         This method must not await, because two concurrent admissions could then both take the
         invite's last use.
         """
-        member, now_s = self.membership, self.sync.wall_s()
+        member = self.membership
+        now_s = self.sync.wall_s()
         # A plain `grid invite` would give the machine another owner than the one that was meant.
         remedy = ASK_AGAIN.replace("invite", "invite --same-owner") if grant.owner else ASK_AGAIN
         if grant.expires_s <= now_s:

@@ -89,7 +89,9 @@ class MemberCommands:
         the revoked machines and the kept ones. If "ask" is set and further machines would be
         revoked, nothing is changed. The user can then review the lists and confirm.
         """
-        member, params, directory = self.membership, call.params, self.directory
+        member = self.membership
+        params = call.params
+        directory = self.directory
         self._need_admin("revoke")
         await directory.meet_all(self.node, self.sync.mesh)
         await self.sync.catch_up()

@@ -190,7 +190,9 @@ class Inventory:
         """
         members_at_start = self._members()
         await self._refresh(self._counts, REQUESTS_PER_S, COUNT_S)
-        total, silent, members = self.profile.slots.working, [], self._members()
+        total = self.profile.slots.working
+        silent = []
+        members = self._members()
         # A machine may have been dropped from the members during the wait, for being too slow.
         for peer in dict.fromkeys([*members_at_start, *members]):
             occupancy = self._counts.get(peer) or self._occupancies.get(peer)
@@ -316,7 +318,8 @@ def _devices(ids: Iterable[str]) -> tuple[Device, ...]:
 
 def _holder(runner: Runner, slots: Slots) -> Holder:
     """Return what one job holds and waits for on this machine."""
-    used, demands = runner.in_use, runner.demands()
+    used = runner.in_use
+    demands = runner.demands()
     largest_task_slots = min(max((each.needs.cpus for each in demands), default=0), slots.total)
     slots_are_held_back = largest_task_slots > slots.free > 0 and not slots.spare
     queued = sum(each.tasks for each in demands)

@@ -80,7 +80,10 @@ class Members:
     stop: Callable[[], None]
 
     def __post_init__(self) -> None:
-        home, member, mesh, profile = self.home, self.membership, self.mesh, self.profile
+        home = self.home
+        member = self.membership
+        mesh = self.mesh
+        profile = self.profile
         sync = self.sync = RosterSync(
             self.directory.roster,
             home.roster,
@@ -109,7 +112,9 @@ class Members:
 
     def declare(self, wiring: Wiring) -> None:
         """Exchange rosters, renew certificates, and handle the commands about members."""
-        sync, admission, profile = self.sync, self.admission, self.profile
+        sync = self.sync
+        admission = self.admission
+        profile = self.profile
         wiring.message(messages.RosterDigest, sync.heard)
         wiring.request(messages.RosterWanted, sync.answer)
         wiring.request(messages.Renew, self.renewal.answer)
@@ -145,7 +150,8 @@ class Members:
 
     async def own_owner(self) -> str:
         """Return the label of this machine's owner, after asking a few members for theirs."""
-        owner, owners = self.membership.owner, self.jobs.owners
+        owner = self.membership.owner
+        owners = self.jobs.owners
         peers = sorted((each.id for each in self.node.contacts()), key=lambda peer: peer != owner)
         await for_each(self._ask_for_user, peers[:OWNERS_ASKED_MAX], OWNERS_S)
         return owners.label(owner.hex(), user(), self.jobs.me.hex())
@@ -173,7 +179,8 @@ class Members:
             self.stop()
             return
         self.mesh.recheck()
-        already_revoked, self.out = self.out, self._revoked_machines()
+        already_revoked = self.out
+        self.out = self._revoked_machines()
         for peer in [peer for peer in self.out if peer not in already_revoked][:NAMED_MAX]:
             self.presence.tell(f"{self.out[peer] or self.presence.name(peer)} was revoked")
         for job, _ in self.jobs.board.entries():
@@ -187,7 +194,8 @@ class Members:
         """
         if peer not in self._disagreeing:
             self._disagreeing = {peer, *self._disagreeing.intersection(self.mesh.connected())}
-            name, revoked = self.presence.name(peer), self.out.get(peer_id(admin)) or "an admin"
+            name = self.presence.name(peer)
+            revoked = self.out.get(peer_id(admin)) or "an admin"
             what = (
                 f"{name} disagrees on who is a member: it has accepted statements signed by "
                 f"{revoked}, which this machine considers revoked"

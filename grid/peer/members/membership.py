@@ -98,8 +98,10 @@ async def enrol(
         addresses = _newest(*addresses, *via)
         write_file(home.roster, roster.dump())
     else:
-        root, now_s = Identity.generate(), time.time()
-        membership, addresses = Membership.found(identity, root, now_s), []
+        root = Identity.generate()
+        now_s = time.time()
+        membership = Membership.found(identity, root, now_s)
+        addresses = []
         write_file(
             home.roster,
             codec.encode([self_admitted(membership.chain, identity, name, root, now_s)]),
@@ -140,7 +142,8 @@ def take_new_identity(home: Home, *, invited: bool) -> None:
     This home's replicas of job logs belong to the old identity. They are moved to the folder
     `aside/`, which preserves data that the peer can't use.
     """
-    old_identity, new_identity = identity_of(home), Identity.generate()
+    old_identity = identity_of(home)
+    new_identity = Identity.generate()
     if not invited and (saved := load(home, old_identity)) is not None:
         membership, addresses = saved
         try:
@@ -288,7 +291,8 @@ def role_despite(home: Home, invite_text: str) -> str:
     An invite is ignored if the machine is already a member of the invite's grid. As an exception,
     the result is "" if this is the invite with which the machine joined.
     """
-    invite, identity = _parse_invite(invite_text), identity_of(home)
+    invite = _parse_invite(invite_text)
+    identity = identity_of(home)
     saved = load(home, identity)
     if saved is None or saved[0].grid != invite.grid:
         return ""

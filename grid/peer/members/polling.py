@@ -91,7 +91,8 @@ class Poll(Generic[T]):
                 with trio.move_on_after(ANSWER_S):
                     answer = await self._ask(peer)
         finally:
-            entry.ended_s, entry.done = trio.current_time(), None
+            entry.ended_s = trio.current_time()
+            entry.done = None
             if answer is not None:
                 entry.answer, entry.answered_s = answer, entry.ended_s
             done.set()

@@ -59,7 +59,8 @@ class Presence:
         tell: Callable[[str, bool], None],
     ) -> None:
         """`tell` is called with the arguments of each call of the method `tell`."""
-        self.name, self.names = names.name, names.series
+        self.name = names.name
+        self.names = names.series
         self.news: deque[News] = deque(maxlen=NEWS_MAX)
         """The recent lines, oldest first, each with its time on trio's clock."""
         self._node = node
@@ -172,7 +173,8 @@ class Presence:
             if job not in previous_leaders or previous_leaders[job] != self._leaders[job]
         ]
         for job, entry in changed[:CHANGES_REPORTED_MAX]:
-            old_leader, new_leader = previous_leaders.get(job), self._leaders[job]
+            old_leader = previous_leaders.get(job)
+            new_leader = self._leaders[job]
             if new_leader is None:
                 self.tell(self._ended(job, entry))
             elif entry.announcement.state == PENDING and entry.announcement.epoch > 1:
@@ -192,7 +194,8 @@ class Presence:
         return moves_by_old_leader
 
     def _ended(self, job: JobId, entry: Entry) -> str:
-        name, state = entry.spec.name, entry.announcement.state
+        name = entry.spec.name
+        state = entry.announcement.state
         description = self._jobs.describe(job)
         if state != FINISHED or not description.ended_s:
             verb = f"was {state}" if state == CANCELLED else state

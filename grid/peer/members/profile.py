@@ -103,7 +103,8 @@ class Profile:
         An address at which members see this machine comes second. It is the only useful one on a
         cloud VM, and must not be crowded out by those of the machine's other interfaces.
         """
-        own_hosts, port = self._own_hosts(), self.listening[1]
+        own_hosts = self._own_hosts()
+        port = self.listening[1]
         detected = [
             format_address((host, port))
             for host in (own_hosts[0], *self.seen_hosts(), *own_hosts[1:])

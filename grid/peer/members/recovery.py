@@ -49,7 +49,8 @@ def export_key(
     membership: Membership, sync: RosterSync, addresses: Sequence[Address]
 ) -> tuple[PeerId, str]:
     """Return the id and the text of a new recovery key. Raises MembershipError, OSError."""
-    key, now_s = Identity.generate(), sync.wall_s()
+    key = Identity.generate()
+    now_s = sync.wall_s()
     chain = membership.admit(key.public, ALL_ROLES, membership.owner, now_s, LIFETIME_S)
     sync.add(self_admitted(chain, key, NAME, membership.identity, now_s))
     sync.add(signed(Extension(chain, chain[-1].expires_s), key))
@@ -76,7 +77,8 @@ def import_key(home: Home, text: str) -> Membership:
             "to make a recovery key, type: grid keys export",
         ) from None
     forget_if_out(home)
-    identity, now_s = identity_of(home), time.time()
+    identity = identity_of(home)
+    now_s = time.time()
     if (saved := load(home, identity)) is not None:
         if saved[0].grid != grid:
             message = (

@@ -122,7 +122,8 @@ class Releases:
             row.state, row.protocol, row.slots = INCOMPATIBLE, protocol, SlotUse()
             if row.name in ("", short_id(peer)):
                 row.name = self.name(peer)
-        own.features, own.protocol = list(features.SUPPORTED), PROTOCOL_VERSION
+        own.features = list(features.SUPPORTED)
+        own.protocol = PROTOCOL_VERSION
         for peer, row in rows.items():
             if hello := self.mesh.hello(peer):
                 row.features = [name[:WORD_CHARS_MAX] for name in hello.features[:FEATURES_MAX]]
@@ -150,7 +151,8 @@ class Releases:
                     await self.node.ask_info(contact, ASK_S), contact.id
                 )
 
-        contacts, has_row = self.node.contacts()[:ASKED_MAX], {*rows, self.mesh.id}
+        contacts = self.node.contacts()[:ASKED_MAX]
+        has_row = {*rows, self.mesh.id}
         await for_each(ask, [each for each in contacts if each.id not in has_row])
         return self.annotate(
             Machine(self.mesh.id.hex(), self.profile.name, version=grid.__version__), rows
@@ -208,7 +210,8 @@ class Releases:
 
 
 def _release(found: Machine) -> Release:
-    version, feature_names = found.version[:WORD_CHARS_MAX], found.features
+    version = found.version[:WORD_CHARS_MAX]
+    feature_names = found.features
     name = found.name[:WORD_CHARS_MAX] or found.id[:8]
     protocol = PROTOCOL_VERSION if found.protocol is None else found.protocol
     return Release(

@@ -78,7 +78,8 @@ class Renewal:
 
     def answer(self, peer: PeerId, message: Renew) -> Renewed:
         """Return a shorter chain for a member. Raises MembershipError, OSError."""
-        member, now_s = self.membership, self.sync.wall_s()
+        member = self.membership
+        now_s = self.sync.wall_s()
         certificate = member.check(message.chain, now_s)
         if peer_id(certificate.key) != peer or not worth_asking(message.chain, member.chain):
             raise MembershipError("this peer has no better chain to offer to the requesting peer")
@@ -111,7 +112,8 @@ class Renewal:
 
     def _extend(self) -> None:
         """Sign an extension of this machine's membership if one is due."""
-        member, until_s = self.membership, int(self.sync.wall_s()) + CERTIFICATE_LIFETIME_S
+        member = self.membership
+        until_s = int(self.sync.wall_s()) + CERTIFICATE_LIFETIME_S
         # Only the extension that this member has signed for itself is considered. The inviters in
         # its chain sign extensions too, but this member can't rely on those, because an inviter
         # might be revoked.
@@ -138,7 +140,8 @@ class Renewal:
 
     def _adopt(self, chain: Chain) -> None:
         """Switch to a new chain and save it. Raises MembershipError unless it is an improvement."""
-        member, expiry_s = self.membership, self.membership.amendments.expiry_s
+        member = self.membership
+        expiry_s = self.membership.amendments.expiry_s
         new_certificate = member.check(chain, self.sync.wall_s())
         if new_certificate.subject != member.certificate.subject:
             raise MembershipError(

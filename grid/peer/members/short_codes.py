@@ -75,7 +75,8 @@ class ShortCodes:
         Raises ControlError if the code ends in any other way.
         """
         params = call.params
-        role, same_owner = str(params.get("role", "member")), bool(params.get("same_owner", False))
+        role = str(params.get("role", "member"))
+        same_owner = bool(params.get("same_owner", False))
         lifetime_s = min(float(params.get("expires_s", CODE_LIFETIME_S)), CODE_LIFETIME_S)
         self.admission.check_may_invite(role)
         with self.offers.open(lifetime_s) as open_code:

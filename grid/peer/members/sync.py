@@ -90,7 +90,8 @@ class RosterSync:
         A new member needs this to learn old statements. A pull sets `vouched` only if the sending
         peer is allowed to invite members. Errors are logged and not raised.
         """
-        old_digest, names = self.roster.digest, []
+        old_digest = self.roster.digest
+        names = []
         try:
             names = self.roster.take(page, self.wall_s(), vouched=vouched)
             if self.roster.digest != old_digest:

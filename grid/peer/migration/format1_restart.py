@@ -127,7 +127,8 @@ def _old_replicas(folder: Path) -> list[_OldReplica]:
     ):
         with suppress(OSError, codec.CodecError):
             data = path.read_bytes()
-            checksum, payload = data[:CHECKSUM_BYTES], data[CHECKSUM_BYTES:]
+            checksum = data[:CHECKSUM_BYTES]
+            payload = data[CHECKSUM_BYTES:]
             if blake3(payload).digest(CHECKSUM_BYTES) == checksum:
                 replicas.append(codec.decode(payload, _OldReplica))
     return replicas

@@ -125,7 +125,8 @@ class Diagnostics:
 
     def _reach(self, incompatible: set[PeerId]) -> Check:
         """Return the line that counts the known, connected and unreachable members."""
-        connected, unreachable = self.mesh.connected(), self.links.unreachable()
+        connected = self.mesh.connected()
+        unreachable = self.links.unreachable()
         contacts = [contact.id for contact in self.node.contacts()]
         members = {*contacts, *connected, *unreachable} - {self.mesh.id}
         if not members and (why := self.disconnection.why()):
@@ -207,7 +208,8 @@ class Diagnostics:
             yield Check("nat", ok=True, text=text)
 
     def _relays(self) -> Iterator[Check]:
-        names, connected = self.links.names, self.mesh.connected()
+        names = self.links.names
+        connected = self.mesh.connected()
         if chosen := [peer for peer in self.relays.chosen if peer in connected]:
             text = f"members that can't dial this machine reach it through {names(chosen)}"
             yield Check("relay", ok=True, text=text)

@@ -82,7 +82,8 @@ class Disconnection:
     async def why_at_start(self) -> str:
         """Like `why`, for a peer whose DHT has just tried its known addresses once."""
         await self.knock()
-        mesh, contacts = self.mesh, self.node.contacts()[:KNOCKS_MAX]
+        mesh = self.mesh
+        contacts = self.node.contacts()[:KNOCKS_MAX]
         if mesh.connected() or not contacts:
             return self.why()
         for contact in contacts:

@@ -100,7 +100,8 @@ class Links:
         peers_by_obstacle: dict[Obstacle, list[PeerId]] = {}
         if not self._failures:
             return peers_by_obstacle
-        via_neighbours, contacts = self.mesh.paths.routes.beyond(), self._contacts()
+        via_neighbours = self.mesh.paths.routes.beyond()
+        contacts = self._contacts()
         for peer, failure in self._failures.items():
             answers_in_dht = failure.has_answered and peer in contacts
             seen_by = via_neighbours[peer][0] if peer in via_neighbours else failure.reported_by
@@ -176,7 +177,9 @@ class Links:
 
     def _doubts(self) -> dict[PeerId, bool]:
         """Return the unconnected members that seem to run. The value is true for doubtful ones."""
-        mesh, contacts, now_s = self.mesh, self._contacts(), trio.current_time()
+        mesh = self.mesh
+        contacts = self._contacts()
+        now_s = trio.current_time()
         reported = [
             peer
             for peer, report in self.node.indirect_reports().items()
@@ -208,7 +211,8 @@ class Links:
 
     def _due(self) -> list[PeerId]:
         """Return the doubtful members that are due for a test, and forget outdated results."""
-        doubts, now_s = self._doubts(), trio.current_time()
+        doubts = self._doubts()
+        now_s = trio.current_time()
         self._failures = {
             peer: failure for peer, failure in self._failures.items() if peer in doubts
         }
@@ -227,7 +231,8 @@ class Links:
 
     async def _test(self, peer: PeerId) -> None:
         """Dial `peer`. If that fails, record the error and any evidence that it is running."""
-        began_s, failure = trio.current_time(), None
+        began_s = trio.current_time()
+        failure = None
         try:
             await self.mesh.connect(peer)
         except PeerUnreachable as error:

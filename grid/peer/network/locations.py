@@ -78,7 +78,8 @@ class Whereabouts:
     def declare(self, wiring: Wiring) -> None:
         """Publish this peer's addresses in the background."""
         wiring.task(partial(publish, self.node, self.mesh, self.relays))
-        grid, address = self.profile.membership.grid, self.profile.listening
+        grid = self.profile.membership.grid
+        address = self.profile.listening
         if self.profile.options.discovery and not is_loopback(address[0]):
             wiring.task(Discovery(grid, address, self.node, self.mesh.look_for_duplicate).run)
 
@@ -88,7 +89,8 @@ async def publish(node: Node, mesh: Mesh, relays: Relays) -> None:
 
     A peer that has one address and no relay needs none: the DHT's contact says it all.
     """
-    published_value, renew_at_s = b"", 0.0
+    published_value = b""
+    renew_at_s = 0.0
     while True:
         await next_tick(CHECK_S)
         offered = map(parse_address, mesh.credentials.describe().addresses)
@@ -101,7 +103,8 @@ async def publish(node: Node, mesh: Mesh, relays: Relays) -> None:
         is_needed = published_value or location.relays or len(location.addresses) > 1
         is_due = value != published_value or trio.current_time() > renew_at_s
         if is_needed and is_due and len(value) <= VALUE_BYTES_MAX and node.contacts():
-            published_value, renew_at_s = value, trio.current_time() + LIFETIME_S / 2
+            published_value = value
+            renew_at_s = trio.current_time() + LIFETIME_S / 2
             try:
                 await node.publish(KIND, mesh.id, value, LIFETIME_S)
             except RecordError as error:

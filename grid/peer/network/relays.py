@@ -68,7 +68,8 @@ class Relays:
                 self._choose()
 
     def _notice_new_network(self) -> None:
-        old_hosts, self._hosts = self._hosts, self._network.own_hosts()
+        old_hosts = self._hosts
+        self._hosts = self._network.own_hosts()
         if old_hosts != self._hosts:
             self._probed_s.clear()
             self._mesh.network_changed([host for host in old_hosts if host not in self._hosts])

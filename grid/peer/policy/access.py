@@ -276,7 +276,8 @@ class Access:
 
     def check(self, peer: PeerId, message: messages.Message) -> None:
         """Raise RefusedError unless `peer` may send a message, or CodecError if it is malformed."""
-        allowed, cert_and_policy = RULES.get(type(message)), self._of(peer)
+        allowed = RULES.get(type(message))
+        cert_and_policy = self._of(peer)
         if allowed is None or cert_and_policy is None:
             raise RefusedError(f"{type(message).__name__} is not expected from this sender")
         if (

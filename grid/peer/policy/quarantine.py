@@ -123,7 +123,8 @@ class Quarantine:
 
     def _keep(self, evidence: Evidence) -> bool:
         """Verify evidence and store its finding. Return False for a duplicate or if out of room."""
-        now_s, owner = self._wall_s(), self._membership.owner
+        now_s = self._wall_s()
+        owner = self._membership.owner
         finding = check_evidence(
             evidence, lambda chain: self._membership.check(chain, now_s), now_s
         )

@@ -132,7 +132,8 @@ class Dormancy:
 
     def put_to_sleep(self, run: ReplicatedRun) -> None:
         """Close a waiting job's group, if it needs no repair and its replicas have the files."""
-        spec, life = run.spec, run.output.life
+        spec = run.spec
+        life = run.output.life
         is_new = trio.current_time() < life.since_s + SETTLE_S
         if is_new or life.phase not in WAITING or spec.options.strict or run.is_ending:
             return

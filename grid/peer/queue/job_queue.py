@@ -80,8 +80,11 @@ class JobQueue:
 
     def __init__(self, placer: Placer, dormancy: Dormancy) -> None:
         self.starts = Starts(placer, dormancy, self.request_round)
-        self._placer, self._offers, self._dormancy = placer, placer.offers, dormancy
-        self._jobs, self._replicas = dormancy.hosted.jobs, dormancy.hosted.replicas
+        self._placer = placer
+        self._offers = placer.offers
+        self._dormancy = dormancy
+        self._jobs = dormancy.hosted.jobs
+        self._replicas = dormancy.hosted.replicas
         self._entries: dict[JobId, Entry] = {}
         """The jobs that some machine could start. The others hold no place."""
         self._near: dict[JobId, None] = {}
@@ -207,7 +210,8 @@ class JobQueue:
 
         No other machine is asked, or each would soon be sending its offers to all the rest.
         """
-        job, placer = held.job, self._placer
+        job = held.job
+        placer = self._placer
         is_reserved = placer.services.slots.reservations.held_by(job).cpus > 0
         if not is_reserved or job not in self.starts.waiters or job in self._entries:
             return False
@@ -237,7 +241,8 @@ class JobQueue:
 
     def _match(self, held: HostedJob) -> None:
         """Enter a job into the queue with the machines that could start it, if there are any."""
-        job, spec = held.job, held.spec
+        job = held.job
+        spec = held.spec
         any_machine_fits, machines = self._machines_for(held)
         # A missing offer could change where a detached job goes, or whether any machine fits.
         if (spec.placement or not machines) and not self._offers.are_complete:
@@ -246,7 +251,8 @@ class JobQueue:
         if self._may_still_run(held):
             return
         if machines:
-            rank, needs = queueing.rank_of(spec), queueing.needs_of(spec)
+            rank = queueing.rank_of(spec)
+            needs = queueing.needs_of(spec)
             if job not in self._entries:
                 self._near[job] = None
             self._entries[job] = Entry(rank, job, spec.owner, needs, machines)
@@ -273,7 +279,8 @@ class JobQueue:
 
     def _machines_for(self, held: HostedJob) -> tuple[bool, tuple[PeerId, ...]]:
         """Return whether any machine fits the job, and those that could start it."""
-        now_s, match = trio.current_time(), self._matches.pop(held.job, None)
+        now_s = trio.current_time()
+        match = self._matches.pop(held.job, None)
         # A match expires when the machines change, or at an age that grows with the queue.
         stale_s = max(self._offers.resized_s, now_s - MATCH_S_PER_JOB * len(self._matches))
         if match is None or match.at_s <= stale_s:
@@ -286,7 +293,8 @@ class JobQueue:
 
     def _take_grants(self) -> None:
         """Start each job that has a reservation, on the best machine that has granted one."""
-        offers, hosted = self._offers.latest, self._jobs.hosted
+        offers = self._offers.latest
+        hosted = self._jobs.hosted
         for job in [JobId(job) for offer in offers.values() for job in offer.granted]:
             if job not in self._entries or job not in hosted or self.starts.budget <= 0:
                 continue
@@ -322,7 +330,8 @@ class JobQueue:
 
     def _entries_to_plan(self) -> list[Entry]:
         """Return the entries for which this round plans."""
-        now_s, jobs = trio.current_time(), self._near
+        now_s = trio.current_time()
+        jobs = self._near
         is_running_out = len(jobs) < min(len(self._entries), NEAR_JOBS // 2)
         if is_running_out or now_s >= self._planned_s + PLAN_S_PER_JOB * len(self._entries):
             self._planned_s, jobs = now_s, dict.fromkeys([*self._entries, *self._matches])
@@ -341,7 +350,8 @@ class JobQueue:
         if trio.current_time() > self._widened_s + WIDEN_S:
             self._widened_s = trio.current_time()
             self._dormancy.hosted.nursery.start_soon(self._placer.candidates.connect_widely)
-        note, timeout_s = queueing.read_note(held.notes), held.spec.options.timeout_s
+        note = queueing.read_note(held.notes)
+        timeout_s = held.spec.options.timeout_s
         is_overdue = 0 < timeout_s <= note.elapsed_s(time.time())
         if (waiter := self.starts.waiters.get(held.job)) is None:
             held.output.advance(queueing.EVENTS[phase])
@@ -364,7 +374,8 @@ class JobQueue:
         A submitter that has been offline then knows that the job can't have run elsewhere meanwhile
         (see `queueing.was_left_to_others`).
         """
-        needs, submitter = queueing.needs_of(run.spec), first_leader(run.spec)
+        needs = queueing.needs_of(run.spec)
+        submitter = first_leader(run.spec)
         offers = self._offers.latest
         others = (offer for peer, offer in offers.items() if peer != submitter)
         if any(offer.slots and offer.total.covers(needs) for offer in others):

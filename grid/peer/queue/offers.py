@@ -106,14 +106,16 @@ class Offers:
 
     def renew(self, peer: PeerId) -> None:
         """Ask one machine for its offer, unless it has been asked lately."""
-        now_s, asked = trio.current_time(), self._asked.get(peer)
+        now_s = trio.current_time()
+        asked = self._asked.get(peer)
         if asked is None or (not asked.message.jobs and now_s > asked.last_s + 2 * REPEAT_S):
             self.latest.pop(peer, None)
             self._ask(peer, _Asked(Reserve(), now_s, now_s))
 
     def request(self, requests: Mapping[PeerId, Sequence[JobId]]) -> None:
         """Ask each machine for these reservations, and give up all others."""
-        now_s, hosted = trio.current_time(), self.jobs.hosted
+        now_s = trio.current_time()
+        hosted = self.jobs.hosted
         for peer, asked in list(self._asked.items()):
             jobs = tuple(job for job in requests.get(peer, ()) if job in hosted)
             if {*jobs} == {*asked.message.jobs} and not self._is_due(peer, asked, now_s):

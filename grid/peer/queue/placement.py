@@ -99,7 +99,8 @@ class Placer:
 
     def fitting(self, spec: JobSpec) -> list[PeerId]:
         """Return the machines that could hold the job's reservation, now or once they are free."""
-        needs, offers = queueing.needs_of(spec), self.offers.latest
+        needs = queueing.needs_of(spec)
+        offers = self.offers.latest
         if spec.placement is None or kind_of(spec) is JobKind.COMMANDS:
             allowed = [peer for peer in offers if self.may_help(peer, spec)]
         else:
@@ -130,7 +131,9 @@ class Placer:
     def preferred(self, peers: Iterable[PeerId], spec: JobSpec) -> tuple[PeerId, ...]:
         """Return those of `peers` that have not failed to start such a job, the best one first."""
         # Jobs with the same `trial_key` need the same software and sandbox to start.
-        submitter, key, now_s = first_leader(spec), trial_key(spec), trio.current_time()
+        submitter = first_leader(spec)
+        key = trial_key(spec)
+        now_s = trio.current_time()
 
         def order(peer: PeerId) -> tuple[int, ...]:
             # A detached job avoids its submitter, whose user may switch it off. Any other job

@@ -94,7 +94,8 @@ def _ending(held: HostedJob, outcome: Outcome) -> str:
     """Describe an ended job. A failure has the grid's error, or the last line of stderr."""
     if outcome.state in (FINISHED, CANCELLED):
         return "is done" if outcome.state == FINISHED else "was cancelled"
-    stderr, lines = held.output.stderr, []
+    stderr = held.output.stderr
+    lines = []
     with suppress(OSError):
         tail = stderr.read(max(0, stderr.length - LAST_LINE_BYTES_MAX), LAST_LINE_BYTES_MAX)
         lines = tail.decode(errors="replace").strip().splitlines()

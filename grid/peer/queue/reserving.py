@@ -129,7 +129,8 @@ class Reserving:
                 self.send(peer, offer)
 
     def _offer(self) -> Offer:
-        slots, room = self.services.slots, self.services.slots.room
+        slots = self.services.slots
+        room = self.services.slots.room
 
         def jobs_in(state: State) -> tuple[bytes, ...]:
             return tuple(each.party.job for each in slots.reservations.in_state(state))

@@ -147,7 +147,8 @@ class Starts:
 
     async def _lead(self, held: HostedJob) -> Waiter | None:
         """Return the job's waiting run here, or None if this peer doesn't become its leader."""
-        me, pause = self.placer.services.me, _pauses()
+        me = self.placer.services.me
+        pause = _pauses()
         with trio.move_on_after(ELECTION_S):
             while held.job not in self.waiters or self.waiters[held.job].run.abandoned:
                 replica = held.replica
@@ -170,7 +171,8 @@ class Starts:
 
     async def _prepare(self, run: ReplicatedRun, machine: PeerId) -> bool:
         """Return True once `machine` has shown that it can start the job."""
-        pause, heard_s = _pauses(), trio.current_time()
+        pause = _pauses()
+        heard_s = trio.current_time()
         while self._is_led_and_reserved(run, machine):
             answer = await self._ask_if_ready(run, machine)
             if answer == READY:
@@ -194,11 +196,14 @@ class Starts:
 
     async def _move(self, held: HostedJob, run: ReplicatedRun, machine: PeerId) -> None:
         """Make `machine` the job's leader, and return once it has started the job."""
-        replica, pause, old_note = run.replica, _pauses(), queueing.read_note(held.notes)
+        replica = run.replica
+        pause = _pauses()
+        old_note = queueing.read_note(held.notes)
         while run.job in self.detaching and self._is_led_and_reserved(run, machine):
             await pause()
         await run.await_copies()
-        deadline_s, pause = trio.current_time() + RECRUIT_S, _pauses()
+        deadline_s = trio.current_time() + RECRUIT_S
+        pause = _pauses()
         while self._is_led_and_reserved(run, machine):
             if trio.current_time() > deadline_s:
                 self.placer.note_unable(machine, run.spec)
@@ -226,7 +231,8 @@ class Starts:
         or when it ends. The reservation is also given up if the machine can't run the job. A script
         that has not used the grid yet (`is_independent`) keeps it through an election.
         """
-        pause, is_script = _pauses(), kind_of(run.spec) is not JobKind.COMMANDS
+        pause = _pauses()
+        is_script = kind_of(run.spec) is not JobKind.COMMANDS
         # `run.search` is set while the job, having failed to start, looks for another leader.
         while run.search is None and not _has_slot(run):
             # After an election, a new run on this peer may have adopted the same process.

@@ -56,7 +56,8 @@ class RestController:
         self.neighbours = Neighbours(profile, mesh, outgoing)
         self.scripts = Scripts(self.neighbours, supervisor)
         self._reasons = Reasons(home.paused, profile.options, machine)
-        self._slots, self._jobs = profile.slots, profile.jobs
+        self._slots = profile.slots
+        self._jobs = profile.jobs
         self._profile = profile
         self._machine = machine
         self._supervisor = supervisor

@@ -40,7 +40,8 @@ def parse_hours(text: str) -> Hours | None:
     if text.strip() in ("", "off"):
         return None
     first, _, last = (part.strip() for part in text.partition("-"))
-    start, end = _minute(first), 0 if last == "24:00" else _minute(last)
+    start = _minute(first)
+    end = 0 if last == "24:00" else _minute(last)
     if start is None or end is None:
         problem = "is not a range of times, such as 19:00-07:00"
     elif start == end:

@@ -31,7 +31,8 @@ def in_tarballs(
     The earlier script counts as the earlier text of the new one, whatever its name. Raises OSError
     or tarfile.TarError.
     """
-    old_files, new_files = _files(old, old_spec), _files(new, new_spec)
+    old_files = _files(old, old_spec)
+    new_files = _files(new, new_spec)
     scripts = _name(old_spec.script, old_spec), _name(new_spec.script, new_spec)
     # `scripts` is (old name, new name). A renamed script is compared under its new name.
     if scripts[0] not in new_files and scripts[1] not in old_files and scripts[0] in old_files:
@@ -73,7 +74,8 @@ def in_manifests(old: Path | None, new: Path | None, with_times: bool = False) -
     Return whether a file was edited or removed, and whether one was added. Raises OSError or
     ValueError.
     """
-    old_files, new_files = _attributes(old, with_times), _attributes(new, with_times)
+    old_files = _attributes(old, with_times)
+    new_files = _attributes(new, with_times)
     return not old_files.items() <= new_files.items(), not new_files.keys() <= old_files.keys()
 
 

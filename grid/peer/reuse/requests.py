@@ -91,7 +91,8 @@ class ReuseRequests:
 
     async def answer(self, job: JobId, asker: PeerId) -> bytes:
         """Return the encoded answer for a machine of the job's owner. Raises ControlError."""
-        source, hosted_job = self.jobs.get(job), self.jobs.hosted.get(job)
+        source = self.jobs.get(job)
+        hosted_job = self.jobs.hosted.get(job)
         if source is None or self.queries.mesh.owner_of(asker) != source.spec.owner:
             raise _not_owner_error(job)
         hello = self.queries.mesh.hello(asker)
@@ -118,10 +119,8 @@ class ReuseRequests:
 
         Raises ControlError if the earlier job can't be reused.
         """
-        job, kept_functions = (
-            JobId(bytes.fromhex(submission["reuse"])),
-            tuple(submission.get("kept") or ()),
-        )
+        job = JobId(bytes.fromhex(submission["reuse"]))
+        kept_functions = tuple(submission.get("kept") or ())
         named_job = await self.find(job, pins)
         job, holders, old_spec, earlier, env_digest, key = await self.with_results(named_job, pins)
         if old_spec.in_place and not submission.get("retry"):
@@ -264,7 +263,8 @@ class ReuseRequests:
         if old.inputs != new.inputs:
             in_manifests = partial(differences.in_manifests, with_times=bool(new.after))
             edits, adds = await compare(in_manifests, old.inputs, new.inputs)
-            differs, has_more_files = differs or edits, has_more_files or adds
+            differs = differs or edits
+            has_more_files = has_more_files or adds
         # Any uploaded file may replace one that a dependency has written, even a module.
         if new.after and (has_more_files or differs):
             return replace(known, changed=known.changed or book.FILES)
@@ -291,7 +291,8 @@ def _not_owner_error(job: JobId) -> ControlError:
 
 def _check_verified(job: JobId, old: JobSpec, new: JobSpec) -> None:
     """Raise ControlError unless the earlier job was verified at least as strictly."""
-    old_mode, new_mode = None, parse_mode(new.options.verify)
+    old_mode = None
+    new_mode = parse_mode(new.options.verify)
     with contextlib.suppress(ValueError):
         old_mode = parse_mode(old.options.verify)
     # A mode is a tuple of numbers, in each of which a higher value is stricter.

@@ -107,7 +107,8 @@ class Retries:
 
     async def _fetch(self, old: Kept, pins: str) -> dict[bytes, Path]:
         """Fetch and pin all blobs that a job was submitted with, and return their paths."""
-        mesh, spec = self.reuse.queries.mesh, replace(old.spec, reuse=None)
+        mesh = self.reuse.queries.mesh
+        spec = replace(old.spec, reuse=None)
         holders = [
             peer for peer in dict.fromkeys([*old.holders, *mesh.connected()]) if peer != mesh.id
         ]

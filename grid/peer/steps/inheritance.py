@@ -104,7 +104,8 @@ class Inheritance:
         # This dependency has waited for these jobs, so overwriting their files is no conflict.
         predecessors = {dependency.id for dependency in ended.shown.after or ()}
         for file in ended.files:
-            path, mode = _joined(folder, file.name), file.mode or 0o644
+            path = _joined(folder, file.name)
+            mode = file.mode or 0o644
             if stat.S_ISDIR(mode):
                 self._folders[path] = None
             elif not self._is_edited(path, ended):
@@ -144,7 +145,8 @@ class Inheritance:
 
         The ones that it gets from the user's folder are noted as probably stale.
         """
-        folder, missing_names = _joined(self._spec.cwd, dependency.folder), []
+        folder = _joined(self._spec.cwd, dependency.folder)
+        missing_names = []
         for file in files:
             path = _joined(folder, file.name)
             if path in self._writers or stat.S_ISDIR(file.mode or 0):

@@ -131,8 +131,10 @@ class _Wait:
     """One leader's wait for the dependencies of one job."""
 
     def __init__(self, run: ReplicatedRun, dependencies: Dependencies) -> None:
-        self._run, self._copies = run, run.copies
-        self._queries, self._holdings = dependencies.queries, dependencies.holdings
+        self._run = run
+        self._copies = run.copies
+        self._queries = dependencies.queries
+        self._holdings = dependencies.holdings
         self._job_list = dependencies.job_list
 
     async def run(self) -> None:
@@ -164,7 +166,8 @@ class _Wait:
 
     async def _watch_for_removals(self) -> None:
         """Raise DependencyFailed once a dependency is removed, even if its outcome is known."""
-        run, archive = self._run, self._holdings.jobs.archived
+        run = self._run
+        archive = self._holdings.jobs.archived
         while True:
             await next_tick(AGAIN_S)
             for dependency in run.spec.after:
@@ -189,7 +192,8 @@ class _Wait:
 
     async def _outcomes(self) -> list[_EndedDependency]:
         """Return the dependencies in order, once all have ended. Raises DependencyFailed."""
-        run, outcomes = self._run, dict[Step, tuple[Description, Outcome]]()
+        run = self._run
+        outcomes = dict[Step, tuple[Description, Outcome]]()
         held = self._holdings.jobs.hosted[run.job]
         held.waits_for = list(reversed(run.spec.after))
 
@@ -202,7 +206,8 @@ class _Wait:
 
     async def _outcome(self, dependency: Step) -> tuple[Description, Outcome]:
         """Wait for one dependency's final outcome. Raises DependencyFailed."""
-        run, job = self._run, JobId(dependency.job)
+        run = self._run
+        job = JobId(dependency.job)
         while True:
             while recently_live(self._holdings.jobs.board.get(job)):
                 with trio.move_on_after(AGAIN_S):
@@ -224,7 +229,8 @@ class _Wait:
         Raises DependencyFailed if the job must fail, and ControlError or CodecError if the
         dependency's state can't be obtained.
         """
-        run, job = self._run, JobId(dependency.job)
+        run = self._run
+        job = JobId(dependency.job)
         is_over = (await self._queries.show(job)).state in FINAL
         run.held_up = ""
         if not is_over:
@@ -252,7 +258,8 @@ class _Wait:
 
     async def _inherit(self, dependencies: Sequence[_EndedDependency]) -> Inherited:
         """Store the lists of the job's files and folders. Raises as `run` does."""
-        spec, in_thread = self._run.spec, trio.to_thread.run_sync
+        spec = self._run.spec
+        in_thread = trio.to_thread.run_sync
         own_inputs = await self._path(spec.inputs) if spec.inputs else None
         try:
             merged = await in_thread(Inheritance, spec, await self._path(spec.code), own_inputs)
@@ -283,7 +290,8 @@ class _Wait:
         lie in one folder. Here the job would get only those of the second. `merged` also learns
         which of the files that were sent are left from such a job.
         """
-        warnings, dependency_ids = [], {description.id for _, description, _ in dependencies}
+        warnings = []
+        dependency_ids = {description.id for _, description, _ in dependencies}
         # Of several dependencies with the same name, only the last is considered.
         for dependency, description, _ in {each[0].name: each for each in dependencies}.values():
             earlier_runs = [
@@ -354,7 +362,8 @@ class _Wait:
 
     async def _keep(self, inherited: Inherited, is_first: bool) -> None:
         """Have the inherited blobs copied. The first leader also waits until all can be reached."""
-        copies, job = self._copies, self._run.job
+        copies = self._copies
+        job = self._run.job
         for ref in (inherited.inputs, inherited.layout):
             copies.add(ref.id, ref.size, vital=True)
         manifest = await trio.to_thread.run_sync(Manifest.read, await self._path(inherited.inputs))

@@ -38,7 +38,8 @@ async def until_durable(jobs: JobRegistry, job: JobId, report_missing: Report) -
     the user otherwise. `report_missing` is called periodically with the number of bytes that remain
     to be sent.
     """
-    hosted_job, run = jobs.hosted.get(job), jobs.led.get(job)
+    hosted_job = jobs.hosted.get(job)
+    run = jobs.led.get(job)
     if hosted_job is None or hosted_job.output.outcome is not None:
         return ""
     if run is None or run.replica is None:
@@ -46,7 +47,9 @@ async def until_durable(jobs: JobRegistry, job: JobId, report_missing: Report) -
             "another machine already runs the job: leave this machine on "
             "until the job's files have been copied"
         )
-    replica, copies, output = run.replica, run.copies, hosted_job.output
+    replica = run.replica
+    copies = run.copies
+    output = hosted_job.output
     wanted_copies = min(FILE_COPIES, len(replica.voters) - 1)
     if not wanted_copies:
         return LEAVE_ON + "no other machine has a copy of the job"

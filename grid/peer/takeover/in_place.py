@@ -77,7 +77,8 @@ async def await_other_leaders(marker: Marker, me: bytes = b"") -> None:
         # `read` returns a file's content and its time.
         new_times = {name: (await marker.read(name))[1] for name in leaders}
         if new_times != lease_times:
-            lease_times, changed_s = new_times, trio.current_time()
+            lease_times = new_times
+            changed_s = trio.current_time()
         elif trio.current_time() > changed_s + QUIET_S:
             return
         await trio.sleep(limits.HEARTBEAT_S)
@@ -93,7 +94,8 @@ async def take_folder(
     """
     # A roll call checks the other machines' leases in the folder. With `starts_afresh`, it revokes
     # them all.
-    fence, recorder = Fence(scheduler, lease), scheduler.recorder
+    fence = Fence(scheduler, lease)
+    recorder = scheduler.recorder
     starts_afresh = always_starts_afresh(replica.spec)
     await fence.roll_call(starts_afresh)
     last_run, _ = await lease.marker.read(LAST_RUN, NAME_BYTES)

@@ -80,7 +80,8 @@ class KeptScripts:
         """Return the job's script if the leader's log can continue it. Otherwise kill it."""
         if (kept := self.by_job.get(replica.job)) is None:
             return None
-        state, written = replica.job_state, kept.script.written
+        state = replica.job_state
+        written = kept.script.written
         start = LastStart.of(replica)
         is_latest = start.note == kept.start.note and start.others <= kept.start.others
         # `next_stage` is nonzero if the log has tasks, and `written` is the script's output.
@@ -106,7 +107,8 @@ class KeptScripts:
     def _is_useless(self, job: JobId, kept: Kept) -> bool:
         """Return True if the job is ending, or has started on another machine."""
         jobs = self.profile.jobs
-        run, entry = jobs.led.get(job), jobs.board.get(job)
+        run = jobs.led.get(job)
+        entry = jobs.board.get(job)
         if not kept.script.tenancy.is_open or jobs.has_ended(job):
             return True
         if run is not None or entry is None:

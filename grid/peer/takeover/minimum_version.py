@@ -37,7 +37,9 @@ async def enforce(replica: Replica, copies: CopyManager, candidates: Candidates)
     """Return once no older machine can take part in the job, with the lines to tell its user."""
     if replica.has_minimum_version:
         return []
-    me, mesh, state = candidates.jobs.me, candidates.mesh, replica.job_state
+    me = candidates.jobs.me
+    mesh = candidates.mesh
+    state = replica.job_state
     staying = [
         peer
         for peer in replica.voters

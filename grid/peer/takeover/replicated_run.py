@@ -168,8 +168,11 @@ class ReplicatedRun(JobRun):
     ) -> None:
         """`await_turn` waits for the job's dependencies and its queue, and may pass the job on."""
         super().__init__(replica.job, replica.spec, services, connect, term, replica, output)
-        self.readiness, self.candidates, self._await_turn = readiness, candidates, await_turn
-        self._helper, self._kept = helper, kept
+        self.readiness = readiness
+        self.candidates = candidates
+        self._await_turn = await_turn
+        self._helper = helper
+        self._kept = kept
         self.term = Term(services.me, replica.branch.name, term)
 
     def advance(self, event: Event) -> None:
@@ -255,7 +258,8 @@ class ReplicatedRun(JobRun):
                 or not self._is_machines_fault(error)
             ):
                 raise
-            reason, cause = reason_for(self.job, error), cause_of(error)
+            reason = reason_for(self.job, error)
+            cause = cause_of(error)
         self.readiness.failed(self.job, reason)
         had_script = self._execution.driver is not None
         if isinstance(cause, marker.Interruption):
@@ -358,7 +362,8 @@ class ReplicatedRun(JobRun):
         if place.lease is not None:
             await in_place.take_folder(self.replica, scheduler, place.lease, nursery)
         elif self.helpers is not None:
-            stages, voters = self.replica.job_state.stages, partial(self._other_voters, scheduler)
+            stages = self.replica.job_state.stages
+            voters = partial(self._other_voters, scheduler)
             await late_claims.await_claims(stages.values(), self.helpers, voters)
         if not self._can_move:
             return await super()._drive(place, scheduler, nursery)
@@ -385,7 +390,8 @@ class ReplicatedRun(JobRun):
             return
         with trio.move_on_after(CLAIMS_S):
             for peer in (PeerId(peer) for peer, _ in scheduler.granted.leaders[-1:]):
-                mesh, claims = self.candidates.mesh, scheduler.claims
+                mesh = self.candidates.mesh
+                claims = scheduler.claims
                 while mesh.supports(peer, QUEUE) and peer not in claims.holders():  # noqa: ASYNC110
                     await trio.sleep(HEARTBEAT_S / 10)
 
@@ -431,7 +437,8 @@ class ReplicatedRun(JobRun):
         A script that has submitted no tasks may continue (see `kept_scripts.py`). Any other script
         is killed, but this peer finishes its running tasks as a helper of the next leader.
         """
-        scheduler, script = self.scheduler, self.script
+        scheduler = self.scheduler
+        script = self.script
         is_over = self.is_ending or self.output.outcome or self._services.refusal(self.spec)
         if is_over or script is None or scheduler is None or tenancy.place.runner.closed:
             return
@@ -468,7 +475,8 @@ class ReplicatedRun(JobRun):
         script starts again and this call is cancelled. See `grid.replication.minority`.
         """
         replica = self.replica
-        was_alone, present_before = bool(minority.unmet(replica, ())), minority.present(replica)
+        was_alone = bool(minority.unmet(replica, ()))
+        present_before = minority.present(replica)
         # The lease says only that the majority was there a moment ago. A commit shows that it has
         # outlasted the failure, and brings all failed tasks into the state.
         await recorder.drain()
@@ -502,7 +510,8 @@ class ReplicatedRun(JobRun):
 
         It may just have given up its own history for this one.
         """
-        replica, mesh = self.replica, self.candidates.mesh
+        replica = self.replica
+        mesh = self.candidates.mesh
         with trio.move_on_after(REJOIN_S):
             while not replica.is_cancelled:
                 # `awaited` holds the members of the groups that this branch has left behind.
@@ -560,14 +569,16 @@ class ReplicatedRun(JobRun):
     @property
     def _should_fail(self) -> bool:
         """True if the job should fail rather than wait, given that no machine can start it now."""
-        me, mesh = self._services.me, self.candidates.mesh
+        me = self._services.me
+        mesh = self.candidates.mesh
         answers = [self._own_readiness, *(self.search.answers.values() if self.search else ())]
         reasons = [answer.reason for answer in answers if answer]
         if any(map(marker.reports_timeout, reasons)):
             # The file server may come back.
             return False
         # A queued job may lose its submitter before it has either started or been copied.
-        submitter, store = first_leader(self.spec), self._services.store
+        submitter = first_leader(self.spec)
+        store = self._services.store
         is_away = submitter != me and mesh.hello(submitter) is None
         has_files = all(store.has(BlobId(blob)) for blob, _ in self.replica.info.blobs)
         if queueing.queues(self.spec) and is_away and not (has_files or self._is_startable):
@@ -586,7 +597,8 @@ class ReplicatedRun(JobRun):
         `grid submit -d` waits for those copies too, and only this leader learns of them.
         """
         if self.epoch == 1 and not self.replica.branch.name:
-            blobs, voters = dict(self.replica.info.blobs), self.replica.voters
+            blobs = dict(self.replica.info.blobs)
+            voters = self.replica.voters
             await self.copies.durable(blobs, self.copies.willing(voters, blobs), DURABLE_S)
 
     async def hand_over(self, voters: list[PeerId]) -> None:
@@ -594,7 +606,8 @@ class ReplicatedRun(JobRun):
 
         Voters are the members of the job's Raft group that can be elected.
         """
-        replica, raft = self.replica, self.replica.raft
+        replica = self.replica
+        raft = self.replica.raft
         await self.await_copies()
         caught_up_peers = {
             node.peer

@@ -161,10 +161,8 @@ class Search:
                 by_answer.setdefault(answer, []).append(peer)
         reasons = []
         for answer, peers in list(by_answer.items())[:REASONS_MAX]:
-            machines, cause = (
-                names_or_count(peers, jobs.names),
-                " ".join(answer.reason[:REASON_CHARS_MAX].split()),
-            )
+            machines = names_or_count(peers, jobs.names)
+            cause = " ".join(answer.reason[:REASON_CHARS_MAX].split())
             if answer.state == "unable":
                 reasons.append(Reason("cannot-start", f"{machines} can't start the job: {cause}"))
             else:
@@ -186,7 +184,8 @@ class Search:
         return sorted(peer for peer, answer in self.answers.items() if answer == READY)
 
     def _eligible(self) -> list[PeerId]:
-        candidates, replica = self._candidates, self._replica
+        candidates = self._candidates
+        replica = self._replica
         peers = [
             peer
             for peer in candidates.mesh.connected()

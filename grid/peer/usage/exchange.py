@@ -74,7 +74,8 @@ class LedgerExchange:
     """The current holders, each with the ledger that it has last received."""
 
     def __post_init__(self) -> None:
-        membership, name = self.profile.membership, self.profile.name[:NAME_CHARS_MAX]
+        membership = self.profile.membership
+        name = self.profile.name[:NAME_CHARS_MAX]
         owner = bytes(membership.owner)
         blank = Ledger(bytes(self.mesh.id), name, owner, 0.0, (), ((owner, user()),))
         self._store = LedgerStore(self.home, membership.grid, blank)
@@ -111,7 +112,8 @@ class LedgerExchange:
     async def send(self) -> None:
         """Give this machine's ledger to those of its holders that lack it. Failures are ignored."""
         self._record_new_usage()
-        ledger, now_s = self._store.own, self.wall_s()
+        ledger = self._store.own
+        now_s = self.wall_s()
         ranks = {
             peer: placement.rank(hello.info, now_s)
             for peer in self.mesh.connected()
@@ -206,7 +208,8 @@ class LedgerExchange:
 
 def _by_owner(ledgers: Iterable[Ledger]) -> list[OwnerUsage]:
     """Return a row for each owner who has given or used anything, with the heaviest user first."""
-    given, used = defaultdict[bytes, Hours](Hours), defaultdict[bytes, Hours](Hours)
+    given = defaultdict[bytes, Hours](Hours)
+    used = defaultdict[bytes, Hours](Hours)
     names: dict[bytes, str] = {}
     machines: dict[bytes, set[str]] = {}
     for ledger in ledgers:

@@ -24,7 +24,8 @@ class LoadMeter:
     """The load of this machine."""
 
     def __init__(self, counters: Callable[[], Counters], traffic: Callable[[], Traffic]) -> None:
-        self._counters, self._traffic = counters, traffic
+        self._counters = counters
+        self._traffic = traffic
         self._last = trio.current_time(), counters(), Traffic()
         """The time, the counters and the traffic of the previous measurement."""
         self._load: Load | None = None
@@ -39,9 +40,11 @@ class LoadMeter:
         if now_s < self._due_s:
             return self._load
         then_s, old_counters, old_traffic = self._last
-        counters, traffic = self._counters(), self._traffic()
+        counters = self._counters()
+        traffic = self._traffic()
         self._last, self._due_s = (now_s, counters, traffic), now_s + INTERVAL_S
-        seconds, cpu_s = max(now_s - then_s, INTERVAL_S), counters.cpu_s - old_counters.cpu_s
+        seconds = max(now_s - then_s, INTERVAL_S)
+        cpu_s = counters.cpu_s - old_counters.cpu_s
         busy_share = _share(cpu_s - (counters.idle_s - old_counters.idle_s), cpu_s)
         load = Load(
             busy_share,

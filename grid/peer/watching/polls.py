@@ -81,7 +81,8 @@ class Polls:
             for peer in jobs_by_peer:
                 nursery.start_soon(ask, peer)
             occupancies = await self.inventory.survey(REQUESTS_PER_S)
-        loads, changes = {}, {}
+        loads = {}
+        changes = {}
         for peer, occupancy in occupancies.items():
             if occupancy is None:
                 continue
@@ -100,9 +101,11 @@ class Polls:
         unfinished jobs, stalest first. Queued jobs that no leader is announcing are not refreshed.
         """
         positions = {job: position for position, job in enumerate(unfinished)}
-        new_or_ended, active = [], []
+        new_or_ended = []
+        active = []
         for job, entry in self.jobs.board.entries():
-            position, is_announced = positions.get(job.hex()), recently_live(entry)
+            position = positions.get(job.hex())
+            is_announced = recently_live(entry)
             # If a live job's announcements have stopped, its leader may be gone. This peer then
             # builds the row itself.
             source = self.jobs.me if entry.live and not is_announced else entry.leader
@@ -134,8 +137,10 @@ class Polls:
 
         The client has the stream up to the offset "start", and those bytes are left out.
         """
-        job, stream = job_in(call.params), call.params["stream"]
-        client_offset, size = call.params["start"], call.params["size"]
+        job = job_in(call.params)
+        stream = call.params["stream"]
+        client_offset = call.params["start"]
+        size = call.params["size"]
 
         async def read(at: int) -> bytes:
             return (await self.queries.ask(job, "poll", {stream: at}))[1]

@@ -121,7 +121,10 @@ class Traces:
     def __init__(
         self, jobs: JobRegistry, queries: JobQueries, services: Services, mesh: Mesh
     ) -> None:
-        self._jobs, self._queries, self._services, self._mesh = jobs, queries, services, mesh
+        self._jobs = jobs
+        self._queries = queries
+        self._services = services
+        self._mesh = mesh
         self._nursery: Nursery = services.nursery
         self._wall_s: Clock = services.wall_s
         self._loaded: dict[JobId, _Loaded] = {}
@@ -164,7 +167,8 @@ class Traces:
 
     def _sources(self, job: JobId) -> _Sources | None:
         """Return the sources of a job that this peer leads or keeps, and None for any other."""
-        local_job, run = self._jobs.get(job), self._jobs.running(job)
+        local_job = self._jobs.get(job)
+        run = self._jobs.running(job)
         if local_job is None:
             return None
         # These cases avoid the full description, which lists all stages of the job.
@@ -243,7 +247,8 @@ class Traces:
                 (key, lanes[key].version) for key in lanes if keeps_job or key[0] == peer
             ]
             request = TraceWanted(job, our_versions, keeps_job, fresh)
-            asked_s, limit_s = self._wall_s(), LEADER_ANSWER_S if fresh else ANSWER_S
+            asked_s = self._wall_s()
+            limit_s = LEADER_ANSWER_S if fresh else ANSWER_S
             part = await try_request(self._mesh, peer, request, limit_s, TracePart)
             if part is None:
                 return None
@@ -311,7 +316,8 @@ class Traces:
         # A leader packs its lane once for each of its own pulls, and not once for each replica.
         if job not in self._jobs.led or not wanted.of_all:
             self._add_own_lane(job, trace)
-        lanes, room = trace.newer_than(dict(wanted.known)), PACKED_BYTES_MAX
+        lanes = trace.newer_than(dict(wanted.known))
+        room = PACKED_BYTES_MAX
         part = [lane for lane in lanes if (room := room - len(lane.data)) >= 0]
         return TracePart(self._wall_s(), part, len(part) < len(lanes), trace.is_final)
 

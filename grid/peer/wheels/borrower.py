@@ -174,9 +174,11 @@ class Borrower:
 
     async def unpack_own_package(self, python: str, site: Path) -> None:
         """Unpack a msgspec that fits `python` into `site`. Raises EnvironmentFailed."""
-        me, submitter = self.services.me, first_leader(self.spec)
+        me = self.services.me
+        submitter = first_leader(self.spec)
         if self.services.sandbox is None:
-            wanted, members = own_package.wanted(me), []
+            wanted = own_package.wanted(me)
+            members = []
         else:
             wanted = own_package.wanted(me, submitter, self.job)
             members = self._members(self._may_vouch)
@@ -203,7 +205,8 @@ class Borrower:
 
     def _members(self, may_supply: PeerPredicate = lambda peer: True) -> list[PeerId]:
         """Return the members to ask, in order. The submitter has most likely reached an index."""
-        entry, connected = self.jobs.board.get(self.job), sorted(self.mesh.connected())
+        entry = self.jobs.board.get(self.job)
+        connected = sorted(self.mesh.connected())
         holders = entry.holders if entry is not None else self.spec.replicas
         self.rng.shuffle(connected)
         likely = (self.supplier.last_good, first_leader(self.spec), *holders[: MEMBERS_MAX // 2])
@@ -256,7 +259,8 @@ class Borrower:
 
         Return the reason that applies to the packages for which the member gives no answer.
         """
-        unanswered, limiter = dict(search.missing), trio.CapacityLimiter(FETCHES_MAX)
+        unanswered = dict(search.missing)
+        limiter = trio.CapacityLimiter(FETCHES_MAX)
 
         async def take(wanted: Wanted, wheel: WheelRef) -> None:
             async with limiter:
@@ -299,10 +303,13 @@ class Borrower:
 
     async def _take(self, search: _Search, wanted: Wanted, wheel: WheelRef, member: PeerId) -> None:
         """Fetch, check and use a wheel that a member has offered, or note why that has failed."""
-        store, fetcher, blob = self.services.store, self.services.fetcher, BlobId(wheel.blob.id)
+        store = self.services.store
+        fetcher = self.services.fetcher
+        blob = BlobId(wheel.blob.id)
         assert fetcher is not None, "a peer with a mesh has a fetcher"
         size_max = own_package.UNPACKED_BYTES_MAX if wanted.vouchers else WHEEL_BYTES_MAX
-        is_from_this_peer, was_stored = member == self.services.me, store.has(blob)
+        is_from_this_peer = member == self.services.me
+        was_stored = store.has(blob)
         if wanted.rank(wheel.name, search.ranks) is None or wheel.blob.size > size_max:
             search.note(wanted.key, member, "it has offered a file that doesn't fit")
             return
@@ -358,7 +365,8 @@ class Borrower:
 
     def _explain(self, search: _Search, detail: str = "") -> str:
         """Return the message for a failed search. `detail` is uv's error, which names a package."""
-        missing, words = list(search.missing.values()), re.findall(r"[\w-]+", detail)
+        missing = list(search.missing.values())
+        words = re.findall(r"[\w-]+", detail)
         wanted = next((each for each in missing if each.name in words), missing[0])
         by_reason: dict[str, list[PeerId]] = {}
         for member, reason in search.reasons.get(wanted.key, {}).items():

@@ -130,7 +130,9 @@ class Supplier:
         # The version string is untrusted, and is passed to uv.
         if not re.fullmatch(r"3\.[0-9]{1,2}", python):
             raise RefusedError(f"{python[:40]!r} is not a valid version of Python")
-        ranks, tags_hash, now_s = ranks_of(tags), hash(tags), trio.current_time()
+        ranks = ranks_of(tags)
+        tags_hash = hash(tags)
+        now_s = trio.current_time()
         # Forget old failures, so that those downloads are tried again.
         self._orders = {
             key: order for key, order in self._orders.items() if now_s - order.failed_s < AGAIN_S
@@ -185,7 +187,8 @@ class Supplier:
 
     async def _fill_order(self, key: tuple[Wanted, int], python: str, ranks: Ranks) -> None:
         """Put a fitting wheel in the cache, or record why that has failed."""
-        wanted, order = key[0], self._orders[key]
+        wanted = key[0]
+        order = self._orders[key]
         package_mutex = self._package_mutexes.setdefault(wanted.name, trio.Lock())
         try:
             async with package_mutex, self._limiter:
@@ -218,7 +221,8 @@ class Supplier:
                 await trio.to_thread.run_sync(own_package.pack, path)
             else:
                 name = await self.index.download(wanted, python, ranks, path)
-            size, sha256 = path.stat().st_size, await trio.to_thread.run_sync(sha256_of, path)
+            size = path.stat().st_size
+            sha256 = await trio.to_thread.run_sync(sha256_of, path)
             if wanted.rules_out(sha256):
                 raise Lacking("absent")
             blob = await self._services.store.adopt(path, durable=True)

@@ -222,7 +222,9 @@ class JobBoard:
         )
         voters = dict.fromkeys((*announcement.proof.voters, *known.voters))
         known.voters = tuple(voters)[:VOTERS_KNOWN_MAX]
-        known.announcement, known.heard_s, known.over = announcement, now_s, False
+        known.announcement = announcement
+        known.heard_s = now_s
+        known.over = False
 
     def close(self, job: JobId) -> None:
         """Mark a job as ended, whatever its announcement says, until a newer announcement

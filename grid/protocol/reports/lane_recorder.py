@@ -110,7 +110,8 @@ class LaneRecorder:
 
     def end(self, kind: str, peer: bytes = b"", size: int = 0) -> None:
         """End an activity that `begin` has begun, and that has moved `size` bytes."""
-        key, now_us = (kind, self.track_of(peer)), self.now_us()
+        key = (kind, self.track_of(peer))
+        now_us = self.now_us()
         start_us, depth = self._open.pop(key)
         if depth > 1:
             self._open[key] = now_us, depth - 1
@@ -124,7 +125,8 @@ class LaneRecorder:
 
         Blocks that wait for the same `blob` share one download, so only the first counts its size.
         """
-        moved_bytes, is_first = 0, not blob or blob not in self._blobs
+        moved_bytes = 0
+        is_first = not blob or blob not in self._blobs
         self._blobs.add(blob)
         self.begin(kind, peer)
         try:
@@ -192,7 +194,8 @@ class LaneRecorder:
             is_full = len(self._slowest) == SLOWEST_MAX
             (heapq.heappushpop if is_full else heapq.heappush)(self._slowest, entry)
             return
-        failures, key = self._failures.setdefault(task.state, {}), (task.stage, task.index)
+        failures = self._failures.setdefault(task.state, {})
+        key = (task.stage, task.index)
         if key in failures or len(failures) < FAILURES_MAX:
             failures[key] = _shortened(task)
 
@@ -200,7 +203,8 @@ class LaneRecorder:
 
     def pack(self, peer: bytes, name: str, known: PackedLane | None = None) -> PackedLane:
         """Return the lane as it is now. That is `known`, if the lane has not changed since."""
-        running, now_us = self.running()[:ROWS_MAX], self.now_us()
+        running = self.running()[:ROWS_MAX]
+        now_us = self.now_us()
         # Unfinished spans grow with time, so they need a new version even without any event.
         if running or self._had_running or self._open:
             self._version += 1

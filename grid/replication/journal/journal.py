@@ -156,7 +156,8 @@ class Journal:
         first, durable = await disk.run(_read, place, disk)
         at("journal.open.read")
         journal = cls(place, first.info, disk, at)
-        journal._generation, journal.durable = first.generation, durable
+        journal._generation = first.generation
+        journal.durable = durable
         await journal._begin(journal._rewrite)
         return journal
 
@@ -295,7 +296,8 @@ def _read(place: Path, disk: Disk) -> tuple[_First, Durable]:
         frames = Frames(_read_file(place / LOG_NAME, disk))
     except FileNotFoundError:
         raise JournalDamaged("this replica has no journal") from None
-    generation, synced_bytes = 0, 0
+    generation = 0
+    synced_bytes = 0
     with suppress(FileNotFoundError):
         generation, synced_bytes = unpack_mark(_read_file(place / MARK_NAME, disk))
     try:

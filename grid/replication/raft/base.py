@@ -152,7 +152,8 @@ class RaftBase:
         if due_s != self._wake_s:
             self._wake_s = due_s
             self._emit(WakeAt(due_s))
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects
 
     def _due_s(self) -> float:
@@ -173,7 +174,9 @@ class RaftBase:
     def _new_term(self, term: int) -> None:
         """Enter a higher term, with no vote and no leader yet."""
         self._require(term > self.term, f"the new term {term} is not higher than {self.term}")
-        self.term, self.vote, self.leader = term, None, None
+        self.term = term
+        self.vote = None
+        self.leader = None
 
     def _become_follower(
         self, term: int, leader: NodeId | None, why: Why = Why.HIGHER_TERM

@@ -48,13 +48,15 @@ class FollowerRole(RaftBase):
 
     def _append_entries(self, sender: NodeId, message: AppendEntries) -> None:
         """Append the entries in a message from the current leader, and reply."""
-        previous, entries = message.prev_index, message.entries
+        previous = message.prev_index
+        entries = message.entries
         # This member has replaced its entries up to `base_index` with a snapshot, so it can't
         # compare them with the leader's. The replaced entries were committed, so they are certain
         # to match.
         if previous < self.log.base_index:
             entries = tuple(entry for entry in entries if entry.index > self.log.base_index)
-            matches, previous = True, min(self.log.base_index, previous + len(message.entries))
+            matches = True
+            previous = min(self.log.base_index, previous + len(message.entries))
         else:
             matches = self.log.term_at(previous) == message.prev_term
         if not matches:

@@ -100,7 +100,9 @@ class LeaderRole(RaftBase):
         """
         if self.role is not Role.LEADER:
             return -math.inf
-        config, me, progress = self.log.config, self.node, self.progress
+        config = self.log.config
+        me = self.node
+        progress = self.progress
         times = sorted(
             [math.inf if node == me else progress[node].promised_s for node in config.voters]
         )
@@ -291,7 +293,8 @@ class LeaderRole(RaftBase):
         """Commit up to the last entry that a majority of the voters has stored, provided that the
         entry is from this term.
         """
-        last, config = self.log.last_index, self.log.config
+        last = self.log.last_index
+        config = self.log.config
         stored_indexes = sorted(
             last if node == self.node else self.progress[node].match for node in config.voters
         )

@@ -265,5 +265,7 @@ class RaftLog:
     def install(self, snapshot: Snapshot) -> None:
         """Replace the whole log with a snapshot received from the leader (section 5.1)."""
         self.base_index, self._base_term = snapshot.index, snapshot.term
-        self._entries, self._configs, self.bytes_after_snapshot = [], [], 0
+        self._entries = []
+        self._configs = []
+        self.bytes_after_snapshot = 0
         self.snapshot = snapshot

@@ -114,6 +114,9 @@ class Progress:
         self.next = snapshot.index + 1
 
     def _enter(self, mode: Mode) -> None:
-        self.mode, self.paused, self.snapshot, self.offset = mode, False, None, 0
+        self.mode = mode
+        self.paused = False
+        self.snapshot = None
+        self.offset = 0
         self._inflight.clear()
         self._inflight_bytes = 0

@@ -130,7 +130,8 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
             if (position, call.turn) != (hi, turn + hi - lo):
                 if lo < hi:
                     yield lo, hi, turn
-                lo, turn = position, call.turn
+                lo = position
+                turn = call.turn
             hi = position + 1
         if lo < hi:
             yield lo, hi, turn
@@ -159,7 +160,8 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
             head = list(itertools.islice(items, RUN_CALLS))
             if any(call.answer is None for _, call in head):
                 break
-            oldest_calls, self.calls = dict(head), dict(items)
+            oldest_calls = dict(head)
+            self.calls = dict(items)
             self.runs += (Run.of(oldest_calls),)
             saved_bytes += sum(
                 RECORD_BYTES + size_of(call.answer) for call in oldest_calls.values()
@@ -173,7 +175,8 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
         def others(calls: dict[int, Made]) -> dict[int, Made]:
             return {position: call for position, call in calls.items() if not lo <= position < hi}
 
-        old_size, runs = self.size, []
+        old_size = self.size
+        runs = []
         for run in self.runs:
             if run.hi <= lo or hi <= run.lo:
                 runs.append(run)
@@ -336,7 +339,8 @@ class ActorTable(msgspec.Struct, array_like=True):
 
     def _called(self, actor: Actor, event: ActorCalled) -> list[Answer]:
         """Add calls to their caller and their actor. Return the answers of any that are refused."""
-        identity, owner = event.origin.identity, event.origin.owner
+        identity = event.origin.identity
+        owner = event.origin.owner
         caller = self.callers.get(identity)
         if caller is None:
             caller = self.callers[identity] = Caller(event.origin, {})
@@ -344,7 +348,8 @@ class ActorTable(msgspec.Struct, array_like=True):
         elif not caller.origin.path:
             caller.origin = event.origin
         caller.end = max(caller.end, event.first + len(event.calls))
-        refusal, refused = event.refusal or actor.failure, []
+        refusal = event.refusal or actor.failure
+        refused = []
         for position, (digest, arguments) in enumerate(event.calls, event.first):
             caller.calls[position] = Made(digest)
             self.size += RECORD_BYTES
@@ -358,7 +363,8 @@ class ActorTable(msgspec.Struct, array_like=True):
     def _answered(self, actor: Actor, event: ActorAnswered) -> list[Answer]:
         if event.first != actor.answered:
             return []
-        offset, answers = actor.answered - actor.base, []
+        offset = actor.answered - actor.base
+        answers = []
         calls = actor.calls[offset : offset + len(event.answers)]
         for call, answer in zip(calls, event.answers, strict=False):
             call.answer = answer
@@ -380,7 +386,9 @@ class ActorTable(msgspec.Struct, array_like=True):
         self.size -= sum(map(received_bytes, actor.calls[: count - actor.base]))
         self.size += size_of(snapshot) - size_of(actor.snapshot)
         del actor.calls[: count - actor.base]
-        actor.base, actor.archived, actor.snapshot = count, 0, snapshot
+        actor.base = count
+        actor.archived = 0
+        actor.snapshot = snapshot
 
     def _compacted(self, event: ActorsArchived) -> None:
         """Drop the calls that a new volume holds, and keep a summary of them."""
@@ -398,7 +406,8 @@ class ActorTable(msgspec.Struct, array_like=True):
         for identity, count in event.lists:
             actor = self.actors.get(identity)
             if actor is not None and actor.base < count <= actor.answered:
-                calls, start = actor.calls[: count - actor.base], actor.start
+                calls = actor.calls[: count - actor.base]
+                start = actor.start
                 volume.blobs.update(blob for call in calls for blob in call.blobs)
                 volume.arguments += tuple(dict(own_blobs(call.arguments for call in calls)))
                 volume.owners[identity] = max(count - 1, volume.owners.get(identity, -1))
@@ -454,7 +463,8 @@ class ActorTable(msgspec.Struct, array_like=True):
 
     def was_trimmed(self, identity: bytes) -> bool:
         """Return whether this caller is a task that made calls, and was then dropped."""
-        stage, task = identity[:-TASK_BYTES], int.from_bytes(identity[-TASK_BYTES:])
+        stage = identity[:-TASK_BYTES]
+        task = int.from_bytes(identity[-TASK_BYTES:])
         task_ranges = self.trimmed.get(stage, (0, []))[1]
         index = bisect.bisect_right(task_ranges, task, key=lambda each: each[1])
         return index < len(task_ranges) and task_ranges[index][0] <= task

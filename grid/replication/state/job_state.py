@@ -93,7 +93,8 @@ class Provisional(msgspec.Struct, array_like=True, frozen=True):
         `revoked` have been expelled from the grid, and no member will accept one of them as leader.
         They therefore do not count towards a group's size.
         """
-        voter_set, revoked_set = {*voters}, {*revoked}
+        voter_set = {*voters}
+        revoked_set = {*revoked}
         return all(is_met(group, voter_set, revoked_set) for group in self.groups)
 
 
@@ -238,7 +239,8 @@ class JobState:
         stage = self.stages.get(event.stage)
         if stage is None or not event.pieces or not _is_in_bounds(event.arguments):
             return
-        end, total_bytes = event.first, 0
+        end = event.first
+        total_bytes = 0
         for count, size, digest in event.pieces:
             if count <= 0 or not 0 <= size < NUMBER_MAX or len(digest) != events.DIGEST_BYTES:
                 return
@@ -256,7 +258,8 @@ class JobState:
         )
         if isinstance(all_arguments, bytes):
             self.inline_bytes += total_bytes
-        task, offset = event.first, 0
+        task = event.first
+        offset = 0
         for count, size, digest in event.pieces:
             arguments = _part(all_arguments, offset, size) if all_arguments is not None else None
             stage.segments.record(task, task + count, task, count, size, digest, arguments)
@@ -295,7 +298,8 @@ class JobState:
         overlapped = stage.segments.overlapping(lo, hi)
         if not overlapped:
             return
-        first, last = overlapped[0].lo, overlapped[-1].hi
+        first = overlapped[0].lo
+        last = overlapped[-1].hi
         stage.declared.remove(first, last)
         stage.cancelled_ranges.remove(first, last)
         if stage.lost is not None:
@@ -331,7 +335,9 @@ class JobState:
     def _done(self, event: events.RangeDone) -> None:
         """Record a result for those of the event's tasks that have no outcome yet."""
         stage = self.stages.get(event.stage)
-        lo, hi, result = event.lo, event.hi, event.result
+        lo = event.lo
+        hi = event.hi
+        result = event.result
         if (
             stage is None
             or not 0 <= lo < hi <= limits.TASKS_MAX
@@ -500,7 +506,8 @@ class JobState:
         ):
             return
         self.checkpoints[event.loop] = event
-        kept_roots, dropped_parts = RangeSet(event.stages), []
+        kept_roots = RangeSet(event.stages)
+        dropped_parts = []
         # A stage that a task created is kept only if its parent (that task's own stage) is kept. A
         # parent has a lower index than its children, so the sorted loop handles the parent first.
         for index, stage in sorted(self.stages.items()):
@@ -523,7 +530,8 @@ class JobState:
         )
         if not parts or not 0 <= event.size < NUMBER_MAX:
             return
-        compacted_history, finished = self.compacted_history, {*event.finished}
+        compacted_history = self.compacted_history
+        finished = {*event.finished}
         compacted_history.add(event, [root for _, root, _, _ in parts])
         dropped_parts = [(self.stages[index], lo, hi) for index, _, lo, hi in parts]
         for (stage, lo, hi), (index, root, _, _) in zip(dropped_parts, parts, strict=True):
@@ -539,7 +547,8 @@ class JobState:
 
     def _drop(self, parts: list[tuple[StageRecord, int, int]]) -> None:
         """Remove the tasks [lo, hi) of each stage, and add their outcomes to `dropped`."""
-        dropped, tallies = self.dropped, Counter(dict(self.dropped.tallies))
+        dropped = self.dropped
+        tallies = Counter(dict(self.dropped.tallies))
         for stage, lo, hi in parts:
             dropped.first = stage.index if dropped.first < 0 else dropped.first
             for row in stage.results.cut(lo, hi):
@@ -571,7 +580,9 @@ class JobState:
         self.next_stage = 0
         for key in [key for key in self.notes if key.startswith(TASK_CHECKPOINT_NOTE)]:
             del self.notes[key]
-        self.stages, self.tallies, self.checkpoints = {}, {}, {}
+        self.stages = {}
+        self.tallies = {}
+        self.checkpoints = {}
         self.names, self.dropped = Names(), Dropped()
         self.actors, self.compacted_history = ActorTable(), SealedWork()
         self.answers.clear()

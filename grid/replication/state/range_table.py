@@ -164,7 +164,8 @@ class RangeTable:
             self.count -= row.hi - row.lo
             if row.payload is not None:
                 self.weight -= len(row.payload)
-        head, tail = rows[0], rows[-1]
+        head = rows[0]
+        tail = rows[-1]
         if head.lo < lo:
             self.put(head.lo, lo, head.columns, head.payload)
         if tail.hi > hi:

@@ -85,7 +85,8 @@ def origin_of(ledger: Ledger, actors: Mapping[int, bytes], caller: wire.Caller) 
         return Origin(step(actors[index], "call", call), -1, actors[index], call, -1, path)
     stage = ledger.stage(index)
     parent = stage_origin(ledger, actors, stage)
-    identity, path = parent.identity + _number(task), parent.path + _number(task)
+    identity = parent.identity + _number(task)
+    path = parent.path + _number(task)
     return Origin(identity, parent.root, parent.owner, parent.call, index, path)
 
 
@@ -120,7 +121,8 @@ class Waits:
 
     def path(self, start: bytes, end: bytes) -> list[bytes]:
         """Return actors from `start` to `end`, of which each waits for the next, or []."""
-        paths, seen = [[start]], {start}
+        paths = [[start]]
+        seen = {start}
         while paths:
             path = paths.pop()
             if path[-1] == end:

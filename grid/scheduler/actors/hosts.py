@@ -114,7 +114,8 @@ class Hosts(StageOwner):
 
     def start(self, created: ActorCreated, index: int | None) -> None:
         """Queue an actor's task. `index` is its stage if an earlier leader has opened one."""
-        scheduler, digest = self._scheduler, blake3(created.function).digest()
+        scheduler = self._scheduler
+        digest = blake3(created.function).digest()
         function = Function(digest, digest, created.function, created.name)
         name = wire.ACTOR_PREFIX + created.name
         stage = scheduler.open_stage(
@@ -165,7 +166,8 @@ class Hosts(StageOwner):
     def close(self, link: Link) -> None:
         """Forget a process that is gone, if it is an actor's worker."""
         if (host := self._hosts.get(link.serves)) is not None:
-            host.link, link.serves = None, b""
+            host.link = None
+            link.serves = b""
 
     def stop(self) -> None:
         """End the actors' tasks. There is no event, because the next leader may need the actors."""
@@ -180,7 +182,8 @@ class Hosts(StageOwner):
 
     def _feed(self, host: _Host) -> None:
         """Send the worker its next calls, each with its recorded answer if it has one."""
-        actor, link = self._actor_of(host), host.link
+        actor = self._actor_of(host)
+        link = host.link
         if link is None or self._record.is_backlogged:
             return
         if host.owed_bytes >= CREDIT_BYTES / 2:
@@ -218,7 +221,8 @@ class Hosts(StageOwner):
 
     async def _read_volume(self, host: _Host, number: int) -> None:
         """Read the compacted calls that include call `number`, and continue the rebuild."""
-        volume_store, calls = self._record.volume_store, dict[int, Received]()
+        volume_store = self._record.volume_store
+        calls = dict[int, Received]()
         for blob in volume_store.may_have((ACTOR_PATH + host.actor, number)):
             if number in (
                 volume_calls := (await volume_store.read(blob)).lists.get(host.actor, {})
@@ -315,7 +319,8 @@ class Hosts(StageOwner):
         for host in list(self._hosts.values()):
             actor = self._actor_of(host)
             if actor.start < actor.end and not actor.created.stateless:
-                host.save_at, host.was_asked_to_save = actor.end, False
+                host.save_at = actor.end
+                host.was_asked_to_save = False
                 self._feed(host)
         while any(host.save_at for host in self._hosts.values()):
             await self._scheduler.progress.park()
@@ -328,7 +333,8 @@ class Hosts(StageOwner):
 
     def queued(self) -> dict[int, int]:
         """Return the number of queued tasks of each stage that runs an actor or works for one."""
-        queue, ledger = self._scheduler.runner.queue, self._scheduler.ledger
+        queue = self._scheduler.runner.queue
+        ledger = self._scheduler.ledger
         return {
             index: queue.count(index)
             for index in (queue.stages() if self._hosts else ())
@@ -358,4 +364,5 @@ def frames(items: list[T], size: Callable[[T], int]) -> Iterator[tuple[T, ...]]:
         part_bytes += size(item) + wire.ACTOR_ITEM_BYTES
         if part_bytes >= wire.ACTOR_FRAME_BYTES or end == len(items):
             yield tuple(items[start:end])
-            start, part_bytes = end, 0
+            start = end
+            part_bytes = 0

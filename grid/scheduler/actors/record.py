@@ -114,7 +114,9 @@ class ActorRecord:
         quota_bytes: int,
     ) -> None:
         """Prepare for events. `delete` deletes blobs once the events so far are committed."""
-        self._nursery, self.hold, self._delete = nursery, hold, delete
+        self._nursery = nursery
+        self.hold = hold
+        self._delete = delete
         self._step_bytes = max(1, min(STEP_BYTES_MAX, int(STEP_SHARE * quota_bytes)))
 
     def restore(self, table: ActorTable) -> None:
@@ -135,7 +137,8 @@ class ActorRecord:
 
         Raises RefusedError if the event is too large.
         """
-        size, answered = check_size(event), self.table.apply(event)
+        size = check_size(event)
+        answered = self.table.apply(event)
         blobs = {blob: size for parcel in parcels for blob, size in parcel.blobs if self.hold(blob)}
         self._scheduler.recorder.actor(event, blobs)
         self._lag_share += size / LAG_BYTES_MAX

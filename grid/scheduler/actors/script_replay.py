@@ -94,7 +94,8 @@ class ScriptReplay:
                 position: call for position, call in link.page.items() if position >= first
             } | next_page
         calls: list[tuple[bytes, wire.Parcel]] = []
-        turn, size = self._order.next_turn, 0
+        turn = self._order.next_turn
+        size = 0
         while size < AHEAD_BYTES_MAX and (call := link.page.get(position := start + len(calls))):
             # Stop at an unanswered call, or where another result must come first. `turn` is -1 if
             # the order expects nothing more.

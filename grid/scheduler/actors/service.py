@@ -118,7 +118,8 @@ class Actors:
         self.exist = True
         self.record.restore(table)
         if self.replayer is not None:
-            order, volume_store = self.replayer.order, self.record.volume_store
+            order = self.replayer.order
+            volume_store = self.record.volume_store
             self.script_replay = ScriptReplay(order, volume_store, self.table.volumes, skipped)
         for identity, actor in self.table.actors.items():
             if actor.failure is None:
@@ -151,7 +152,8 @@ class Actors:
             return
         self._reach(link.origin.identity, link.peer, message.caller[0], message.position + 1)
         identity = step(link.origin.identity, "actor", message.position)
-        existing_actor, error = self.table.actors.get(identity), ""
+        existing_actor = self.table.actors.get(identity)
+        error = ""
         if existing_actor is not None:
             if existing_actor.created.digest != message.digest:
                 self._fail_different_call(message.caller, message.position, function.name)
@@ -189,8 +191,10 @@ class Actors:
     def _drain(self, link: Link) -> None:
         """Handle the queued calls, up to the first whose record must be read from a volume."""
         while link.queued and self._admit(link, link.queued[0].caller, link.queued[0].first):
-            message, origin = link.queued[0], link.origin
-            caller, repeated = self.table.callers.get(origin.identity), []
+            message = link.queued[0]
+            origin = link.origin
+            caller = self.table.callers.get(origin.identity)
+            repeated = []
             if caller is None and self.table.was_trimmed(origin.identity):
                 self._dropped(message)
                 return
@@ -201,7 +205,8 @@ class Actors:
             # The caller has made these calls before, so their records are needed.
             if caller is not None and message.first < caller.end:
                 if message.first not in link.page:
-                    link.page, link.recorded = caller.page(message.first), caller
+                    link.page = caller.page(message.first)
+                    link.recorded = caller
                 if message.first not in link.page:
                     self._drain_after(link, partial(self._read, link, message))
                     return
@@ -224,7 +229,8 @@ class Actors:
 
     def _append(self, link: Link, message: wire.ActorCalls) -> None:
         """Add new calls to their actor's list."""
-        origin, end = link.origin, message.first + len(message.calls)
+        origin = link.origin
+        end = message.first + len(message.calls)
         refusal = self._cycle_error(origin.owner, message.actor) if origin.owner else None
         event = ActorCalled(message.actor, origin, message.first, message.calls, refusal)
         if origin.owner and refusal is None and self.table.actors[message.actor].failure is None:
@@ -236,7 +242,8 @@ class Actors:
 
     def _repeat(self, link: Link, message: wire.ActorCalls) -> None:
         """Answer calls that are all in `link.page`. Fail the job if one differs from its record."""
-        answered, end = [], message.first + len(message.calls)
+        answered = []
+        end = message.first + len(message.calls)
         for position, (digest, arguments) in enumerate(message.calls, message.first):
             recorded_call = link.page[position]
             if recorded_call.digest != digest:
@@ -286,14 +293,16 @@ class Actors:
 
     async def _read(self, link: Link, message: wire.ActorCalls) -> None:
         """Set `link.page` to the compacted calls that include the first of `message`."""
-        path, position = link.origin.path, message.first
+        path = link.origin.path
+        position = message.first
         for blob in self.record.volume_store.may_have((path, position)):
             stored_caller = (await self.record.volume_store.read(blob)).callers.get(path)
             if stored_caller is not None and position in (page := stored_caller.page(position)):
                 if link is self.script and self.script_replay is not None:
                     await self.script_replay.place(blob, stored_caller)
                 if link.origin.path == path:
-                    link.page, link.recorded = page, stored_caller
+                    link.page = page
+                    link.recorded = stored_caller
                 return
         if link.queued:
             self._dropped(message)
@@ -328,7 +337,8 @@ class Actors:
         if link.caller != caller or link.is_superseded:
             self._leave(link)
             link.caller, link.origin = caller, origin_of(ledger, self.hosts.stages, caller)
-            link.is_superseded, link.spare = False, (0, 0)
+            link.is_superseded = False
+            link.spare = (0, 0)
             for other in list(self._links.get(link.origin.identity, ())):
                 if other.caller == caller:
                     other.is_superseded = True
@@ -378,7 +388,8 @@ class Actors:
 
         A task that has to be looked up in a volume is visited later.
         """
-        ledger, volume_store = self._scheduler.ledger, self.record.volume_store
+        ledger = self._scheduler.ledger
+        volume_store = self.record.volume_store
         if not (
             self.table.actors and index in ledger and (stage := ledger.stage(index)).has(lo, hi)
         ):
@@ -513,10 +524,12 @@ class Actors:
         Tasks that poll an actor hardly ever wait, so they could keep another actor from starting
         forever. While that seems to be so, their answers are held back until the next sweep.
         """
-        previously_queued, self._queued = self._queued, self.hosts.queued()
+        previously_queued = self._queued
+        self._queued = self.hosts.queued()
         self._is_starved = bool(previously_queued) and previously_queued == self._queued
         for link in [link for link in self._all_links() if link.held]:
-            held, link.held = link.held, []
+            held = link.held
+            link.held = []
             self._send(link, held)
         self.stall()
 
@@ -539,7 +552,8 @@ class Actors:
                 del self._links[link.origin.identity]
         link.wanted.clear()
         link.held.clear()
-        link.page, link.recorded = {}, None
+        link.page = {}
+        link.recorded = None
 
     def dismiss(self, link: Link) -> None:
         """End a worker whose attempt has been replaced."""

@@ -57,7 +57,9 @@ class VolumeStore:
         self, nursery: trio.Nursery, put: Callable[[bytes], Awaitable[bytes]], fetch: Fetch
     ) -> None:
         """Connect this object to the job's storage."""
-        self._nursery, self.put, self._fetch = nursery, put, fetch
+        self._nursery = nursery
+        self.put = put
+        self._fetch = fetch
 
     @property
     def is_busy(self) -> bool:

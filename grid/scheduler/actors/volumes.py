@@ -210,7 +210,8 @@ class Draft:
 
         A finished caller that has begun to run again in the meantime keeps its place in the table.
         """
-        finished, calls = [], list(self._calls)
+        finished = []
+        calls = list(self._calls)
         for part in self._finished:
             current = table.callers.get(part.origin.identity)
             if current is not None and current.end == part.end and not work.has(part.origin):

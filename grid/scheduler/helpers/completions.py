@@ -166,7 +166,8 @@ class Completions:
                 self._complete(peer, result, result.inline, None, batch)
         transfers = [_Transfer(peer, result) for result in results if result.blob]
         for failure in completion.failures:
-            lo, hi = failure.index, failure.index + 1
+            lo = failure.index
+            hi = failure.index + 1
             if not allows(peer, failure.stage, lo, hi):
                 continue
             if len(failure.exception) != EXCEPTION_BLOB.size:
@@ -234,7 +235,8 @@ class Completions:
                 )
             if result.segment:
                 self._check_arguments(result)
-            replayer, stage = scheduler.replayer, result.stage
+            replayer = scheduler.replayer
+            stage = result.stage
             if replayer and replayer.files.excuses(stage, result.lo, result.function, body):
                 result = replace(result, function=scheduler.ledger.stage(stage).function)
             scheduler.gate.helper_result(peer, batch.public_key, result, body, stored)
@@ -366,7 +368,8 @@ class Completions:
         self._end(batch)
 
     async def _fetch_one(self, batch: _Batch, download: _Transfer) -> None:
-        peer, result = download.peer, download.result
+        peer = download.peer
+        result = download.result
         try:
             path = await self._data.path(result.blob, result.size, [peer], trace.RESULTS)
         # The peer is gone, or it does not have the blob that it announced.
@@ -391,7 +394,8 @@ class Completions:
         pending_bytes = Counter[PeerId]()
         arrivals: list[Arrival] = []
         for download in self._transfers:
-            peer, result = download.peer, download.result
+            peer = download.peer
+            result = download.result
             if not self._is_awaited(result):
                 download.transfer.cancel()
                 continue

@@ -215,7 +215,8 @@ class Helpers:
 
     def _sign_declaration(self, identity: Identity, stage: int) -> Signed:
         """Sign the function and the options of a stage, which a helper needs to run its tasks."""
-        scheduler, stage_state = self.scheduler, self.scheduler.ledger.stage(stage)
+        scheduler = self.scheduler
+        stage_state = self.scheduler.ledger.stage(stage)
         declaration = declaration_of(
             scheduler.runner,
             scheduler.job,
@@ -337,7 +338,8 @@ class Helpers:
 
     def _count_running(self) -> Counter[int]:
         """Return the number of tasks that the helpers are running, by stage."""
-        claims, counts = self.scheduler.claims, Counter[int]()
+        claims = self.scheduler.claims
+        counts = Counter[int]()
         for peer in claims.peers():
             counts.update(stage for stage, _, _ in self._speculator.running_on(peer))
             # Heartbeats don't list running commands.
@@ -400,7 +402,8 @@ class Helpers:
         """Yield each stage that has open tasks, with the quotas of the machines that are slow."""
         ledger = self.scheduler.ledger
         version = ledger.next_stage, sum(stage.declared for stage in ledger.live)
-        tasks, now_s = ledger.unsettled, trio.current_time()
+        tasks = ledger.unsettled
+        now_s = trio.current_time()
         for stage in ledger.live:
             if stage.unsettled and self.scheduler.gate.allows_referrals:
                 yield stage.index, self._forecast(stage.index).quotas(tasks, version, now_s)
@@ -545,7 +548,8 @@ class Helpers:
 
         A task that also has a duplicate on another machine is left to that machine.
         """
-        scheduler, claims = self.scheduler, self.scheduler.claims
+        scheduler = self.scheduler
+        claims = self.scheduler.claims
         parts = (
             (stage, *part)
             for stage, lo, hi in returned
@@ -608,7 +612,8 @@ class Helpers:
 
     def _duplicate_here(self) -> None:
         """Run duplicates of late tasks on this machine, if it has idle slots."""
-        runner, slots = self.scheduler.runner, self.scheduler.runner.slots
+        runner = self.scheduler.runner
+        slots = self.scheduler.runner.slots
         if (
             self._speculator.late
             and runner.has_no_backlog

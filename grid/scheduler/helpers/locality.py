@@ -186,7 +186,8 @@ class Locality:
         )
         if chosen_range is None:
             return None
-        lo, hi = chosen_range[0], min(chosen_range[1], chosen_range[0] + count)
+        lo = chosen_range[0]
+        hi = min(chosen_range[1], chosen_range[0] + count)
         move_s = self._move_s(self._held(stage.tasks[lo])[peer]) if lo in stage.tasks else 0.0
         stage.refused_s.pop(peer, None)
         self.forget(index, lo, hi)
@@ -223,7 +224,8 @@ class Locality:
         cheapest_task = min(islice(from_queue_end, COMPARED_MAX), key=lacking_bytes)
         # `ahead_s` is the time for which the candidate would otherwise stay in the queue.
         for number, ahead_s in (cheapest_task, wait_s), (next(iter(queued))[0], 0.0):
-            task, move_bytes = stage.tasks[number], lacking_bytes(number)
+            task = stage.tasks[number]
+            move_bytes = lacking_bytes(number)
             if (
                 move_bytes >= MOVE_BYTES_MIN
                 and has_other_work

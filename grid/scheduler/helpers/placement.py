@@ -181,7 +181,8 @@ class Placement:
 
     def _choose(self, peer: PeerId, stage: int, queued: RangeSet, count: int) -> Choice | None:
         """Ask `Locality` for up to `count` of the `queued` tasks. None means that `peer` waits."""
-        stored_stage, local_slots = self._runner.store.stages[stage], self._runner.slots
+        stored_stage = self._runner.store.stages[stage]
+        local_slots = self._runner.slots
         slots_by_able_peer = {
             helper: steal.slots
             for helper, steal in self.asked.items()

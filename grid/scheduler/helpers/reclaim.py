@@ -82,7 +82,8 @@ class Reclaimer:
 
     async def run(self) -> None:
         """Ask helpers for tasks whenever the leader has slots for them, until cancelled."""
-        bids, party = self._scheduler.runner.slots.bids, self._bid.party
+        bids = self._scheduler.runner.slots.bids
+        party = self._bid.party
         bids[party] = self._bid
         backoff = Backoff(limits.STEAL_BACKOFF_S, limits.STEAL_BACKOFF_S_MAX)
         try:

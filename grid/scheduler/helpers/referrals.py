@@ -83,10 +83,8 @@ class Referrals:
         start = bisect(ring, thief)
         richest = heapq.nlargest(limits.HINTS_MAX, ring, key=self._holders.__getitem__)
         for peer in dict.fromkeys((ring[start:] + ring[:start])[:CANDIDATES_MAX] + richest):
-            holder_bits, spare_tasks = (
-                int.from_bytes(peer[-8:], "big"),
-                self._estimate_spare(peer, now_s),
-            )
+            holder_bits = int.from_bytes(peer[-8:], "big")
+            spare_tasks = self._estimate_spare(peer, now_s)
             if spare_tasks > 0 and peer != thief and allowed(peer):
                 scored_holders.append((spare_tasks * _favour(thief_bits ^ holder_bits), peer))
         best = heapq.nlargest(limits.HINTS_MAX, scored_holders)

@@ -63,7 +63,8 @@ class RemoteCalls:
 
         `path` is the file with the frame's body, or None if the body is in the message.
         """
-        scheduler, token = self._scheduler, message.token
+        scheduler = self._scheduler
+        token = message.token
         frame = relayed(message, wire.from_child_decoder)
         task = wire.calling_task(frame)
         if task is not None and not self._admits(peer, message, *task):

@@ -60,7 +60,9 @@ class Compactor(Extension):
         """`delete` deletes blobs once the events so far are committed."""
         assert run.replica is not None, "only a job with a log compacts its work"
         self.tasks = (self._watch,)
-        self._run, self._replica, self._copies = run, run.replica, run.copies
+        self._run = run
+        self._replica = run.replica
+        self._copies = run.copies
         self._recorder = recorder
         self._ledger = ledger
         self._store = store
@@ -75,7 +77,8 @@ class Compactor(Extension):
 
     async def _watch(self) -> None:
         """Compact the history whenever the state has grown enough, until the leadership ends."""
-        recorder, state = self._recorder, self._replica.job_state
+        recorder = self._recorder
+        state = self._replica.job_state
         retirements = -1  # `recorder.retirements` changes with each checkpoint.
         last_progress = last_inline_bytes = 0  # These are the values at the latest compaction.
         with contextlib.suppress(NotLeadingError):
@@ -83,7 +86,8 @@ class Compactor(Extension):
                 await next_tick(POLL_S)
                 if recorder.retirements != retirements:
                     # What a checkpoint or an earlier leader has left in the state counts as new.
-                    retirements, last_inline_bytes = recorder.retirements, 0
+                    retirements = recorder.retirements
+                    last_inline_bytes = 0
                     await recorder.flushed()
                     rows = sum(stage.rows for stage in state.stages.values())
                     last_progress = self._progress - rows
@@ -105,11 +109,14 @@ class Compactor(Extension):
 
     async def _compact(self) -> bool:
         """Write one volume. Return True if more finished work may be waiting."""
-        recorder, ledger, store = self._recorder, self._ledger, self._store
+        recorder = self._recorder
+        ledger = self._ledger
+        store = self._store
         # The state lags behind the ledger. Once the events up to this moment are applied, nothing
         # changes the record of the tasks that are settled at this moment.
         settled = {stage.index: stage.settled.copy() for stage in ledger.live}
-        opened, retirements = ledger.opened.copy(), recorder.retirements
+        opened = ledger.opened.copy()
+        retirements = recorder.retirements
         await recorder.flushed()
         if minority.may_repeat_failures(self._replica):
             self._leave_failures_out(opened, settled)

@@ -135,7 +135,8 @@ class Draft:
         for index, stage in sorted(state.stages.items(), reverse=True):
             # An ended stage leaves the job's state as a whole (`finished`) if nothing of it has to
             # stay. Otherwise only the tasks that were taken leave it (`parts`).
-            root, first_fragment = state.root_of(stage), len(self.fragments)
+            root = state.root_of(stage)
+            first_fragment = len(self.fragments)
             if index in ended_stages or index in settled:
                 self._take(stage, root, settled.get(index))
             if index in ended_stages and not (

@@ -115,7 +115,8 @@ class DriverOutput(Extension):
 
     async def prepare(self) -> None:
         """Wait while this peer is fetching earlier output, which the comparison needs."""
-        shown, least_missing = self._shown, math.inf
+        shown = self._shown
+        least_missing = math.inf
         with trio.move_on_after(FETCH_STALLED_S) as timeout:
             while shown.filling is not None and (missing := self._missing_bytes()):
                 if missing < least_missing:
@@ -131,7 +132,8 @@ class DriverOutput(Extension):
         for fd, pipe in enumerate(pipes, start=1):
             self._pipes[fd] = trio.lowlevel.FdStream(pipe)
             notices = self._job_state.told.values() if fd == 2 else ()
-            length, read = self._job_state.output_length[fd], partial(self._read_shown, fd)
+            length = self._job_state.output_length[fd]
+            read = partial(self._read_shown, fd)
             self._replayed[fd] = ReplayedOutput(length, read, notices)
             self._tails[fd] = _Tail(_script_length(self._job_state, fd))
         if earlier is not None:
@@ -248,7 +250,8 @@ class DriverOutput(Extension):
         """Append `data` to the job's log, and keep it in the stream's tail until it is safe."""
         if self._has_failed:
             return
-        tail, state = self._tails[fd], self._job_state
+        tail = self._tails[fd]
+        state = self._job_state
         tail.data += data
         # A provisional branch may yet lose even what it has committed.
         tail.forget_before(0 if state.provisional else _script_length(state, fd))

@@ -77,7 +77,8 @@ class Origins:
 
     async def _is_as_submitted(self, top: int, name: str) -> bool:
         """Return True if a file certainly has the contents with which it was submitted."""
-        data, stubs = self._place.data, self._place.stubs
+        data = self._place.data
+        stubs = self._place.stubs
         source = os.path.join(self._place.setup.code, name)
         with suppress(OSError, PeerError), open_below(top, name) as file:
             # A stub is a placeholder that names a blob, so comparing the names is enough.

@@ -117,7 +117,9 @@ async def _keep(
 ) -> KeptOutput:
     """Do the work of `keep_output`. `top` is an open file descriptor of `root`."""
     workdir = place.setup.workdir.removeprefix(place.setup.code).strip("/") or "."
-    tally, file_list, why = Tally(), _FileList(services.store, owner), ""
+    tally = Tally()
+    file_list = _FileList(services.store, owner)
+    why = ""
     origins = await trio.to_thread.run_sync(Origins, place, root)
     base_states = await trio.to_thread.run_sync(submitted, place)
     edited = await origins.edited(top, base_states)
@@ -137,7 +139,8 @@ async def _keep(
             if content := stub_contents.get(batch[0][0]):
                 blob, start = BlobRef(content.blob, content.blob_size), content.offset
             else:
-                blob, start = await _store(batch, place, top, root, services.store, owner), 0
+                blob = await _store(batch, place, top, root, services.store, owner)
+                start = 0
             for name, mode, length, time_ns in batch:
                 relative = (
                     name[len(workdir) + 1 :]
@@ -212,7 +215,8 @@ async def _store(
     batch: list[Found], place: Workspace, top: int, root: Path, store: BlobStore, owner: str
 ) -> BlobRef:
     """Store the files of a batch in one durable blob. Raises one of `_TROUBLES`."""
-    exchange, first_name = place.spool.exchange, batch[0][0]
+    exchange = place.spool.exchange
+    first_name = batch[0][0]
     if has_own_blob := _alone(batch[0]):
         folder, name = os.path.split(first_name)
         with trees.opened(top, folder, stat.S_IRWXU) as folder_fd:
@@ -284,7 +288,8 @@ class _FileList:
             bytes(await self._store.put(data, durable=True, owner=self._owner)), len(data)
         )
         self._pages.append(OutputFile(listing.PLACEHOLDER, page, start=len(self._pending)))
-        self._pending, self._pending_bytes = [], 0
+        self._pending = []
+        self._pending_bytes = 0
 
 
 def _fit_outcome(files: list[OutputFile]) -> bool:
@@ -308,7 +313,8 @@ def batches(found: list[Found], elsewhere: Container[str]) -> Iterator[list[Foun
     Each file that is in a blob already (`elsewhere`) forms a group of its own.
     """
     batch: list[Found] = []
-    size, has_folder = 0, False
+    size = 0
+    has_folder = False
     for file in found:
         name, mode, length, _ = file
         has_own_blob = _alone(file) or name in elsewhere
@@ -320,7 +326,9 @@ def batches(found: list[Found], elsewhere: Container[str]) -> Iterator[list[Foun
             else len(batch) == PACKED_FILES_MAX or size + length > PACK_BYTES
         ):
             yield batch
-            batch, size, has_folder = [], 0, False
+            batch = []
+            size = 0
+            has_folder = False
         if has_own_blob:
             yield [file]
         else:

@@ -166,7 +166,8 @@ def _cut(
     ):
         if total > budget:
             # All lower ranks fit. Files of this rank are kept until the budget is used up.
-            room, kept = budget - total + cost_by_rank[cutoff_rank], []
+            room = budget - total + cost_by_rank[cutoff_rank]
+            kept = []
             for file in found:
                 room -= cost(file) if rank(file) == cutoff_rank else 0
                 if rank(file) < cutoff_rank or (rank(file) == cutoff_rank and room >= 0):
@@ -227,7 +228,8 @@ def _changed(
     """
     maybe_empty: Found | None = None
     for name, status in trees.walk(top):
-        mode, old = status.st_mode, before.get(name)
+        mode = status.st_mode
+        old = before.get(name)
         if changes.CACHE_FOLDER in name.split("/") or stat.S_IFMT(mode) not in (
             stat.S_IFREG,
             stat.S_IFLNK,
@@ -282,13 +284,15 @@ async def warn_of_limits(
     counts are rare until the job is near a limit. Between counts, we estimate the output from the
     disk's loss of free inodes.
     """
-    estimate, free_inodes = Tally(), 0
+    estimate = Tally()
+    free_inodes = 0
     count_ended_s = count_duration_s = 0.0
     while not exited.is_set():
         await next_tick(LOOK_S)
         # These errors are expected, because the script is changing the folder during the count.
         with suppress(OSError, trees.TooDeepError):
-            previous_free_inodes, free_inodes = free_inodes, os.statvfs(place.folder).f_ffree
+            previous_free_inodes = free_inodes
+            free_inodes = os.statvfs(place.folder).f_ffree
             estimate.files += max(0, previous_free_inodes - free_inodes)
             is_near = estimate.files > NEAR_SHARE * limits.OUTPUT_FILES_MAX
             began_s = trio.current_time()

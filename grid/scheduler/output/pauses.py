@@ -64,7 +64,10 @@ class Pauses(Extension):
     def __init__(
         self, run: Run, helpers: Helpers, place: Workspace, root: Callable[[], Path]
     ) -> None:
-        self._run, self._helpers, self._place, self._root = run, helpers, place, root
+        self._run = run
+        self._helpers = helpers
+        self._place = place
+        self._root = root
         self._arrived: deque[tuple[str, bytes]] = deque(maxlen=ARRIVALS_MAX)
         """The name and blob of each large file that a task has delivered to the script's folder."""
         self._is_script_running = True
@@ -84,8 +87,11 @@ class Pauses(Extension):
 
     async def _watch(self) -> None:
         """Free removed files while a machine lacks room, and tell the user if the job pauses."""
-        helpers, room = self._helpers, self._place.runner.room
-        is_pause_reported, quiet_until_s, extra_sleep_s = False, 0.0, 0.0
+        helpers = self._helpers
+        room = self._place.runner.room
+        is_pause_reported = False
+        quiet_until_s = 0.0
+        extra_sleep_s = 0.0
         while True:
             await trio.sleep(extra_sleep_s)
             await next_tick(LOOK_S)
@@ -99,14 +105,17 @@ class Pauses(Extension):
             if not is_paused(helpers):
                 is_pause_reported = False
             elif not is_pause_reported and began_s >= quiet_until_s:
-                is_pause_reported, quiet_until_s = True, began_s + NOTICE_S
+                is_pause_reported = True
+                quiet_until_s = began_s + NOTICE_S
                 helpers.scheduler.recorder.tell(f"paused {helpers.epoch} {began_s:.0f}", PAUSED)
 
     async def _free(self) -> None:
         """Delete the files that have arrived in the script's folder and are not there any more."""
-        arrived, data = dict.fromkeys(self._arrived), self._place.data
+        arrived = dict.fromkeys(self._arrived)
+        data = self._place.data
         blob_by_name = await trio.to_thread.run_sync(blobs_by_name, self._place, self._root())
-        replica, copies = self._run.replica, self._run.copies
+        replica = self._run.replica
+        copies = self._run.copies
         if replica is None or copies is None or not self._is_script_running:
             return
         # The tasks that wrote a checkpoint's files have left the log, and can't run again.

@@ -65,7 +65,8 @@ async def take(
     # Tasks from an earlier term may still be running in workspaces of their own.
     for retired in [each for each in place.family if each is not place]:
         more, count = await _take(retired, None, store)
-        files, left_out = files + more, left_out + count
+        files = files + more
+        left_out = left_out + count
     return files, left_out
 
 
@@ -76,7 +77,8 @@ async def _take(
     roots = _running_tasks(place)
     if script_root is not None:
         roots = {script_root: 0, **roots}
-    old_snapshot, place.snapshot = place.snapshot, {}
+    old_snapshot = place.snapshot
+    place.snapshot = {}
     left_out = 0
     with trees.announced_walk(place.folder, COUNTING):
         for root, since_ns in roots.items():
@@ -96,7 +98,8 @@ async def _take(
 
 def _running_tasks(place: Workspace) -> dict[Path, int]:
     """Return the folder of each busy worker, with the time at which its task began."""
-    booted_ns, start_ns_by_folder = time.time_ns() - time.monotonic_ns(), {}
+    booted_ns = time.time_ns() - time.monotonic_ns()
+    start_ns_by_folder = {}
     for worker in place.runner.workers:
         index, started_ns = worker.child.progress()
         if worker.child.root and (bundle := worker.running) and bundle.at <= index < bundle.hi:

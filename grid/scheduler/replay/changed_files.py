@@ -95,7 +95,8 @@ class ChangedFiles:
             names = ["/"] if text is None else file_use.named_in(checked.files, text)
             if names:
                 checked.named.append((lo, lo + count, names))
-            lo, offset = lo + count, offset + size
+            lo = lo + count
+            offset = offset + size
 
     def objection(self, stage: int, task: int, body: Payload) -> str:
         """Return the file that invalidates the segment with a task's earlier result, or ""."""

@@ -148,7 +148,9 @@ class CompactedRecord(JobRecord):
 
     def _add_fragment(self, fragment: Fragment) -> None:
         """Insert a fragment into all three tables, and note the blobs that it refers to."""
-        opened, segments, results = fragment.opened, fragment.segments, fragment.results
+        opened = fragment.opened
+        segments = fragment.segments
+        results = fragment.results
         row = opened.stage, fragment.lo, fragment.hi, codec.encode(fragment)
         self._query("INSERT INTO fragments VALUES (?, ?, ?, ?)", *row)
         self._span = max(self._span, fragment.hi - fragment.lo)

@@ -116,16 +116,15 @@ class RecordedFiles:
 
     async def _answer(self, body: bytes) -> str:
         """Return the recorded answer to a request, or else carry it out and record the answer."""
-        execute, exchange, request = (
-            self._data.files,
-            self._data.exchange,
-            file_requests.decoder.decode(body),
-        )
+        execute = self._data.files
+        exchange = self._data.exchange
+        request = file_requests.decoder.decode(body)
         assert execute is not None
         assert exchange is not None
         if not (paths := _paths(request)):
             return await execute(body)
-        digest, staged_files = blake3(body), []
+        digest = blake3(body)
+        staged_files = []
         if isinstance(request, file_requests.Write):
             digest = blake3(repr((paths, request.overwrite)).encode())
             staged_files = [name for _, name in request.files]

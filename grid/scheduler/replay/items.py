@@ -123,7 +123,8 @@ def _keys(item: _Item, flags: int, classes: bytes) -> Keys:
 def _write(items: list[_Item], flags: int, classes: bytes) -> bytes:
     """Return the segment that `SegmentWriter.finish` would write for these items."""
     buffer_views: list[memoryview] = []
-    tables, body = bytearray(), bytearray(classes)
+    tables = bytearray()
+    body = bytearray(classes)
     for pickled, buffers in items:
         tables += CHUNK.pack(len(pickled), 0, len(buffers))
         body += pickled

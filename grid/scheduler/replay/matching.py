@@ -165,7 +165,8 @@ class RecordMatcher:
     def _attribute_blobs(self, task: Parent, blobs: Iterable[Stored]) -> None:
         """Attribute blobs to the task that stored them, and to each task above it."""
         while task is not None:
-            index, stage = task[0], self.record.view(task[0])
+            index = task[0]
+            stage = self.record.view(task[0])
             self._blobs.setdefault(index, {}).setdefault(task[1], []).extend(blobs)
             task = stage.parent if stage and stage.parent and stage.parent[0] < index else None
 
@@ -185,7 +186,8 @@ class RecordMatcher:
                 turns.add(*compacted)
             lost_turns += turns.gaps(lost.turn, end)
             for a, b in turns.intersect(lost.turn, end):
-                lo, hi = lost.lo + a - lost.turn, lost.lo + b - lost.turn
+                lo = lost.lo + a - lost.turn
+                hi = lost.lo + b - lost.turn
                 stage.lost.cut(lo, hi)
                 self._moved.setdefault(stage.index, RangeSet()).add(lo, hi)
         return lost_turns
@@ -259,7 +261,8 @@ class RecordMatcher:
         like all of its results, and no task has stored a blob.
         """
         for fragment in self.record.upcoming((function, True, None), count):
-            piece, results = fragment.segments[0], fragment.results
+            piece = fragment.segments[0]
+            results = fragment.results
             if (
                 (piece.lo, piece.hi, piece.count) != (0, fragment.hi, fragment.hi)
                 or not isinstance(piece.arguments, bytes)
@@ -371,7 +374,8 @@ class RecordMatcher:
         """
         covered = RangeSet((part.lo, part.hi) for part in reuse)
         for piece in pieces(record, lo, hi):
-            a, b = max(lo, piece.lo), min(hi, piece.hi)
+            a = max(lo, piece.lo)
+            b = min(hi, piece.hi)
             if any(
                 isinstance(entry.what, TaskFailed) or (entry.what and entry.what[1] is not None)
                 for entry in self._unused_in(record, covered.gaps(a, b))
@@ -417,7 +421,8 @@ class RecordMatcher:
         That is worthwhile if some of the calls have no unused result at their own position, while
         an equal call at another position may have one.
         """
-        stage, recorded_entries = record.index, entries(record, lo, hi)
+        stage = record.index
+        recorded_entries = entries(record, lo, hi)
         if any(map(self._is_used, recorded_entries)) or (
             stage in self._moved and self._moved[stage].touches(lo, hi)
         ):

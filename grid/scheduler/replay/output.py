@@ -92,7 +92,8 @@ class ReplayedOutput:
         a line that differs only in its timestamp is recognised.
         """
         if self.pending and self._lines is None:  # These bytes arrived just before `skip_to`.
-            data, self.pending = bytes(self.pending) + data, bytearray()
+            data = bytes(self.pending) + data
+            self.pending = bytearray()
         self.is_busy = False
         if self.is_repeating:
             old = data[: self._length - self._at]
@@ -110,7 +111,9 @@ class ReplayedOutput:
 
     def flush(self) -> bytes:
         """Return the pending bytes to be shown, without waiting for the end of their line."""
-        data, self.pending, self.is_busy = bytes(self.pending), bytearray(), False
+        data = bytes(self.pending)
+        self.pending = bytearray()
+        self.is_busy = False
         return self._show(data)
 
     def end(self) -> bytes:
@@ -123,7 +126,8 @@ class ReplayedOutput:
     def skip_to(self, length: int) -> None:
         """Continue from a checkpoint at which the stream had `length` bytes, including notices."""
         self._at = length - sum(hi - lo for lo, hi in self._notes if hi <= length)
-        self._dropped, self._lines = b"", None
+        self._dropped = b""
+        self._lines = None
         if self.is_repeating or not self._has_shown_new:
             self._continues_shown_line = not self.is_repeating
 
@@ -170,10 +174,8 @@ class ReplayedOutput:
         """Return the bytes to record for `data`, adjusted to follow the last shown line."""
         if not data:
             return b""
-        is_passing, self._continues_shown_line = (
-            self._continues_shown_line,
-            not data.endswith(b"\n"),
-        )
+        is_passing = self._continues_shown_line
+        self._continues_shown_line = not data.endswith(b"\n")
         if self.is_mid_line and not is_passing:
             # The earlier run ended in the middle of a line. `data` completes it, or must end it.
             completes = self._tail and not self._has_shown_new and data.startswith(self._tail)
@@ -186,7 +188,8 @@ class ReplayedOutput:
 
         The result is shorter if some of the bytes are unavailable.
         """
-        data, size = b"", min(size, self._length - at)
+        data = b""
+        size = min(size, self._length - at)
         for lo, hi in self._notes:
             if at < lo:
                 part = self._released(at, min(size - len(data), lo - at))

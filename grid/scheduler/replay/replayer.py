@@ -190,7 +190,8 @@ class Replayer:
         # A function's id can depend on files that the script has written. If no stage has this id,
         # try the *loose* id, which ignores them. `self.files` then checks each recorded result
         # against those files (see `changed_files.py`).
-        tail, is_mixed = KeyTail.of(message.key), index is None
+        tail = KeyTail.of(message.key)
+        is_mixed = index is None
         loose_id = tail.loose or function
         if is_mixed and self.files.require is not None:
             index = self._replay.open_alike(loose_id, ordered, first_segment)
@@ -214,7 +215,8 @@ class Replayer:
 
     def preview(self, function: bytes, count: int) -> list[wire.Previewed]:
         """Return up to `count` of the next recorded maps of `function`. See `wire.Preview`."""
-        previews, size = [], 0
+        previews = []
+        size = 0
         for recorded_map in self._replay.upcoming(function, count):
             if recorded_map.opened.stage >= self.files.first_mixed:
                 break
@@ -268,7 +270,8 @@ class Replayer:
         A page is the set of segments that the script sends together. It starts at task `lo`. `data`
         holds its bytes if they are in memory.
         """
-        next_task, offset = lo, 0
+        next_task = lo
+        offset = 0
         # Each segment that the log lacks is listed here as (first task, position in `table`).
         differing: list[tuple[int, int]] = []
         comparisons: list[_Comparing] = []
@@ -357,7 +360,8 @@ class Replayer:
             location: Where = next(stored, result.exception)
             blobs: TaskBlobs = ((0, result.files),) if result.files else ()
         else:
-            location, blobs = result.result, result.blobs
+            location = result.result
+            blobs = result.blobs
         is_at_hand = isinstance(location, bytes) and not (blobs and self._copies)
         if is_at_hand and not self.files.objection(stage.index, reuse.lo, cast(bytes, location)):
             self._settle(stage, reuse, cast(bytes, location))
@@ -440,7 +444,8 @@ class Replayer:
         Equal values can have different pickles, and only that process may unpickle them. If it does
         not answer in time, all tasks of the segment run.
         """
-        location, (_, lo, hi) = one.old.arguments, one.work
+        location = one.old.arguments
+        (_, lo, hi) = one.work
         old = location if isinstance(location, bytes) else b""
         if isinstance(location, Stored) and self._copies is not None:
             async with self._fetch_limit:
@@ -449,12 +454,14 @@ class Replayer:
                 old = payloads.read(body)
                 payloads.release(body)
         self._causes.lacks_arguments |= not old
-        new, (first, end) = one.new, one.segment
+        new = one.new
+        (first, end) = one.segment
         with contextlib.suppress(items.NotItemsError):
             if items.kind_of(new) == CALL:
                 old = items.part(old, lo - one.old.first, hi - one.old.first)
                 new = items.part(new, lo - first, hi - first)
-                first, end = lo, hi
+                first = lo
+                end = hi
             # A stage whose tasks were settled meanwhile may have been removed.
             is_needed = old and one.stage.settled.gaps(lo, hi)
             if is_needed and self._scheduler.compare(
@@ -559,7 +566,8 @@ class Replayer:
         """Wait for the grace period, and then queue the tasks that no helper has claimed."""
         with self._grace:
             await trio.sleep_forever()
-        works, self._after_grace = self._after_grace or [], None
+        works = self._after_grace or []
+        self._after_grace = None
         for work in works:
             for part in self._unclaimed(self._scheduler.ledger.stage(work.stage), work):
                 self._scheduler.run_again(part, first=False)

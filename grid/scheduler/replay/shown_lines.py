@@ -142,7 +142,8 @@ class ShownLines:
         if line not in self._counts and (stamp := STAMP.search(line, 0, STAMP_BYTES_MAX)):
             reading = stamp["unix"] or (stamp["day"] or b"") + stamp["minute"]
             key = _masked(line, stamp) if reading in readings else line
-        unused, is_unique = self._unused.get(key, []), self._counts[key] == 1
+        unused = self._unused.get(key, [])
+        is_unique = self._counts[key] == 1
         index = 0 if is_unique else bisect_left(unused, (self._anchor,))
         if index == len(unused):
             self._note_new(key)
@@ -151,7 +152,9 @@ class ShownLines:
         self._use(place, keys)
         self._new_lines = 0
         if is_unique:
-            self._previous_anchor, self._anchor, self._centre = self._anchor, place, place
+            self._previous_anchor = self._anchor
+            self._anchor = place
+            self._centre = place
         else:
             # The match may be a "still working" that lies far ahead, so the window follows slowly.
             self._centre = max(self._centre, min(place, self._centre + len(line) + NEAR_BYTES))
@@ -192,7 +195,8 @@ class ShownLines:
             needle = max(b"\n" + prefix, suffix + b"\n", key=len) if mask else b"\n" + key
             if (match_offset := block.find(needle)) >= 0:
                 self._read_at = self._search_at = search_start + match_offset
-                self._centre, self._unfinished = self._end, None
+                self._centre = self._end
+                self._unfinished = None
 
 
 def _masked(line: bytes, stamp: re.Match[bytes]) -> bytes:

@@ -162,7 +162,9 @@ class Reuser:
         else:
             self.scheduler.recorder.segments(stage.index, lo, table, data)
         self._declared_s = trio.current_time()
-        source, reused_tasks, offset = self._sources.get(verdict.source), RangeSet(), 0
+        source = self._sources.get(verdict.source)
+        reused_tasks = RangeSet()
+        offset = 0
         if source is not None:
             source.unfit.update((task, task + 1) for task in verdict.unfit)
         for (count, size, digest), segment_verdict in zip(table, verdict.segments, strict=True):
@@ -186,7 +188,8 @@ class Reuser:
                     self._take(
                         stage, source, match, arguments is not None and kind_of(arguments) == CALL
                     )
-            lo, offset = lo + count, offset + size
+            lo = lo + count
+            offset = offset + size
         return [
             TaskRange(stage.index, *gap) for _, a, b in works for gap in reused_tasks.gaps(a, b)
         ]
@@ -218,7 +221,9 @@ class Reuser:
         arguments as the earlier tasks from `start` on. `is_safe` is True if it doesn't matter what
         the earlier tasks could reach outside the job.
         """
-        matches, equal_tasks, finished_count = [], RangeSet(), 0
+        matches = []
+        equal_tasks = RangeSet()
+        finished_count = 0
         for first, end, start in equal:
             shift = start - first
             for gap_lo, gap_hi in equal_tasks.add(first, end) if lo <= first < end <= hi else ():
@@ -301,13 +306,15 @@ class Reuser:
 
     def _settle(self, stage: StageState, earlier: book.Stage, match: _Match, body: Payload) -> None:
         """Log and deliver the earlier results in `body`, as if this job had computed them."""
-        scheduler, (lo, hi, source, row) = self.scheduler, match
+        scheduler = self.scheduler
+        (lo, hi, source, row) = match
         if stage.index not in scheduler.ledger or stage.settled.covers(lo, hi):
             payloads.release(body)
             return
         # Seeds depend on the indexes of stages, so a task's own stages are logged, though empty.
         for task, name in match.among(earlier.nested):
-            index, parent = scheduler.ledger.next_stage, (stage.index, task)
+            index = scheduler.ledger.next_stage
+            parent = (stage.index, task)
             scheduler.ledger.next_stage += 1
             scheduler.recorder.again(
                 StageOpened(
@@ -334,7 +341,8 @@ class Reuser:
 
     def summary(self) -> str:
         """Return the line that says how many calls were reused, and why the others were not."""
-        reused, total = self._reasons[""], self._reasons.total()
+        reused = self._reasons[""]
+        total = self._reasons.total()
         text = f"reused {reused:,} of {plural(total, 'result')} from job "
         why = [
             f"{count:,} {reason}"

@@ -50,7 +50,9 @@ class Reuse(Extension):
 
         Raises PeerError, OSError or CodecError if the book can't be read.
         """
-        scheduler, place, run = self.scheduler, self.place, self.run
+        scheduler = self.scheduler
+        place = self.place
+        run = self.run
         place.setup = replace(place.setup, logs_keys=True)
         if run.spec.reuse is None:
             return

@@ -586,7 +586,8 @@ class Dispatcher:
         """Give the current counts to the estimate of each of the script's unfinished stages."""
         running = self.hooks.running()
         running.update(worker.running.stage for worker in self.runner.workers if worker.running)
-        old_estimates, self._estimates = self._estimates, {}
+        old_estimates = self._estimates
+        self._estimates = {}
         for stage in self.ledger.live:
             if stage.parent is None:
                 index = stage.index

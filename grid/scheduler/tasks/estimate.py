@@ -67,14 +67,16 @@ class Estimate:
         slots = min(max(self._counts), unsettled)
         self._starts_s = (self._starts_s + [now_s] * slots)[:slots]
         if slots > self._peak:
-            self._peak, self._peak_reached_s = slots, now_s
+            self._peak = slots
+            self._peak_reached_s = now_s
         first_count, first_s = self._totals[0]
         # The mean needs a whole wave (one task per slot), and `RESOLUTION_S` of work per slot.
         if 0 < slots <= ended - first_count and held_s - first_s >= slots * RESOLUTION_S:
             self._task_s = (held_s - first_s) / (ended - first_count)
             # The first wave may have waited for imports, or have begun under an earlier leader.
             if self._is_first_wave and not math.isclose(self._task_s, timed_s, rel_tol=TOLERANCE):
-                self._totals, self._task_s = deque([(ended, held_s)], maxlen=TOTALS_MAX), 0.0
+                self._totals = deque([(ended, held_s)], maxlen=TOTALS_MAX)
+                self._task_s = 0.0
             self._is_first_wave = False
 
     def left_s(self, now_s: float, total: int, failed_at_once: int = 0) -> float | None:
@@ -83,10 +85,12 @@ class Estimate:
         Return None while nothing runs, slots are still being added, or the tasks are overdue, and
         when the time left is smaller than its error.
         """
-        starts_s, task_s = self._starts_s, self._task_s
+        starts_s = self._starts_s
+        task_s = self._task_s
         if not (starts_s and task_s) or now_s - self._peak_reached_s < STEADY_S:
             return None
-        ended, slots = self._totals[-1][0], len(starts_s)
+        ended = self._totals[-1][0]
+        slots = len(starts_s)
         waiting = total - failed_at_once - ended - slots
         # Tasks may or may not go on failing at once. The geometric mean errs least in both cases.
         waiting = round(waiting * math.sqrt(ended / (ended + failed_at_once)))

@@ -53,7 +53,8 @@ class Fence:
 
     async def roll_call(self, stops_all: bool = False) -> None:
         """Hold one roll call. With `stops_all`, revoke every folder lease but this leader's own."""
-        marker, claims = self._lease.marker, self._scheduler.claims
+        marker = self._lease.marker
+        claims = self._scheduler.claims
         began_s = trio.current_time()
         awaited_since_s: dict[str, float] = {}
         revoked_since_s: dict[str, float] = {}
@@ -86,7 +87,8 @@ class Fence:
 
     def _is_heard(self, holder: Holder, since_s: float) -> bool:
         """Return True for a helper whose claims are recent, and cover all that it runs."""
-        claims, now_s = self._scheduler.claims, trio.current_time()
+        claims = self._scheduler.claims
+        now_s = trio.current_time()
         if holder.leads or holder.is_revoked or self._scheduler.granted.doubts(holder.peer):
             return False
         return claims.silent_s(holder.peer, now_s) <= min(now_s - since_s, claims.lease_s)

@@ -104,7 +104,8 @@ class Reruns:
     def _count(self, index: int, task: int, attempt: int) -> None:
         """Make sure that the task's next run has at least the number `attempt`."""
         ledger = self._scheduler.ledger
-        stage, uncounted_runs = ledger.stage(index), attempt - ledger.attempt(index, task)
+        stage = ledger.stage(index)
+        uncounted_runs = attempt - ledger.attempt(index, task)
         if uncounted_runs > 0 and task not in stage.settled:
             stage.reruns[task] = stage.reruns.get(task, 0) + uncounted_runs
             self._scheduler.runner.store.stages[index].attempts[task] = attempt

@@ -78,7 +78,10 @@ class ResultGate:
         `stored` names the blob that holds `body`, if there is one. Raises RefusedError if the
         results are invalid, and the caller then still owns `body`.
         """
-        stage, lo, hi, elapsed_us = result.stage, result.lo, result.hi, result.elapsed_us
+        stage = result.stage
+        lo = result.lo
+        hi = result.hi
+        elapsed_us = result.elapsed_us
         self._scheduler.complete(
             peer, stage, result.function, lo, hi, result.first, body, elapsed_us, stored
         )

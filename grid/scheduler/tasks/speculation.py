@@ -220,7 +220,8 @@ class Speculator:
             for each in earliest_arrivals.values()
             if each.after_s > self._duration_s(each.work.stage)
         ]
-        leader_tasks, nothing = self._runner.held() if slow else {}, RangeSet()
+        leader_tasks = self._runner.held() if slow else {}
+        nothing = RangeSet()
         return [
             (each.after_s, each.peer, TaskRange(index, *part))
             for each in sorted(slow)
@@ -289,7 +290,8 @@ class Speculator:
                 per_slot = max(1.0, 2 * limits.HEARTBEAT_S / self._duration_s(index))
                 # A running task may be slow anywhere, so its copy needs a whole idle slot.
                 if has_begun := lo in self._begun.get(index, ()):
-                    has_room, per_slot = free_slots >= 1 and is_idle, 1.0
+                    has_room = free_slots >= 1 and is_idle
+                    per_slot = 1.0
                 if (
                     has_room
                     and holder != peer

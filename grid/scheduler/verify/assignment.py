@@ -102,7 +102,8 @@ class Assignment:
         The helper's checks come first, and then new tasks. If there are neither, the helper gets
         copies of tasks that are overdue on other peers. Those peers keep running the tasks too.
         """
-        speculator, due_checks = self._speculator, self._validator.due[peer]
+        speculator = self._speculator
+        due_checks = self._validator.due[peer]
         ranges: list[TaskRange] = []
         free_slots = float(max(1, steal.slots))
         for queue, (stage, lo, hi) in [
@@ -168,7 +169,8 @@ class Assignment:
 
     def hand_out(self) -> None:
         """Queue the leader's own checks, and notify each idle helper for which there is work."""
-        runner, due_checks = self._scheduler.runner, self._validator.due
+        runner = self._scheduler.runner
+        due_checks = self._validator.due
         # The leader's workers must probe tasks whose results differ (see `decision.py`).
         for stage, tasks in self._validator.disputed.items():
             if stage in runner.store.stages:

@@ -126,7 +126,8 @@ def _atoms(segment: bytes) -> tuple[list[Atom], list[bytes]]:
         raise ValueError(f"the buffers overlap: they exceed the segment's {len(segment)} bytes")
     atoms = [(ord("B"), segment[offset : offset + size]) for offset, size in buffer_spans]
     position = table_offset + buffer_count * BUFFER.size + classes_bytes
-    end, references = min(position + pickle_bytes, len(segment)), list[bytes]()
+    end = min(position + pickle_bytes, len(segment))
+    references = list[bytes]()
     for _ in range(OPCODES_MAX):
         if position >= end:
             return atoms, references
@@ -154,10 +155,8 @@ def _is_close(ours: Atom, theirs: Atom) -> bool:
     """
     (code, a), (their_code, b) = ours, theirs
     if code in _TEXT and their_code in _TEXT:
-        our_parts, their_parts = (
-            _DECIMAL.split(a, SAMPLES_MAX),
-            _DECIMAL.split(b, SAMPLES_MAX),
-        )
+        our_parts = _DECIMAL.split(a, SAMPLES_MAX)
+        their_parts = _DECIMAL.split(b, SAMPLES_MAX)
         # The parts alternate between text and decimal numbers. The text must be equal.
         words = slice(0, 2 * SAMPLES_MAX, 2)
         return (

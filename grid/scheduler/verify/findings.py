@@ -151,7 +151,8 @@ class Findings:
         self.counts[key] += 1
         if key in self._errors:
             return
-        failure, name = vote.item.failure, self._names([vote.peer])
+        failure = vote.item.failure
+        name = self._names([vote.peer])
         raw_error = ": ".join(filter(None, [failure.type_name, failure.message[:ERROR_BYTES_MAX]]))
         data = "".join(char if char.isprintable() else " " for char in raw_error).encode()
         error = self._errors[key] = data[:ERROR_BYTES_MAX].decode(errors="ignore")

@@ -103,7 +103,8 @@ class _VerifyingGate(ResultGate):
         self._assignment: Assignment = Assignment(context, self._verifier, wait_s)
 
     def own_result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
-        scheduler, work = self._scheduler, TaskRange(stage, lo, hi)
+        scheduler = self._scheduler
+        work = TaskRange(stage, lo, hi)
         try:
             function = scheduler.ledger.stage(stage).function
             self._verifier.result(scheduler.me, function, work, body, elapsed_us)
@@ -115,7 +116,8 @@ class _VerifyingGate(ResultGate):
     def helper_result(
         self, peer: PeerId, key: bytes, result: ResultRange, body: Payload, stored: Stored | None
     ) -> None:
-        work, signed = TaskRange(result.stage, result.lo, result.hi), (key, result.receipt)
+        work = TaskRange(result.stage, result.lo, result.hi)
+        signed = (key, result.receipt)
         self._verifier.result(peer, result.function, work, body, result.elapsed_us, signed)
 
     def failure(

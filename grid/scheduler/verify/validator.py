@@ -249,8 +249,10 @@ class Validator:
         has been quarantined. It also happens if the author is no longer trusted, unless a quorum
         has already agreed on the result.
         """
-        decisions, tasks_to_recheck = self._advance(stage, tasks, now), []
-        escrows, liars = self._escrows[stage], self.trust.quarantined
+        decisions = self._advance(stage, tasks, now)
+        tasks_to_recheck = []
+        escrows = self._escrows[stage]
+        liars = self.trust.quarantined
         expects_more_results = now.queued and self._open_count < BALLOTS_MAX
         # The lag is the number of later results that a held result waits for. All lags together
         # stay within half of `BALLOTS_MAX`, so that the later tasks can start.
@@ -314,7 +316,8 @@ class Validator:
                     )
                 # An undisputed success stays in escrow. Any other ballot is closed at once.
                 if ballot.held and not (ballot.disputants or decision.witnesses[0].failed):
-                    ballot.decision, ballot.asked = decision, []
+                    ballot.decision = decision
+                    ballot.asked = []
                     self._undecided_by_author[ballot.author] -= 1
                 else:
                     decisions.append(DecidedTask(task, decision, self.close(stage, task), liars))
@@ -336,7 +339,8 @@ class Validator:
         """
         votes = [vote for vote in ballot.votes if vote.peer not in self.trust.quarantined]
         if not ballot.disputants and any(vote.hash != votes[0].hash for vote in votes):
-            ballot.disputants, ballot.asked = [vote.peer for vote in votes], []
+            ballot.disputants = [vote.peer for vote in votes]
+            ballot.asked = []
             self._disputes.update(ballot.disputants)
             self.disputed[stage].add(task, task + 1)
         if ballot.disputants:

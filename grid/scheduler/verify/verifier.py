@@ -145,7 +145,9 @@ class Verifier:
 
     def conditions(self, stage: StageState) -> Conditions:
         """Return the peers that can run the stage at the moment, and how long its tasks take."""
-        scheduler, needs, now_s = self._scheduler, stage.options.needs, trio.current_time()
+        scheduler = self._scheduler
+        needs = stage.options.needs
+        now_s = trio.current_time()
         peers = [peer for peer, steal in self._helpers.items() if steal.offer.covers(needs)]
         slots = scheduler.runner.slots
         if slots.total and not slots.draining and slots.offer.covers(needs):
@@ -190,7 +192,8 @@ class Verifier:
             b"".join(hashes),
         )
         signed_receipt = self._signed(peer, receipt, signed)
-        owner, per_task_us = self.owner_of(peer), max(0, elapsed_us) // work.size
+        owner = self.owner_of(peer)
+        per_task_us = max(0, elapsed_us) // work.size
         self._speculator.finished(peer, work.stage, work.size, elapsed_us)
         votes = {
             task: runs.vote_of(
@@ -259,7 +262,8 @@ class Verifier:
         self._scheduler.tallies[peer].executed += len(votes)
         ballots = self.validator.ballots.setdefault(stage.index, {})
         decisions: list[DecidedTask] = []
-        may_vote, own_only_reason = self.counts(peer), self.why_own(stage)
+        may_vote = self.counts(peer)
+        own_only_reason = self.why_own(stage)
         if may_vote and not own_only_reason:
             decisions = self.validator.take(stage.index, votes, self.conditions(stage))
         elif may_vote and self.is_own(peer):
@@ -324,7 +328,8 @@ class Verifier:
         This happens only if the leader ran the task itself and the leader's machine belongs to the
         job's owner. Otherwise the quarantine applies to this job alone.
         """
-        me, witnesses = self._scheduler.me, decided.decision.witnesses
+        me = self._scheduler.me
+        witnesses = decided.decision.witnesses
         for vote, cause in decided.decision.dissent:
             if (
                 vote.peer in decided.liars
@@ -347,7 +352,8 @@ class Verifier:
 
         A checker is a peer that was asked to run a task again. Call this method once per heartbeat.
         """
-        ledger, trust = self._scheduler.ledger, self.findings.trust
+        ledger = self._scheduler.ledger
+        trust = self.findings.trust
         trust.quarantined += [
             peer for peer in trust.streaks if peer not in trust.quarantined and self.is_barred(peer)
         ]

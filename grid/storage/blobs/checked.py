@@ -89,7 +89,8 @@ def _sum_blocks(data: bytes) -> bytes:
 
 def _scan(blob: BlobId, disk: Disk, path: Path, size: int) -> bytes:
     """Read a whole blob and return its block checksums. Raises OSError if it is damaged."""
-    whole, checksums = blake3(), bytearray()
+    whole = blake3()
+    checksums = bytearray()
     for offset in range(0, size, CHUNK_BYTES):
         data = read_range(disk, path, offset, min(CHUNK_BYTES, size - offset))
         whole.update(data)
@@ -103,7 +104,8 @@ def _read_checked(
     checksums: bytes, disk: Disk, path: Path, size: int, offset: int, length: int
 ) -> bytes:
     """Read the blocks that contain a range, verify their checksums, and return the range."""
-    first, end = offset // BLOCK_BYTES, -(-(offset + length) // BLOCK_BYTES)
+    first = offset // BLOCK_BYTES
+    end = -(-(offset + length) // BLOCK_BYTES)
     start = first * BLOCK_BYTES
     data = read_range(disk, path, start, min(size, end * BLOCK_BYTES) - start)
     if _sum_blocks(data) != checksums[first * CHECKSUM_BYTES : end * CHECKSUM_BYTES]:

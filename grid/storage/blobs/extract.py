@@ -107,7 +107,8 @@ class Extractor:
                 os.close(folder_fd)
                 raise
             os.close(self._parent)
-            self._parent, self._parent_name = folder_fd, folder
+            self._parent = folder_fd
+            self._parent_name = folder
         return base_name
 
 

@@ -240,7 +240,8 @@ class InputTree:
         """Return True if files should be evicted before this many more bytes are extracted."""
         # Three limits apply: the job's room, its share of the store, and the free disk space. The
         # disk may have to hold both the pack and the files that are extracted from it.
-        store, wanted_free_bytes = self._store, 2 * size + limits.FREE_BYTES_MIN
+        store = self._store
+        wanted_free_bytes = 2 * size + limits.FREE_BYTES_MIN
         return (
             self._used_bytes + size > RESIDENT_SHARE * self.room_bytes
             or store.pins.room_bytes(self._blobs.owner, store.quota_bytes) < size

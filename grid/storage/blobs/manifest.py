@@ -196,18 +196,21 @@ def _rows(file: TextIO) -> Iterator[_Row]:
             at = space.end() if (space := _SPACE.match(text, at)) else at
             if len(text) - at >= READ_CHARS or not (next_text := file.read(READ_CHARS)):
                 return text[at : at + 1]
-            text, at = text[at:] + next_text, 0
+            text = text[at:] + next_text
+            at = 0
 
     try:
         # The first row follows "[", and each later row follows ",".
         separator = "["
         while peek() == separator:
             at += 1
-            is_empty, separator = peek() == "]" and separator == "[", ","
+            is_empty = peek() == "]" and separator == "["
+            separator = ","
             if not is_empty:
                 row, at = decode(text, at)
                 yield msgspec.convert(row, _Row)
-        is_closed, at = separator == "," and peek() == "]", at + 1
+        is_closed = separator == "," and peek() == "]"
+        at = at + 1
         if not is_closed or peek():
             raise ValueError("it is not a JSON list")
     except (ValueError, RecursionError, msgspec.ValidationError) as error:
@@ -229,7 +232,8 @@ def _checked(row: _Row) -> InputFile:
         raise ValueError(f"{row.name[:200]!r} is not a valid name for an input file")
     if not (0 <= row.size <= BLOB_BYTES_MAX and 0 <= row.offset <= BLOB_BYTES_MAX - row.size):
         raise ValueError(f"input file {row.name!r} has an invalid size or offset")
-    mode, changed_s = 0o444, 0.0
+    mode = 0o444
+    changed_s = 0.0
     match row.state:
         case [int(mode), int() | float() as changed_s]:
             if not 0 <= changed_s < TIME_MAX:

@@ -99,11 +99,14 @@ class BlobServer:
         are downloading it. Remember that `peer` is downloading it too.
         """
         blob = BlobId(message.blob)
-        size, requested_chunks = self._store.size(blob), set[int]()
+        size = self._store.size(blob)
+        requested_chunks = set[int]()
         if size is not None:
             stored_chunks = RangeSet([(0, chunk_count(size))])
         elif (writer := self._store.writing.get(blob)) is not None:
-            size, stored_chunks, requested_chunks = writer.size, writer.have, writer.coming
+            size = writer.size
+            stored_chunks = writer.have
+            requested_chunks = writer.coming
         else:
             return Chunks()
         now_s = trio.current_time()

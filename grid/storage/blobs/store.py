@@ -225,7 +225,8 @@ class BlobStore:
         self.pin(owner, blob)
         synced = False
         if not await self.intact(blob):
-            size, temp = os.stat(path).st_size, self._layout.temp()
+            size = os.stat(path).st_size
+            temp = self._layout.temp()
             actual_hash = await self._room.write(
                 self.disk, size, lambda: files.copy_file(self.disk, path, temp, size)
             )
@@ -246,7 +247,8 @@ class BlobStore:
             raise ValueError(f"a blob's size must be from 0 to {BLOB_BYTES_MAX} bytes, not {size}")
         if blob in self.writing:
             raise RuntimeError(f"blob {short_hash(blob)} has a writer already")
-        room, reserved_bytes = self._room, allocated(size)
+        room = self._room
+        reserved_bytes = allocated(size)
         room.release(self._partials.take(blob))
         room.reserve(reserved_bytes)
 
@@ -293,7 +295,8 @@ class BlobStore:
 
         Return False if that would change what another hard link shows. Raises OSError.
         """
-        name, entry = self._layout.name(blob), self._entries.get(blob)
+        name = self._layout.name(blob)
+        entry = self._entries.get(blob)
         if entry is None or not self._unchanged(blob, entry):
             return False
         status = os.stat(name)
@@ -483,7 +486,8 @@ class BlobStore:
 
     async def _write(self, blob: BlobId, buffers: tuple[Buffer, ...], *, sync: bool) -> bool:
         """Write the blob's file. Return False if it already had a verified file, which stays."""
-        size, temp = total_bytes(buffers), self._layout.temp()
+        size = total_bytes(buffers)
+        temp = self._layout.temp()
         await self._room.write(
             self.disk, size, lambda: files.write_file(self.disk, temp, buffers, sync=sync)
         )
@@ -539,7 +543,8 @@ class BlobStore:
     async def _sync(self, blob: BlobId, synced: bool) -> None:
         if not await self._ensure_own_file(blob):
             raise BlobMissing(blob.hex())
-        entry, path = self._entries[blob], self._layout.path(blob)
+        entry = self._entries[blob]
+        path = self._layout.path(blob)
         if not entry.durable:
             if not synced:
                 await self.disk.run(files.sync_file, self.disk, path)

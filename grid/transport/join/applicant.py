@@ -198,7 +198,9 @@ class Applicant:
 
     def _verify_admission(self, verdict: Verdict, address: Address | None) -> Joined:
         """Check the certificate chain in the answer of the member at `address`. Raises Refused."""
-        grid, identity, now_s = self._invite.grid, self._credentials.identity, self._now_s
+        grid = self._invite.grid
+        identity = self._credentials.identity
+        now_s = self._now_s
         roster = Roster(grid, identity.public)
         try:
             if verdict.statements:

@@ -85,7 +85,8 @@ async def wait(
             except JoinError as error:
                 # Only the latest failure is kept, to be raised if the wait ends without an
                 # admission.
-                is_first_failure, failures[:] = not failures, [error]
+                is_first_failure = not failures
+                failures[:] = [error]
                 if error.code not in PASSING_CODES:
                     break
                 if is_first_failure:

@@ -224,7 +224,8 @@ class Paths:
                 await self._welcome(*await self._open_own_leg(link, meeting))
 
     async def _dial_back(self, link: Link, port: int) -> messages.DialledBack:
-        address, error = (link.channel.path.address[0], port), ""
+        address = (link.channel.path.address[0], port)
+        error = ""
         try:
             await (await self._dialler.open(address, KNOCK, link.channel.peer)).aclose()
         except (OSError, HandshakeError) as failure:

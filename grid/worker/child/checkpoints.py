@@ -185,7 +185,8 @@ class _LoopFiles:
         self._open.flush()
         streams = self._streams()
         for path in (*self._open_inside_paths(), *streams):
-            stream, name = streams.get(path), os.path.basename(path)
+            stream = streams.get(path)
+            name = os.path.basename(path)
             if type(stream) is not io.TextIOWrapper:
                 return f"{name} is open for writing and is not a plain text file; close it first"
             if stream not in self._streams_before_resume and "a" not in stream.mode:
@@ -199,12 +200,16 @@ class _LoopFiles:
         2. For each changed file outside it: the path, whether the task emptied it, and its bytes.
         3. The position of each open stream, by path.
         """
-        streams, current_states, inside = self._streams(), self._changed(), []
+        streams = self._streams()
+        current_states = self._changed()
+        inside = []
         opens.complete()
         for name in sorted(current_states.keys() | self._before.keys()):
             assert self._folder is not None
-            path, base = self._folder.copy.path(name), self._folder.base_state(name)
-            state, state_at_resume = current_states.get(name, base), self._before.get(name, base)
+            path = self._folder.copy.path(name)
+            base = self._folder.base_state(name)
+            state = current_states.get(name, base)
+            state_at_resume = self._before.get(name, base)
             # A write in the same clock tick as `resume` may leave a file's state unchanged.
             if state == state_at_resume and (state is None or state.changed_ns < self._began_ns):
                 continue

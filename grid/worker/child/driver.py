@@ -153,7 +153,9 @@ def report(error: BaseException, setup: wire.Setup) -> int:
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_code.co_filename == __file__:
         trace = trace.tb_next
-    sys.last_type, sys.last_value, sys.last_traceback = type(error), error, trace
+    sys.last_type = type(error)
+    sys.last_value = error
+    sys.last_traceback = trace
     sys.excepthook(type(error), error.with_traceback(trace), trace)
     # After an uncaught KeyboardInterrupt, Python shuts down and then kills itself with SIGINT.
     # Python won't do that here, because this module has caught the exception, so we take those

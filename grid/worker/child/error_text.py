@@ -47,7 +47,8 @@ def _lines(error: BaseException, frames: TracebackType | None) -> list[str]:
 
 
 def _stack(frames: TracebackType | None) -> list[str]:
-    places, entry = [], frames
+    places = []
+    entry = frames
     while entry is not None:
         code = entry.tb_frame.f_code
         places.append((code, code.co_filename, entry.tb_lasti, entry.tb_lineno))

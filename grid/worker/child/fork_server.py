@@ -234,7 +234,8 @@ class ForkServerLoop:
         This runs again when those orphans are reaped. The fork server has then adopted their
         children.
         """
-        exits, self._unreported = self._unreported, {}
+        exits = self._unreported
+        self._unreported = {}
         for pid in processes.children(self.pid):
             if pid in self._children:
                 continue

@@ -59,7 +59,8 @@ class KeptCaches:
         `states` has the caller's process state that came with the function. `load` runs a second
         time if a kept cache uses the script's classes, so that the function gets those same ones.
         """
-        function, script = load(), states.get("main")
+        function = load()
+        script = states.get("main")
         if script is None or initializers.POOL in states or not (caches := _caches()):
             return function, []
         contexts = {name: _context(cache, states) for name, cache in caches.items()}
@@ -71,7 +72,8 @@ class KeptCaches:
             script.module = main_module.TaskMain(script)
             script.module.classes.update(classes)
             main_module.enter(script)
-            function, caches = load(), _caches()
+            function = load()
+            caches = _caches()
         bindings: Bindings = []
         for name, new_cache in caches.items():
             cache = self._kept[name].cache if name in valid_names else new_cache

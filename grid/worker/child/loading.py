@@ -142,7 +142,8 @@ class Loader:
             process_state.enter(states)
             if count:
                 threads.limit(count)
-            self._applied_states, self._threads = states, count
+            self._applied_states = states
+            self._threads = count
 
     def arguments(
         self, run: wire.Run, body: Any, function: Callable[..., Any]
@@ -151,7 +152,8 @@ class Loader:
 
         Any exception from unpickling propagates to the caller.
         """
-        lo, hi = run.lo - run.first, run.hi - run.first
+        lo = run.lo - run.first
+        hi = run.hi - run.first
         segment = self._known(run, body, lo, hi)
         if segment is None:
             data = self._map(run) if run.path else body
@@ -213,7 +215,8 @@ class Loader:
 
         Return False if a task or a forked child may still be using the memory.
         """
-        mapping, self._mapped = self._mapped, None
+        mapping = self._mapped
+        self._mapped = None
         try:
             if mapping is not None:
                 mapping.close()

@@ -42,7 +42,8 @@ class OpenFiles:
         task has emptied the file. The dictionary is updated while the task runs.
         """
         if self._task != (task := self.running()):
-            self._task, self._paths = task, {}
+            self._task = task
+            self._paths = {}
         return self._paths
 
     def watch(self) -> None:
@@ -50,7 +51,8 @@ class OpenFiles:
         observer.subscribe(observer.Action.OPEN, after=self._opened)
 
     def _opened(self, event: observer.Event) -> None:
-        call, path = event.call, event.path
+        call = event.call
+        path = event.path
         if call.error is None and event.flags & os.O_ACCMODE:
             self.files.add(call.result)
             outside_writes.current.note(path)

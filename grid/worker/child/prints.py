@@ -193,7 +193,9 @@ class Prints:
             data = self._cut(size)
             if self._logged:
                 self._copy(data[self._copied_bytes :])
-            self._held, self._copied_bytes, self._seen = b"", 0, 0
+            self._held = b""
+            self._copied_bytes = 0
+            self._seen = 0
             return data
 
     def _cut(self, size: int) -> bytes:
@@ -203,7 +205,8 @@ class Prints:
             self._base += size - len(self._held)
         else:
             os.ftruncate(self._file, 0)
-            self._base, self._shared = 0, False
+            self._base = 0
+            self._shared = False
         return data
 
     def _read(self, start: int, end: int) -> bytes:
@@ -232,7 +235,8 @@ class Prints:
         results.
         """
         with self._lock:
-            size, previous_size = self.size, self._seen
+            size = self.size
+            previous_size = self._seen
             self._seen = size
             end = size if self._logged else min(size, previous_size)
             if end > self._copied_bytes:
@@ -257,7 +261,8 @@ class Prints:
         """Send the buffered stderr output."""
         if self._pending:
             with self._lock:
-                data, self._pending = bytes(self._pending), bytearray()
+                data = bytes(self._pending)
+                self._pending = bytearray()
                 self._send_copy(2, data)
 
     # ---- both streams ----

@@ -179,7 +179,8 @@ class Probe:
         if event == "c_call":
             name = getattr(function, "__name__", "")
         elif event == "call":
-            name, caller = frame.f_code.co_name, frame.f_back
+            name = frame.f_code.co_name
+            caller = frame.f_back
             self._check_frame(frame, name)
         else:
             return

@@ -191,7 +191,8 @@ class Reporter:
         with self._lock:
             if first < self._bundle_end:
                 self._send_held()
-                self.taken_until, self._bundle_end = min(self.taken_until, first), first
+                self.taken_until = min(self.taken_until, first)
+                self._bundle_end = first
                 self._session.channel.send(wire.Returned(self._run.bundle, first))
 
     def add_result(self, index: int, value: Any) -> None:
@@ -199,7 +200,8 @@ class Reporter:
         with self._lock:
             if self.scalars:
                 self._pickle_scalars()
-            setup, stage = self._session.setup, self._run.stage
+            setup = self._session.setup
+            stage = self._run.stage
             set_namespace(f"{setup.job}/{stage}/{index}")
             large = None
             try:
@@ -262,10 +264,8 @@ class Reporter:
             finally:
                 self._folder.store_file = lambda path, size: None
             # The reads are attached separately below, so that repeated ones can be left out.
-            reads, task_effects.reads = (
-                task_effects.reads,
-                [*log_files.reports(task_effects, touches.current.logs)],
-            )
+            reads = task_effects.reads
+            task_effects.reads = [*log_files.reports(task_effects, touches.current.logs)]
             self.attach(index, task_effects)
             # The caller must know of every task that has both read and changed a file.
             changed_names = {change.name for change in task_effects.files}
@@ -403,7 +403,8 @@ class Reporter:
         """Put the `count` pickled results and their tasks' effects into one `wire.Done`."""
         if self._temporary is not None and (reports := self._temporary.new()):
             self._attach_temporaries(self._first_unreported, reports)
-        lo, self._first_unreported = self._first_unreported, self._first_unreported + count
+        lo = self._first_unreported
+        self._first_unreported = self._first_unreported + count
         elapsed_us = (now_ns - self._since_ns) // 1000
         self._since_ns = now_ns
         if self._effects:
@@ -415,11 +416,13 @@ class Reporter:
             self._writer.flags |= file_use.UNTOUCHED
         parts, size = self._writer.finish()
         if fingerprint:
-            parts, size = [*parts, fingerprint], size + len(fingerprint)
+            parts = [*parts, fingerprint]
+            size = size + len(fingerprint)
         path = ""
         if size > INLINE_BYTES_MAX:
             try:
-                path, parts = self._session.requests.spool(parts), []
+                path = self._session.requests.spool(parts)
+                parts = []
             except GridError as error:
                 for index in range(lo, lo + count):
                     self._make_failed(

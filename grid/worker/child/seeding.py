@@ -88,13 +88,15 @@ class Seeder:
 
     def _seed_torch(self, seed: int) -> None:
         if not self.spares_torch:
-            torch, self._torch_seed = sys.modules["torch"], seed
+            torch = sys.modules["torch"]
+            self._torch_seed = seed
             # `manual_seed` also covers GPUs, but takes a hundred times as long.
             has_devices = torch.backends.cuda.is_built() or torch.backends.mps.is_built()
             (torch if has_devices else torch.default_generator).manual_seed(seed)
 
     def _imported(self, module: ModuleType) -> None:
-        name, seed = module.__name__, getattr(module, "seed", None)
+        name = module.__name__
+        seed = getattr(module, "seed", None)
         if name == "torch":
             seed = self._seed_torch if hasattr(module, "default_generator") else None
         # A user's own module named `random` may have no `seed` function.

@@ -51,7 +51,8 @@ def dump() -> None:
     """Write the stacks of all threads, beginning with the main thread. This never raises."""
     # Memory may be short, or the user's code may have closed the file. The task must go on anyway.
     with contextlib.suppress(Exception):
-        frames, main = sys._current_frames(), threading.main_thread().ident
+        frames = sys._current_frames()
+        main = threading.main_thread().ident
         # Start at the caller. A frame that refers to itself would keep the user's frames alive.
         frames[threading.get_ident()] = sys._getframe(1)
         names = {each.ident: each.name for each in threading.enumerate()} | {main: "MainThread"}

@@ -81,7 +81,8 @@ class Stopwatch:
         # Earlier stages must not use up the announcements of tasks that may be killed.
         if run.timed and run.stage != self._run.stage:
             self._announce_at_ns = 0
-        self._run, self._describe = run, describe
+        self._run = run
+        self._describe = describe
         self._slow_ns = min(max(SLOW_NS, 1000 * run.slow_us), SLOW_NS_MAX)
 
     def close(self) -> None:
@@ -187,7 +188,8 @@ class Stopwatch:
                 cpu_us=max(0, cpu_us - self._task_start_cpu_us),
                 error=error or "",
             )
-        self._task, self._arguments = _NONE, None
+        self._task = _NONE
+        self._arguments = None
         self._task_start_ns, self._task_start_cpu_us = end_ns, cpu_us or self._read_cpu_us
 
     def _send_description(

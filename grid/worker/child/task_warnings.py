@@ -49,7 +49,9 @@ class TaskWarnings:
 
     def take(self) -> list[bytes]:
         """Remove the warnings, and return their pickles for the task's result."""
-        kept, self._kept, self._bytes = self._kept, [], 0
+        kept = self._kept
+        self._kept = []
+        self._bytes = 0
         if kept:
             # Entering the block makes Python forget which warnings it has shown. Only the caller
             # knows whether the next task's warning is a repetition.
@@ -59,14 +61,17 @@ class TaskWarnings:
 
     def print_all(self) -> None:
         """Remove and print the warnings. An actor's answers have no place for them."""
-        kept, self._kept, self._bytes = self._kept, [], 0
+        kept = self._kept
+        self._kept = []
+        self._bytes = 0
         for warning, _ in kept:
             print_warning(warning)
 
 
 def _dump(warning: warnings.WarningMessage) -> bytes:
     """Pickle (exception, text, file, line, whether Python shows this warning only once)."""
-    message, text = warning.message, str(warning.message)
+    message = warning.message
+    text = str(warning.message)
     if not isinstance(message, Warning):
         message = warning.category(message)
     # Python has entered the warning into a module's registry, unless its filter says "always".

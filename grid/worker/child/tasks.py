@@ -137,7 +137,8 @@ class TaskLoop:
 
     def claim(self, bundle: int) -> bool:
         """Show the peer that a bundle begins here. Return False if it has been recalled."""
-        previous_bundle, self._cell[2] = self._cell[2], bundle
+        previous_bundle = self._cell[2]
+        self._cell[2] = bundle
         if bundle <= self._recall[1] and bundle != self._recall[0]:
             self._cell[2] = previous_bundle
             return False
@@ -238,9 +239,16 @@ class TaskLoop:
 
     def _run_all(self, run: wire.Run, call: Callable[[Any], Any], items: Sequence[Any]) -> None:
         """Run the bundle's tasks in groups, and do the periodic work between the groups."""
-        cell, seeder, reporter, stopwatch = self._cell, self._seeder, self.reporter, self.stopwatch
-        cleanup_reasons, recall, bundle = self._cleanup_reasons, self._recall, run.bundle
-        scalars, scalar_types, arguments = reporter.scalars, reporter.scalar_types, iter(items)
+        cell = self._cell
+        seeder = self._seeder
+        reporter = self.reporter
+        stopwatch = self.stopwatch
+        cleanup_reasons = self._cleanup_reasons
+        recall = self._recall
+        bundle = run.bundle
+        scalars = reporter.scalars
+        scalar_types = reporter.scalar_types
+        arguments = iter(items)
         one_at_a_time = run.timed
         group_size = 1
         while not self._must_exit and (group := reporter.next_tasks(group_size)):

@@ -97,7 +97,8 @@ class Worker:
         if folder.current is not None:
             folder.current.fetch_first()
         # `reading.pump(condition, deadline)` handles incoming messages until the condition holds.
-        reading, order = self._session.reading, self._order
+        reading = self._session.reading
+        order = self._order
         while True:
             if self._bundles:
                 # Read pending messages first, because one of them may revoke the next bundle.
@@ -118,10 +119,12 @@ class Worker:
             self._channel.send(wire.Returned(number))
             return
         loader = self._tasks.loader
-        loader.forked, self._running = False, number
+        loader.forked = False
+        self._running = number
         self._expected_s = queued[0].expected_us / 1e6
         self._tasks.run(*queued)
-        self._running, self._expected_s = None, 0.0
+        self._running = None
+        self._expected_s = 0.0
         if queued[0].shared:
             self._channel.send(wire.Unmapped(number, loader.unmap()))
 
@@ -147,9 +150,12 @@ class Worker:
         delay.
         """
         signals.refuse()
-        slot, reporter, reading = self._session.slot, self._tasks.reporter, self._session.reading
+        slot = self._session.slot
+        reporter = self._tasks.reporter
+        reading = self._session.reading
         assert slot is not None, "a worker's session has no slot"
-        checked_s, tick_s = time.monotonic(), TICK_S
+        checked_s = time.monotonic()
+        tick_s = TICK_S
         with contextlib.suppress(ChannelClosed):
             while True:
                 previous_bundle = self._running

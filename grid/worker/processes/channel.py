@@ -90,7 +90,8 @@ class ChildChannel:
         The send buffer has no limit, so the caller must limit how much it sends.
         """
         body = b"".join(bodies)
-        frame, sent = frames.encode(message, len(body)) + body, 0
+        frame = frames.encode(message, len(body)) + body
+        sent = 0
         if type(message) is wire.Run:
             self._stages[message.bundle] = message.stage
         if self.exited.is_set() or self._socket.fileno() < 0:

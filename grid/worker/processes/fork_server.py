@@ -131,7 +131,9 @@ class ForkServer:
         # Each worker may cause an order at the same moment. The default buffer holds 278 orders.
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, CHANNEL_BUFFER_BYTES)
         stderr = anonymous_file("stderr")
-        argv, fds, sandbox_info = command(environment, theirs.fileno()), tuple[int, ...](), None
+        argv = command(environment, theirs.fileno())
+        fds = tuple[int, ...]()
+        sandbox_info = None
         starting = contextlib.ExitStack()
         try:
             if sandbox_spec is not None:
@@ -212,7 +214,8 @@ class ForkServer:
         """
         self._last += 1
         number = self._last
-        forked, answer = trio.Event(), list[orders.Forked]()
+        forked = trio.Event()
+        answer = list[orders.Forked]()
         self._forks[number] = forked, answer
         self._on_exit[number] = on_exit
         try:

@@ -130,7 +130,8 @@ class Installer:
         pins = requirements(lock_text, local_files=self.sandbox is None)
         if not pins:
             return
-        python, plan = os.readlink(venv / "bin/python"), InstallPlan(pins)
+        python = os.readlink(venv / "bin/python")
+        plan = InstallPlan(pins)
         if wheels:
             target = await Target.of(python, venv.parent)
             target = target.for_version(self.prefix.version) if self.prefix else target
@@ -221,7 +222,8 @@ class Installer:
         self, sandbox: Sandbox, pins: list[Pin], venv: Path, settings: uv_settings.Settings
     ) -> list[Pin]:
         """Install the requirements that have wheels, and return the others, which must be built."""
-        work, env = venv.parent, settings.variables
+        work = venv.parent
+        env = settings.variables
         to_build = [pin for pin in pins if not pin.version]
         cache = work / (await tools.run([tools.uv_program(), "cache", "dir"], work, env)).strip()
         await trio.Path(cache).mkdir(parents=True, exist_ok=True)

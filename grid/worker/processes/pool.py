@@ -201,7 +201,8 @@ class WorkerPool:
         # A container or a batch system may allow less than the machine has.
         total_bytes = min(resources.machine_bytes()[0], capacity.memory_bytes())
         killed_at_s = -RELIEF_S
-        room_bytes, used_bytes = 0, 0
+        room_bytes = 0
+        used_bytes = 0
         while True:
             # The less room is left below the limits, the sooner the next measurement comes.
             await next_poll(room_bytes)
@@ -213,8 +214,10 @@ class WorkerPool:
             for child in children:
                 if child.exceeds():
                     child.kill("memory")
-            now, children = trio.current_time(), self.children()
-            previous_bytes, used_bytes = used_bytes, sum(child.charged_bytes for child in children)
+            now = trio.current_time()
+            children = self.children()
+            previous_bytes = used_bytes
+            used_bytes = sum(child.charged_bytes for child in children)
             available_bytes = min(resources.machine_bytes()[1], total_bytes - used_bytes)
             room_bytes = min(available_bytes, self.offer_bytes - used_bytes)
             # The job's trace needs many samples of memory that grows.
@@ -525,7 +528,8 @@ class JobProcesses:
             if self._closing.is_set():
                 raise WorkerStartError("the job's processes are closed")
             child.root = setup.code
-            child.machine, child.share_bytes = setup.name, memory_bytes_max
+            child.machine = setup.name
+            child.share_bytes = memory_bytes_max
             child.on_fork(pid, functools.partial(server.kill, number))
             self._children_to_close = [
                 other for other in self._children_to_close if not other.closed

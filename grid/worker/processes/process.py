@@ -84,7 +84,8 @@ class Child(ChildChannel):
     def measure(self) -> None:
         """Update `used_bytes`. A process that is being killed keeps its size, for the user."""
         if not self.why:
-            before, self.used_bytes = self.used_bytes, self.rss_bytes()
+            before = self.used_bytes
+            self.used_bytes = self.rss_bytes()
             if self.used_bytes < before:
                 self.overcount_bytes = 0
 

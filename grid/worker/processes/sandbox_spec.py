@@ -104,7 +104,8 @@ class SandboxSpec:
             ]
         elif environment.is_conda:
             # conda's folder is untrusted, including its Python, so no link in it is followed.
-            programs, imported = [], [environment.prefix]
+            programs = []
+            imported = [environment.prefix]
         else:
             # This environment may contain untrusted packages, which may have added symbolic links
             # to private files. The only link that is safe to follow is the one to the interpreter.

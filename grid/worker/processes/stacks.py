@@ -55,7 +55,8 @@ class StackFile:
     def __init__(self, setup: wire.Setup, code: str) -> None:
         """`setup` is the process's own, and `code` is the folder of the job's original files."""
         self.fd = anonymous_file("stack", fixed_size=FILE_BYTES)
-        self._setup, self._code = setup, code
+        self._setup = setup
+        self._code = code
         self._last = ""
         """The text that the file had when it was closed."""
 
@@ -98,7 +99,9 @@ class StackFile:
 
     def _for_display(self, frame: Frame, sources: dict[str, list[bytes]]) -> Frame:
         """Return a frame with a short file name, and with its source if the file is the job's."""
-        file, source, setup = os.path.normpath(frame.file), "", self._setup
+        file = os.path.normpath(frame.file)
+        source = ""
+        setup = self._setup
         # With `python job.py`, the process uses the files in the script's folder, and not a copy.
         root = setup.code or os.path.dirname(setup.script)
         if root and file.startswith(root + os.sep):

@@ -132,7 +132,8 @@ async def run(
                 with contextlib.suppress(ProcessLookupError, PermissionError):
                     os.killpg(process.pid, signal.SIGKILL)
                 process.wait()
-        stdout, stderr = _tail(out.fileno(), kept_bytes), _tail(err.fileno(), kept_bytes)
+        stdout = _tail(out.fileno(), kept_bytes)
+        stderr = _tail(err.fileno(), kept_bytes)
     if exceeded or process.returncode:
         raise EnvironmentFailed(
             CANT_BUILD + (str(exceeded[0]) if exceeded else extract_error(stderr or stdout))

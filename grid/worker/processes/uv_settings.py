@@ -65,7 +65,8 @@ async def for_installs(cache_dir: Path) -> AsyncIterator[Settings]:
     EnvironmentFailed if uv rejects the settings, and OSError if the disk fails.
     """
     with tempfile.TemporaryDirectory(".tmp", dir=cache_dir) as name:
-        folder, env = Path(name), tools.install_variables()
+        folder = Path(name)
+        env = tools.install_variables()
         env["TMPDIR"] = name
         # uv understands a later version of TOML than Python does. If we can't read a file, uv gets
         # the originals, and reports any real mistake in them.

@@ -326,9 +326,11 @@ class Watch:
         """Check the processes whenever the machine has started one, and rarely otherwise."""
         # Give the sandbox a chance to start first.
         await trio.lowlevel.checkpoint()
-        newest, due_s = None, -math.inf
+        newest = None
+        due_s = -math.inf
         while True:
-            previous_newest, newest = newest, resources.newest_process()
+            previous_newest = newest
+            newest = resources.newest_process()
             disk_room = self._free[0] - self._disk_free_min
             # The check also covers cores and a full disk, which can change without a new process.
             is_quiet = (
@@ -345,11 +347,15 @@ class Watch:
         """
         # `used_bound` is an upper estimate of the job's memory. `relieved_s` is the time at which a
         # process began to release memory for a job over its limit, or else infinity.
-        relieved_s, due_s, used_bound, available = math.inf, -math.inf, 0, 0
+        relieved_s = math.inf
+        due_s = -math.inf
+        used_bound = 0
+        available = 0
         measured_threads = self._threads
         while True:
             await next_poll(min(available, self._memory_max - used_bound))
-            previous_available, (total, available) = available, resources.machine_bytes()
+            previous_available = available
+            (total, available) = resources.machine_bytes()
             is_machine_low = available < AVAILABLE_SHARE_LOW * total
             # The job's memory can have grown by at most the drop in the machine's available memory.
             used_bound += max(0, previous_available - available)
@@ -360,7 +366,8 @@ class Watch:
             )
             if is_safe and trio.current_time() < due_s:
                 continue
-            measured_threads, children = self._threads, set(self._watched.children)
+            measured_threads = self._threads
+            children = set(self._watched.children)
             used, pause_s = await self._in_thread(
                 self._memory, 0 if is_machine_low else self._memory_max
             )
@@ -479,10 +486,8 @@ class Watch:
 
     def _check_cores(self, threads: usage.Threads) -> None:
         """Lower the priority of a job with too many busy threads, and enforce `--cores`."""
-        all_threads, cores = (
-            [thread for thread_ids in threads.values() for thread in thread_ids],
-            capacity.allowed_cores(),
-        )
+        all_threads = [thread for thread_ids in threads.values() for thread in thread_ids]
+        cores = capacity.allowed_cores()
         running_max = RUNNING_PER_CORE_MAX * len(cores)
         # The whole machine's count is much cheaper to read than the state of each thread.
         running_bound = min(len(all_threads), usage.running_on_machine())
@@ -517,10 +522,12 @@ class Watch:
         `used_bound` is the size at the last walk, plus each drop in the disk's free space since.
         The folder is walked when that estimate exceeds the limit, or when the next walk is due.
         """
-        used_bound, due_s = 0, trio.current_time() + POLL_S_MAX
+        used_bound = 0
+        due_s = trio.current_time() + POLL_S_MAX
         while True:
             await next_poll(self._disk_max - used_bound)
-            previous_free, self._free = self._free, usage.free_bytes(self._folder)
+            previous_free = self._free
+            self._free = usage.free_bytes(self._folder)
             used_bound += sum(
                 max(0, old - new) for old, new in zip(previous_free, self._free, strict=True)
             )
@@ -569,7 +576,9 @@ class Watch:
         explain. This one check limits every table that a job can fill in the peer. Those tables
         hold, for example, the job's functions, its arguments and its unread replies.
         """
-        charged_bytes, explainable_bytes, peer_bytes = 0, 0, resources.own_bytes(os.getpid())
+        charged_bytes = 0
+        explainable_bytes = 0
+        peer_bytes = resources.own_bytes(os.getpid())
         while charged_bytes <= (allowed := PEER_BYTES + self._memory_max // 2):
             received_before = {child: child.received_bytes for child in self._watched.children}
             await next_poll(allowed - charged_bytes)
@@ -578,10 +587,8 @@ class Watch:
                 child.received_bytes - count for child, count in received_before.items()
             )
             growth = resources.own_bytes(os.getpid()) - peer_bytes
-            peer_bytes, explainable_bytes = (
-                peer_bytes + growth,
-                explainable_bytes // 2 + GROWTH_PER_BYTE_MAX * sent_bytes,
-            )
+            peer_bytes = peer_bytes + growth
+            explainable_bytes = explainable_bytes // 2 + GROWTH_PER_BYTE_MAX * sent_bytes
             charged_bytes = max(0, charged_bytes + min(growth, explainable_bytes))
         raise self._error(
             f"sent calls and requests that took more than {format_limit(allowed)} of memory",

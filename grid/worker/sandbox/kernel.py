@@ -113,10 +113,8 @@ class Cgroup:
 
     def acknowledge_oom(self) -> bool:
         """Mark all out-of-memory events as handled, and return True if any of them was new."""
-        before, self._acknowledged = (
-            self._acknowledged,
-            total(self.folder / "memory.events", b"oom"),
-        )
+        before = self._acknowledged
+        self._acknowledged = total(self.folder / "memory.events", b"oom")
         return self._acknowledged > before
 
     def remove(self) -> bool:

@@ -154,7 +154,8 @@ class MountGuard:
 
     def _copy_new_mounts(self) -> None:
         """Copy the machine's new mounts into the sandbox, and drop the copies of removed ones."""
-        outside, inside = read_table(self._outside_table), read_table(self._inside_table)
+        outside = read_table(self._outside_table)
+        inside = read_table(self._inside_table)
         checked(libc.setns(self._inside_ns, CLONE_NEWNS))
         for path in sorted(self._copies - outside.keys(), reverse=True):
             # A copy keeps its disk in use. The call fails if the job is using it too.

@@ -80,7 +80,8 @@ class MountPlan(NamedTuple):
 def resolve(path: str, kind: Kind, source: str = "") -> list[Mount]:
     """Return a mount for each symbolic link in an absolute path, and then for the resolved path."""
     links: list[Mount] = []
-    real, parts = "/", path.split("/")
+    real = "/"
+    parts = path.split("/")
     while parts and len(links) < LINKS_MAX:
         step = os.path.normpath(os.path.join(real, parts.pop(0)))
         try:
@@ -89,7 +90,8 @@ def resolve(path: str, kind: Kind, source: str = "") -> list[Mount]:
             real = step
             continue
         links.append(Mount(step, Kind.LINK, target))
-        real, parts = "/" if target.startswith("/") else real, target.split("/") + parts
+        real = "/" if target.startswith("/") else real
+        parts = target.split("/") + parts
     return [*links, Mount(real, kind, source)]
 
 
@@ -112,7 +114,8 @@ def plan_mounts(mounts: Iterable[Mount], unanswered: Sequence[str] = ()) -> Moun
     for mount in sorted(mounts):
         if mount.path in planned:
             continue
-        parents, ancestor = list[str](), os.path.dirname(mount.path)
+        parents = list[str]()
+        ancestor = os.path.dirname(mount.path)
         while ancestor not in planned:
             parents.insert(0, ancestor)
             ancestor = os.path.dirname(ancestor)

@@ -89,7 +89,8 @@ def _first_working(programs: tuple[str, ...]) -> Probe:
 
 def _try(bwrap: str) -> str:
     """Run Python in a sandbox. Return "" on success, and otherwise the reason for the failure."""
-    python, env = os.path.realpath(sys.executable), loader.variables(loader.library_path())
+    python = os.path.realpath(sys.executable)
+    env = loader.variables(loader.library_path())
     try:
         with (
             tempfile.TemporaryDirectory(prefix="grid-") as folder,

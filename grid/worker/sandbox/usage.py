@@ -171,10 +171,8 @@ class Memory:
             self._others_shared = shared - file_bytes
         if not handles.overdue:
             self._others_kernel = kernel - buffers
-        file_bytes, buffers = (
-            max(file_bytes, shared - self._others_shared),
-            max(buffers, kernel - self._others_kernel),
-        )
+        file_bytes = max(file_bytes, shared - self._others_shared)
+        buffers = max(buffers, kernel - self._others_kernel)
         process_bytes, mapped = proportional_bytes(threads)
         return Used(process_bytes + max(mapped, file_bytes) + buffers, handles.exact)
 

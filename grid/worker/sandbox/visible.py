@@ -209,7 +209,8 @@ def hosts() -> dict[str, str]:
     A job without network access needs this entry, because it can't ask a name server. Return {} if
     the machine's real /etc/hosts already lists the name.
     """
-    name, text = os.uname().nodename, ""
+    name = os.uname().nodename
+    text = ""
     with contextlib.suppress(OSError), open("/etc/hosts", "rb") as file:
         text = os.fsdecode(file.read())
     return (
@@ -222,7 +223,8 @@ def accounts() -> dict[str, str]:
 
     The real files are not enough, because they don't list users who are managed through LDAP.
     """
-    uid, gid = os.geteuid(), os.getegid()
+    uid = os.geteuid()
+    gid = os.getegid()
     user = group = "grid"
     with contextlib.suppress(KeyError):
         user = pwd.getpwuid(uid).pw_name

@@ -31,10 +31,12 @@ class Meter:
             if (held.cpus or held.gpus) and (len(self._used) < JOBS_MAX or party in self._used):
                 core_s, gpu_s = self._used.get(party, (0.0, 0.0))
                 self._used[party] = core_s + held.cpus * elapsed_s, gpu_s + held.gpus * elapsed_s
-        self._read_s, self._in_use = now_s, in_use
+        self._read_s = now_s
+        self._in_use = in_use
 
     def take(self, now_s: float) -> dict[Party, tuple[float, float]]:
         """Return each job's core-seconds and GPU-seconds up to `now_s`, and start again at zero."""
         self.read(now_s, self._in_use)
-        used, self._used = self._used, {}
+        used = self._used
+        self._used = {}
         return used

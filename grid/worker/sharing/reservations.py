@@ -144,9 +144,11 @@ class Reservations:
         if demand.needs.gpus:
             reservation.lease = self._gpus.take(demand.party, demand.needs.gpus, now_s)
             if reservation.lease is None:
-                demand.promised, demand.awaits_exits = 1, True
+                demand.promised = 1
+                demand.awaits_exits = True
                 return
-        reservation.state, reservation.granted_s = State.GRANTED, now_s
+        reservation.state = State.GRANTED
+        reservation.granted_s = now_s
         for other in self.in_state(State.PENDING):
             if other.party.owner != demand.party.owner or other.rank < reservation.rank:
                 other.overtakes += 1

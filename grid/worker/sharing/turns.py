@@ -142,7 +142,8 @@ class Turns:
 
     def _rank(self, demand: Demand) -> tuple[float, float, int, float, float]:
         owner, job, priority = demand.party
-        owners, jobs = self._owners, self._jobs[owner, priority]
+        owners = self._owners
+        jobs = self._jobs[owner, priority]
         return (
             owners.held[owner],
             owners.service[owner],

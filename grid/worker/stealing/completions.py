@@ -210,7 +210,8 @@ class CompletionQueue:
             return
         self.last_exchange_s = trio.current_time()
         for batch_number in [sent for sent in self._sent if sent <= number]:
-            batch, lane = self._sent.pop(batch_number), self._data.lane
+            batch = self._sent.pop(batch_number)
+            lane = self._data.lane
             if batch.size >= TRACED_BYTES_MIN:
                 span = Span(UPLOAD, 0, batch.sent_us, lane.now_us(), count=1, size=batch.size)
                 span.wait_us = span.end_us - span.start_us
@@ -292,7 +293,8 @@ class CompletionQueue:
         failures: list[TaskFailure] = []
         blobs: list[bytes] = []
         # `discard` may run while a blob is being stored. The batch must then be empty.
-        inline_bytes, discards_at_start = 0, self._discard_count
+        inline_bytes = 0
+        discards_at_start = self._discard_count
         while (
             self._results
             and inline_bytes < limits.COMPLETION_BYTES_MAX
@@ -301,7 +303,8 @@ class CompletionQueue:
             stage, function, segment, lo, hi, body, elapsed_us = result = self._results.popleft()
             receipt = self._receipt(result) if self._receipts else b""
             size = payloads.size_of(body)
-            inline, blob = b"", b""
+            inline = b""
+            blob = b""
             if size <= limits.RESULT_INLINE_BYTES:
                 inline = payloads.read(body)
                 inline_bytes += size

@@ -225,7 +225,8 @@ class Granter:
         queue has nothing for that thief, it gets tasks whose arguments this machine is still
         downloading.
         """
-        runner, stages = self._runner, self._runner.store.stages
+        runner = self._runner
+        stages = self._runner.store.stages
         offer = steal.offer
         share = min(0.5, max(1 / (1 + thieves), steal.slots / max(1, runner.queue.total)))
 
@@ -437,7 +438,8 @@ def declaration_of(
     pickle.
     """
     held_stage = runner.store.stages[stage]
-    digest, body = held_stage.function.digest, held_stage.function.body
+    digest = held_stage.function.digest
+    body = held_stage.function.body
     assert body is not None, f"stage {stage} is declared without its function"
     return Declaration(
         job,

@@ -171,7 +171,8 @@ class HelpedJob:
     """The state of one workspace in which this peer helps with a job."""
 
     def __init__(self, spec: JobSpec, term: Term, key: bytes = b"") -> None:
-        self.spec, self.key = spec, key
+        self.spec = spec
+        self.key = key
         self.remote: RemoteScheduler | None = None
         self.follow(term)
         self.scope = trio.CancelScope()
@@ -269,7 +270,8 @@ class Helper:
         # A machine that is only busy for the moment must therefore make itself known.
         slots = self._services.slots
         greet = bool(entry.spec.options.verify and slots.total and not slots.draining)
-        epoch, work = entry.announcement.epoch, entry.announcement.work
+        epoch = entry.announcement.epoch
+        work = entry.announcement.work
         self._policy.job_known(job, entry.leader, epoch, work, trio.current_time(), greet)
         if job not in self._bids:
             bid = Bid(Party.of(job, entry.spec), lambda: self._would_ask(job))
@@ -379,7 +381,8 @@ class Helper:
         anything, it must call `inherit` on the returned object, and leave its `tenancy.enter`
         block.
         """
-        place, helped = tenancy.place, HelpedJob(spec, term)
+        place = tenancy.place
+        helped = HelpedJob(spec, term)
         tenancy.find = partial(self._find, place.job, helped)
         remote = helped.remote = self._new_remote(helped, place.data)
         remote.attach(place.runner)
@@ -798,7 +801,8 @@ class Helper:
         """Return when the workspace is not needed any more, or has had no leader for too long."""
         while True:
             await next_tick(limits.HEARTBEAT_S)
-            entry, is_retired = self._board.get(job), helped in self.retired
+            entry = self._board.get(job)
+            is_retired = helped in self.retired
             if is_retired:
                 remote.runner.end_workers(busy_too=False)
                 if not remote.held():

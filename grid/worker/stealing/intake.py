@@ -102,7 +102,8 @@ class GrantIntake:
 
     def follow(self, leader: PeerId, epoch: int) -> None:
         """Switch to a new epoch, whose leader may be the same peer as before."""
-        self._leader, self._epoch = leader, epoch
+        self._leader = leader
+        self._epoch = epoch
         self.leaders.append((leader, epoch))
         self.declarations.clear()
         self._inherited = {
@@ -210,7 +211,9 @@ class GrantIntake:
         This peer may already know the stage, but with a different function. The old stage is then
         dropped first.
         """
-        stage, digest, store = declaration.stage, declaration.function, self._runner.store
+        stage = declaration.stage
+        digest = declaration.function
+        store = self._runner.store
         function = store.add_function(digest, code)
         if function.body is None:
             path = await self._data.path(digest, declaration.function_size, [granter, self._leader])
@@ -223,7 +226,8 @@ class GrantIntake:
         if self.functions.get(stage, function_id) != function_id:
             store.stages.pop(stage, None)
         held_stage = store.add_stage(stage, declaration.options, function, declaration.name)
-        held_stage.options, held_stage.function = declaration.options, function
+        held_stage.options = declaration.options
+        held_stage.function = function
         # The declaration is recorded last, so that a failed download leaves the stage unknown.
         # Other peers stop sending a stage's function once this peer lists the stage as known.
         self.declarations[stage] = signed

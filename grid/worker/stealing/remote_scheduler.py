@@ -175,7 +175,8 @@ class RemoteScheduler:
         itself. Every release accepts a grant from an earlier leader. `functions` has the hash of
         each stage's function, and `stored` lists the blobs that tasks have stored here.
         """
-        self.runner.scheduler, self.intake.functions = self, functions
+        self.runner.scheduler = self
+        self.intake.functions = functions
         tasks_by_stage = self.held()
         works = tuple((stage, *part) for stage, tasks in tasks_by_stage.items() for part in tasks)
         for stage, lo, hi in works:
@@ -217,7 +218,9 @@ class RemoteScheduler:
         self.forget_answers()
         self.disconnected()
         self._interval_s = limits.HEARTBEAT_S
-        self.leader, self.branch, self.epoch = leader, branch, epoch
+        self.leader = leader
+        self.branch = branch
+        self.epoch = epoch
         self.granter.epoch = epoch
         self.intake.follow(leader, epoch)
         self.heard_s = trio.current_time()
@@ -364,7 +367,8 @@ class RemoteScheduler:
 
     def result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
         """Queue the results of the tasks [lo, hi) for sending to the leader."""
-        function, segment = self.intake.functions[stage], self._segment(stage, lo)
+        function = self.intake.functions[stage]
+        segment = self._segment(stage, lo)
         # A retired workspace may lack the segment, if this peer freed it while it was the leader.
         # The new leader couldn't tell which arguments the result is for, so it is not sent.
         if segment or not self.runner.is_retired:
@@ -528,7 +532,8 @@ class RemoteScheduler:
         """Free the stages and blobs that the script's checkpoint has made obsolete. A checkpoint is
         a saved state from which the script can resume.
         """
-        store, granted = self.runner.store, {work.stage for work in self.granter.held()}
+        store = self.runner.store
+        granted = {work.stage for work in self.granter.held()}
         if self.intake.accepting:
             # A grant that is being accepted may need this data. The next checkpoint will free it.
             return
@@ -615,10 +620,8 @@ class RemoteScheduler:
         claimed_ranges = tuple(
             (stage, tuple(ranges)) for stage, ranges in self._with_siblings(own_tasks).items()
         )
-        new_blobs, self._data.fetched = (
-            self._data.fetched[: limits.HAVE_MAX],
-            self._data.fetched[limits.HAVE_MAX :],
-        )
+        new_blobs = self._data.fetched[: limits.HAVE_MAX]
+        self._data.fetched = self._data.fetched[limits.HAVE_MAX :]
         runner = self.runner
         load = runner.width, runner.slots.busy
         self._post(
@@ -642,7 +645,8 @@ class RemoteScheduler:
         """
         if self._prints or self._print_dropped:
             self._post(Printed(self.job, tuple(self._prints), self._print_dropped))
-        self._prints, self._print_dropped = [], 0
+        self._prints = []
+        self._print_dropped = 0
 
     async def settled(self) -> None:
         """Wait until the leader has acknowledged every result from this peer."""
@@ -709,9 +713,11 @@ class RemoteScheduler:
 
     def _release(self, held: StageTasks, ranges: list[TaskRange]) -> None:
         """Free the segments in `ranges` that none of the `held` tasks uses."""
-        store, nothing = self.runner.store, RangeSet()
+        store = self.runner.store
+        nothing = RangeSet()
         for index, lo, hi in ranges:
-            held_tasks, stage = held.get(index, nothing), store.stages.get(index)
+            held_tasks = held.get(index, nothing)
+            stage = store.stages.get(index)
             for segment in stage.segments.overlapping(lo, hi) if stage is not None else ():
                 if not held_tasks.touches(segment.first, segment.end):
                     store.forget(index, segment.first, segment.end)

@@ -116,7 +116,8 @@ def log_paths(call: plan.Call, position: int) -> list[str]:
     """Return the absolute paths of the files that get a command's stdout and stderr."""
     if not call.slurm:
         return []
-    batch, variables = Batch(*call.slurm), _variables(call, position)
+    batch = Batch(*call.slurm)
+    variables = _variables(call, position)
     return [os.path.abspath(_path(batch, each, variables)) for each in (batch.output, batch.error)]
 
 
@@ -125,7 +126,8 @@ def report_loss(call: plan.Call, position: int, why: str) -> None:
     if call.slurm:
         # Other commands may have written to the same file.
         batch = Batch(*call.slurm)._replace(appends=True)
-        pattern, variables = batch.error or batch.output, _variables(call, position)
+        pattern = batch.error or batch.output
+        variables = _variables(call, position)
         hint = f"grid logs {current().setup.job[:8]} --task 0:{position}"
         with contextlib.suppress(OSError), _open(batch, pattern, variables) as file:
             file.write(os.fsencode(f"grid: {why}. For what it had printed, type: {hint}\n"))

@@ -176,7 +176,8 @@ class Arrivals:
         pieces = self._pieces.setdefault(change.name, [])
         index = bisect(pieces, key, key=lambda piece: piece.key)
         later_pieces = pieces[index:]
-        kind, length = change.kind, 0
+        kind = change.kind
+        length = 0
         # A stored change's `data` is (blob, size). The kinds up to `EDIT` are those with contents.
         if change.is_stored:
             length = change.data[1] - change.header_bytes
@@ -242,7 +243,8 @@ class Arrivals:
         - If the file begins differently, a mere first line is kept as data. A separately written
           header turns the change into an `UNSURE` overwrite, so that both versions are kept.
         """
-        size, data = change.header_bytes, memoryview(change.data)
+        size = change.header_bytes
+        data = memoryview(change.data)
         is_assumed = change.basis is Basis.ASSUMED_FIRST_LINE
         header = bytes(data[:size]) or kinds.first_line(data)
         if not os.path.isfile(path) or not os.path.getsize(path):

@@ -158,7 +158,8 @@ def compared(change: FileChange, path: str, is_sure: bool) -> FileChange:
     """
     if not os.path.isfile(path):
         return change
-    old_data, data = memoryview(changes.read(path)), memoryview(change.data)
+    old_data = memoryview(changes.read(path))
+    data = memoryview(change.data)
     # A program that keeps the old contents must have opened the file while it had the old size.
     is_appended = bool(opens.opened.get(path, (0, 0))[0] & os.O_APPEND)
     is_appended |= opens.seen.get((open_log.APPENDED, path)) == old_data.nbytes

@@ -73,7 +73,8 @@ def watch_script() -> None:
     """Start to remember the files and folders that `tempfile` creates in this process."""
 
     def note(event: observer.Event) -> None:
-        call, path = event.call, event.path
+        call = event.call
+        path = event.path
         is_temporary = call.frame is not None and call.frame.f_globals.get("__name__") == "tempfile"
         if is_temporary and call.error is None and path:
             if len(_own) >= NAMES_MAX:
@@ -171,7 +172,8 @@ class Entries:
             path, initial_hash = opened.popitem()
             folder, name = os.path.split(path)
             with contextlib.suppress(OSError):
-                status, data = lstat(path), _read(path)
+                status = lstat(path)
+                data = _read(path)
                 report = f"{_hash(name)} {_identity(status)}"
                 if len(data) > BYTES_MAX or status.st_ino in open_inodes(os.path.realpath(folder)):
                     copies.append(Temporary(report))
@@ -193,7 +195,8 @@ class Entries:
             self._version, names = version, listdir(self._folder)
         except OSError:
             return []
-        previous_names, self._known = self._known, {*names}
+        previous_names = self._known
+        self._known = {*names}
         reports = []
         for name in sorted(self._known - previous_names):
             with contextlib.suppress(OSError):

@@ -84,7 +84,9 @@ def register(
     """
     from grid.data.sql.language.checker import Checker
 
-    numbered_paths, first_file, size = enumerate(paths), 0, 0
+    numbered_paths = enumerate(paths)
+    first_file = 0
+    size = 0
     queries = queries_of(query, tables)
     summed_columns = {name for each in queries for name in text.summed(each)}
     read_columns = _read_columns(queries)
@@ -343,7 +345,8 @@ def _scan(
         return functions.nullif(folder(name), null).cast(kind)
 
     null, patterns = literal(pa.scalar(NULL_PARTITION)), _null_patterns(table)
-    names, scans = dict.fromkeys([*schema.names, *keys]), []
+    names = dict.fromkeys([*schema.names, *keys])
+    scans = []
     for nulls in sorted(patterns) or [()]:
         scan = frame
         for name in keys if patterns - {nulls} else ():
@@ -387,10 +390,8 @@ def _needed(
     rows = text.rows(queries[0]) if len(queries) == 1 else None
     orders = {}
     for name in dict.fromkeys(name for name, _ in used):
-        table_layout, unfit_columns = (
-            layouts[name],
-            [column for table, column in used if table == name],
-        )
+        table_layout = layouts[name]
+        unfit_columns = [column for table, column in used if table == name]
         if not tables[name].is_rewritable:
             return SqlError(
                 f"the files of {name} spell the column {unfit_columns[0]} differently, or give it "

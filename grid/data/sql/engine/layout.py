@@ -81,7 +81,8 @@ def of_table(
                 columns[name].append(_Variant(each.name, each.type, files))
 
     # Choose one type for each column.
-    layout, fields = TableLayout(None), []
+    layout = TableLayout(None)
+    fields = []
     for name, variants in columns.items():
         if is_declared:
             kind = types.queried(table.schema.field(name).type)
@@ -155,7 +156,8 @@ def _widest(variants: list[_Variant]) -> tuple[Any, list[_Variant]]:
     """Return a type that holds all `variants`, or None, and two that differ, if any do."""
     typed = [each for each in variants if not pa.types.is_null(each.kind)]
     kinds = [types.queried(each.kind) for each in typed]
-    kind, pair = kinds[0] if kinds else pa.null(), list[_Variant]()
+    kind = kinds[0] if kinds else pa.null()
+    pair = list[_Variant]()
     for index, variant_kind in enumerate(kinds):
         if variant_kind != kinds[0]:
             other_index = next(

@@ -140,7 +140,8 @@ def _needed(footer: Any, size: int, span: tuple[int, int], scan: str) -> Iterato
 
     # A lone scan with a limit and no filter stops reading when it has enough rows.
     limit = None if "predicate=" in scan else re.fullmatch(r".*\], limit=(\d+), .*\s*", scan)
-    data_end, rows_left = 0, int(limit[1]) if limit else footer.num_rows
+    data_end = 0
+    rows_left = int(limit[1]) if limit else footer.num_rows
     for group in row_groups(footer):
         chunks = list(map(group.column, range(group.num_columns)))
         starts = [chunk.dictionary_page_offset or chunk.data_page_offset for chunk in chunks]

@@ -233,7 +233,8 @@ def _syntax_error(engine_text: str, line: str | None, column: str | None, text: 
     message = _tidied(message.replace("found:", "found"))
     # DataFusion may have stumbled over valid syntax that it lacks, before the real mistake.
     if (mistake_start := parsing.first_mistake(text)) > start + len(text[start:].partition(" ")[0]):
-        start, message = mistake_start, "this was not expected"
+        start = mistake_start
+        message = "this was not expected"
     end = start + len(re.split(r"\W", text[start:], maxsplit=1)[0])
     return errors.at(f"syntax error: {message}", text, start, end)
 

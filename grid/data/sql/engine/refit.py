@@ -109,7 +109,8 @@ def rewrite_file(file: grid.File, path: str, span: tuple[int, int], order: Order
     with local.scratch() as folder:
         with file.open("rb") as data:
             stored_schema = types.stored_schema(pq.read_metadata(data))
-        file_columns, table_columns = stored_schema.names, order.schema.names
+        file_columns = stored_schema.names
+        table_columns = order.schema.names
         matches = {name: types.match(name, file_columns, table_columns) for name in file_columns}
         names = {name: target for name, target in matches.items() if target in order.columns}
         schema = pa.schema((name, order.schema.field(name).type) for name in names.values())

@@ -47,7 +47,8 @@ def prepare_worker() -> None:
 
     Do nothing in the script's own process. Variables that the user has set are left alone.
     """
-    session, limit = current(), limit_bytes()
+    session = current()
+    limit = limit_bytes()
     if not session.worker:
         return
     if limit and resource.getrlimit(resource.RLIMIT_DATA)[1] == resource.RLIM_INFINITY:

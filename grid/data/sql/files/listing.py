@@ -108,7 +108,8 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
     """
     # With its escaped characters masked, the pattern splits at its first real wildcard.
     root, rest = split_pattern(re.sub(r"\[[*?[]\]", "_", pattern))
-    depth, wildcard_parts = len(_parts(root, script_folder())), _parts(rest, "")
+    depth = len(_parts(root, script_folder()))
+    wildcard_parts = _parts(rest, "")
     fixed_parts = typed.rstrip("/").split("/")
     fixed_parts = fixed_parts[: max(0, len(fixed_parts) - len(wildcard_parts))]
     # In `sales/year=2024/*.parquet`, the table's own folder is `sales`.
@@ -145,7 +146,8 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
         for candidate, tail in zip(candidates, tails, strict=True)
         if not _is_hidden(tail) and not _is_note(candidate.file)
     }
-    data, skipped = [], []
+    data = []
+    skipped = []
     for candidate, tail in zip(candidates, tails, strict=True):
         file = candidate.file
         # Excel keeps such a lock file beside a workbook that is open.

@@ -55,7 +55,8 @@ def declared_types(footer: Any) -> dict[str, Any]:
     kinds = {each.name.lower(): types.queried(each.type) for each in types.stored_schema(footer)}
     with contextlib.suppress(KeyError, TypeError, ValueError):
         for column in json.loads(footer.metadata[b"pandas"])["columns"]:
-            name, pandas_type = str(column["name"]).lower(), str(column["pandas_type"])
+            name = str(column["name"]).lower()
+            pandas_type = str(column["pandas_type"])
             # Only a category that is text can have the leading zero that `as_declared` looks for.
             if pandas_type in ("unicode", "object", "categorical"):
                 kinds.setdefault(name, pa.string())

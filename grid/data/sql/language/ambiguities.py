@@ -178,7 +178,8 @@ def _bit_operator(node: exp.Expr, context: Context) -> None:
 
 @rule(exp.Cast, exp.TryCast)
 def _cast(node: exp.Expr, context: Context) -> None:
-    value, kind = node.this, node.args["to"]
+    value = node.this
+    kind = node.args["to"]
     if kind.is_type(*exp.DataType.INTEGER_TYPES) and _has_fraction(node):
         context.doubt(TRUNCATION)
     elif kind.is_type(*exp.DataType.INTEGER_TYPES) and _may_be_decimal_text(node):

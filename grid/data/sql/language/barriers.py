@@ -83,7 +83,8 @@ def _range_of_days(node: exp.Expr, context: Context) -> Replacement:
     if not in_filter or not are_days or not unit_of(time) or any(map(is_far_date, days)):
         return None
     # The bounds are in UTC, which is less than a day away from any zone.
-    unit, zone = unit_of(time), zone_of(time)
+    unit = unit_of(time)
+    zone = zone_of(time)
     margin = int(zone not in UTC_NAMES)
     bounds = []
     if not isinstance(node, exp.LT | exp.LTE):
@@ -111,7 +112,8 @@ def _exclusive_or(node: exp.Expr, context: Context) -> None:
 @rule(*_MIRRORED)
 def _constant_on_the_left(node: exp.Expr, context: Context) -> Replacement:
     """Turn `'a' < s` around. DataFusion may merge it with other conditions as `s < 'a'` (24763)."""
-    left, right = node.this, node.expression
+    left = node.this
+    right = node.expression
     if is_constant(left) and not is_constant(right) and not right.find(exp.Query, exp.Any, exp.All):
         return _MIRRORED[type(node)](this=operand(right), expression=operand(left))
     return None
@@ -150,7 +152,8 @@ def _skipped_nulls(node: exp.Expr, context: Context) -> None:
     `lag` back into `lead`, so each direction of a key gets its own barrier.
     """
     shift_call = bare_call(node)
-    name, order = shift_call.name.lower(), node.args.get("order")
+    name = shift_call.name.lower()
+    order = node.args.get("order")
     if (
         name not in ("lead", "lag")
         or not node.find(exp.IgnoreNulls)
@@ -210,7 +213,8 @@ def _hide_order(query: exp.Expr) -> None:
     is_by_name = any(each.args.get("by_name") for each in query.find_all(exp.Union))
     if not first_select or is_by_name or not all(item.alias for item in first_select.expressions):
         return
-    outer, names = exp.Select(), []
+    outer = exp.Select()
+    names = []
     for index, item in enumerate(first_select.expressions):
         names.append(identifier(f"_item{index}"))
         column: exp.Expr = exp.column(names[-1])

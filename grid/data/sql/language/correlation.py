@@ -78,7 +78,8 @@ def _look_up(node: exp.Expr, query: exp.Expr) -> Replacement:
         return None
     assert isinstance(query, exp.Select)
     (item,) = query.expressions
-    value, order = item.unalias(), query.args.pop("order", None)
+    value = item.unalias()
+    order = query.args.pop("order", None)
     query.set("limit", None)
     argument = value.copy()
     if order and has_limit_one:

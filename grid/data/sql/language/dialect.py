@@ -123,7 +123,8 @@ class Writer(Generator):
 
     def interval_sql(self, expression: exp.Interval) -> str:
         # DataFusion knows more spellings of units within the string than after it.
-        amount, unit = expression.this, expression.unit
+        amount = expression.this
+        unit = expression.unit
         if isinstance(amount, exp.Literal) and isinstance(unit, exp.Var):
             return f"INTERVAL {self.sql(exp.Literal.string(f'{amount.name} {unit.name.lower()}'))}"
         return super().interval_sql(expression)
@@ -134,7 +135,8 @@ class Writer(Generator):
     def struct_sql(self, expression: exp.Struct) -> str:
         members = []
         for member in expression.expressions:
-            key, value = member.this, member.expression
+            key = member.this
+            value = member.expression
             if isinstance(key, exp.Identifier):
                 key = exp.Literal.string(key.name)
             members.append(f"{self.sql(key)}: {self.sql(value)}")
@@ -235,7 +237,8 @@ def build(template: str, *arguments: exp.Expr | str | int) -> exp.Expr:
     A str or an int becomes a literal. A tree is moved into the result, or copied if the template
     uses it again.
     """
-    tree, used = exp.Paren(this=_parsed(template).copy()), set()
+    tree = exp.Paren(this=_parsed(template).copy())
+    used = set()
     for place in list(tree.find_all(exp.Placeholder)):
         index = int(place.name) - 1
         node = exp.convert(arguments[index])

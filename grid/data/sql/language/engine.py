@@ -101,7 +101,8 @@ def _probe_type(root: exp.Expr) -> Any:
     """Plan `root` over the empty table "probe". Return its type, or None if that fails."""
     prober = _Prober(**WRITER_OPTIONS)
     try:
-        text, kinds = f"SELECT {prober.sql(root)} FROM probe", prober.kinds
+        text = f"SELECT {prober.sql(root)} FROM probe"
+        kinds = prober.kinds
     except SqlglotError:
         return None
     if None in kinds:

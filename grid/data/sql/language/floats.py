@@ -61,7 +61,8 @@ def normalize(nodes: Iterable[exp.Expr], context: Context) -> None:
     # is replaced then.
     for node in list(nodes) if context.huge is not None else ():
         if not is_constant(node) and not node.unnest().meta.get("is_normal") and _is_float(node):
-            zero, nan = _constant("0", node), _constant("NaN", node)
+            zero = _constant("0", node)
+            nan = _constant("NaN", node)
             normal = operand(build("nanvl($1, $3) + $2", node.copy(), zero, nan))
             normal.unnest().meta["is_normal"] = True
             node.replace(normal)

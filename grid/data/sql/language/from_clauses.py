@@ -53,14 +53,10 @@ class FromClauses:
             if not any(map(join.args.get, ("on", "using", "kind", "side", "method"))):
                 left_start = right_start
             self._relation(join.this, scope, ctes)
-            left, right = (
-                scope.fields[left_start[0] : right_start[0]],
-                scope.fields[right_start[0] :],
-            )
-            left_qualified, right_qualified = (
-                scope.qualified[left_start[1] : right_start[1]],
-                scope.qualified[right_start[1] :],
-            )
+            left = scope.fields[left_start[0] : right_start[0]]
+            right = scope.fields[right_start[0] :]
+            left_qualified = scope.qualified[left_start[1] : right_start[1]]
+            right_qualified = scope.qualified[right_start[1] :]
             for key in ("on", "match_condition"):
                 if condition := join.args.get(key):
                     # A join in brackets doesn't see the tables before the brackets.
@@ -138,7 +134,8 @@ class FromClauses:
             return
         names = [node.alias] if node.alias else []
         if isinstance(node, exp.Table) and (fields_and_names := self._table(node, ctes)):
-            fields, names = fields_and_names[0], names or fields_and_names[1]
+            fields = fields_and_names[0]
+            names = names or fields_and_names[1]
         elif isinstance(node, exp.Subquery) and not isinstance(node.this, exp.Table):
             fields = self._resolver.query(node, scope.outer, ctes)
         elif isinstance(node, exp.Lateral) and isinstance(node.this, exp.Subquery):

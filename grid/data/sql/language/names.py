@@ -53,7 +53,8 @@ class Resolver:
     """
 
     def __init__(self, text: str, tables: Collection[str], plan: Callable[[str], Any]) -> None:
-        self.text, self._plan = text, plan
+        self.text = text
+        self._plan = plan
         self.tables = {
             name: fields_of(f"SELECT * FROM {write(identifier(name))}", plan) for name in tables
         }
@@ -212,7 +213,8 @@ class Resolver:
             return matches or [self.one(named(parts[-1], fields), word, fields)]
 
         excluded = {column for word in star.args.get("except_") or () for column in chosen(word)}
-        replacements, new_names = {}, {}
+        replacements = {}
+        new_names = {}
         for change in star.args.get("replace") or ():
             self.expression(change, scope, ctes)
             replacements[chosen(change.args["alias"])[0]] = change.this
@@ -428,7 +430,8 @@ def _sort_by_items(select: exp.Select, fields: list[Field]) -> None:
 
     After DISTINCT, only the items are left to sort by.
     """
-    order, distinct = select.args.get("order"), select.args.get("distinct")
+    order = select.args.get("order")
+    distinct = select.args.get("distinct")
     if not order or (distinct and distinct.args.get("on")):
         return
     items = {each.item.this: each for each in fields if each.item and not is_constant(each.item)}

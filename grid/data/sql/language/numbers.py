@@ -64,7 +64,8 @@ def _sources(node: exp.Expr) -> Iterator[tuple[Field, list[exp.Expr]]]:
 
     Each comes with the nodes of the SELECT expression that defines it, which is its `item`.
     """
-    waiting, seen = [Field("", item=node)], set()
+    waiting = [Field("", item=node)]
+    seen = set()
     while waiting:
         if (field := waiting.pop()) in seen:
             continue

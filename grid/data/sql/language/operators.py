@@ -41,7 +41,8 @@ def _long_integer(node: exp.Expr, context: Context) -> Replacement:
 
 @rule(*_ARITHMETIC)
 def _arithmetic(node: exp.Expr, context: Context) -> Replacement:
-    left, right = exact(node.this), exact(node.expression)
+    left = exact(node.this)
+    right = exact(node.expression)
     if left is not None and right is not None:
         with decimal.localcontext(prec=2 * DIGITS_MAX):
             value = _ARITHMETIC[type(node)](left, right)  # type: ignore[index]
@@ -103,7 +104,8 @@ def _bits(node: exp.Expr) -> int:
 
 def _checked(node: exp.Expr) -> exp.Expr:
     """Return an equivalent of the sum, difference or product of integers that can't wrap around."""
-    left_bits, right_bits = _bits(node.this), _bits(node.expression)
+    left_bits = _bits(node.this)
+    right_bits = _bits(node.expression)
     bits = left_bits + right_bits if isinstance(node, exp.Mul) else max(left_bits, right_bits) + 1
     if bits < 64:
         if str(type_of(node.this)) != "int64":
@@ -113,7 +115,8 @@ def _checked(node: exp.Expr) -> exp.Expr:
     if not is_a(node, "integer"):
         return node
     kind = "BIGINT UNSIGNED" if is_a(node, "uint64") else "BIGINT"
-    left, right = _unchecked(node.this), _unchecked(node.expression)
+    left = _unchecked(node.this)
+    right = _unchecked(node.expression)
     wide = type(node)(
         this=left or cast(node.this, f"DECIMAL({DIGITS_MAX}, 0)"),
         expression=right or node.expression,

@@ -139,7 +139,8 @@ def parse(text: str) -> Statement | None:
         start = 1
     if not words[start:] or not _is_complete(text, words):
         return None
-    prefix, words = "".join(f"{word.text} " for word in words[:start]), words[start:]
+    prefix = "".join(f"{word.text} " for word in words[:start])
+    words = words[start:]
     if start and words[0].text.lower() not in _QUERY_STARTS:
         words = [Token(TokenType.FROM, "FROM"), *words]
     try:

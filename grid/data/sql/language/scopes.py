@@ -138,7 +138,8 @@ def named(name: str, fields: Iterable[Field]) -> list[Field]:
 
 def unused(name: str, taken: Iterable[str], separator: str = "_") -> str:
     """Return `name`, with the lowest number appended that sets it apart from the names `taken`."""
-    taken, count = set(taken), 1
+    taken = set(taken)
+    count = 1
     while f"{name}{separator}{count}" in taken:
         count += 1
     return f"{name}{separator}{count}"

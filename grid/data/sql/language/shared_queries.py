@@ -48,7 +48,8 @@ def first(text: str, table: str) -> Shared | None:
     statement = parsing.parse(text)
     if statement is None or statement.prefix:
         return None
-    tree, unsteady = statement.tree, set[str]()
+    tree = statement.tree
+    unsteady = set[str]()
     # Sorted by their ends, the WITH queries come after those that they read.
     for cte in sorted(tree.find_all(exp.CTE), key=lambda each: _span(each, text)[2]):
         if not any(_is_nondeterministic(node, unsteady) for node in cte.this.walk()):
@@ -80,11 +81,14 @@ def _uses(name: str, within: exp.Expr) -> int:
 def _span(cte: exp.Expr, text: str) -> tuple[int, int, int]:
     """Return the offsets of a WITH query's name, of its opening bracket, and of its end."""
     start = cte.args["alias"].this.meta["start"]
-    body, depth, is_after_as = 0, 0, False
+    body = 0
+    depth = 0
+    is_after_as = False
     for token in parsing.tokens(text):
         is_after_as |= token.start > start and token.token_type is TokenType.ALIAS
         if is_after_as and token.token_type is TokenType.L_PAREN:
-            body, depth = body or token.start, depth + 1
+            body = body or token.start
+            depth = depth + 1
         elif is_after_as and token.token_type is TokenType.R_PAREN and not (depth := depth - 1):
             break
     return start, body, token.end + 1
@@ -106,10 +110,8 @@ def _alone(cte: exp.Expr, text: str) -> str:
             is_new = clause and all(each is not cte for each in clause.find_all(exp.CTE))
             visible_count = len(clause.expressions) if is_new else 0  # type: ignore[union-attr]
         if clause and visible_count:
-            first_span, last_span = (
-                _span(clause.expressions[0], text),
-                _span(clause.expressions[visible_count - 1], text),
-            )
+            first_span = _span(clause.expressions[0], text)
+            last_span = _span(clause.expressions[visible_count - 1], text)
             keyword = "WITH RECURSIVE" if clause.args.get("recursive") else "WITH"
             query = f"SELECT * FROM ({keyword} {text[first_span[0] : last_span[2]]} {query})"
         node = node.parent

@@ -152,7 +152,8 @@ def _join(node: exp.Expr) -> None:
 
 def _relation(node: exp.Expr) -> None:
     """Replace an item of FROM that is followed by PIVOT, UNPIVOT or TABLESAMPLE with a subquery."""
-    pivots, sample = node.args.get("pivots") or [], node.args.get("sample")
+    pivots = node.args.get("pivots") or []
+    sample = node.args.get("sample")
     if not pivots and not sample:
         return
     node.replace(outer := exp.Subquery(joins=node.args.pop("joins", None)))

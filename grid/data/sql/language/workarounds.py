@@ -207,7 +207,8 @@ def _distinct_on(node: exp.Expr, context: Context) -> Replacement:
     DataFusion's own DISTINCT ON panics if two sort keys are equal. It also refuses subqueries,
     expressions of aliases, and an ORDER BY that doesn't begin with the keys of ON.
     """
-    distinct, order = node.args.get("distinct"), node.args.get("order")
+    distinct = node.args.get("distinct")
+    order = node.args.get("order")
     if not distinct or not distinct.args.get("on") or not node.meta.get("fields"):
         return None
     items = {item.alias: item.this for item in node.expressions}
@@ -271,7 +272,8 @@ def _rounded_decimal(node: exp.Expr, context: Context) -> Replacement:
     """
     if node.name.lower() not in ("round", "ceil", "floor") or not is_a(node, "decimal128"):
         return None
-    value, kind = node.expressions[0], type_of(node)
+    value = node.expressions[0]
+    kind = type_of(node)
     if node.name.lower() == "round":
         return cast(node, f"DECIMAL({kind.precision}, {kind.scale})")
     wider = f"DECIMAL({min(kind.precision + 1, DIGITS_MAX)}, {kind.scale})"

@@ -247,9 +247,13 @@ def interval_texts(array: Any) -> Any:
     def text(at: int) -> str:
         values = layout.unpack_from(data, (array.offset + at) * width)
         if width == 4:
-            months, days, ticks = values[0], 0, 0
+            months = values[0]
+            days = 0
+            ticks = 0
         elif width == 8:
-            months, days, ticks = 0, values[0], values[1]
+            months = 0
+            days = values[0]
+            ticks = values[1]
         else:
             months, days, ticks = values
         seconds = f"{Decimal(ticks * (1 if width == 16 else 10**6)).scaleb(-9):f}".rstrip("0")

@@ -23,7 +23,8 @@ def read(chunk: Chunk, schema: Any) -> Iterator[Any]:
 
     Raises SqlError if the file is unreadable, and CutInQuotes if the chunk ends within quotes.
     """
-    rows, ends = 0, None
+    rows = 0
+    ends = None
     with explaining(chunk), opened(chunk.file) as data:
         read_blocks = READERS.get(chunk.kind, csv_files.blocks)
         for block in read_blocks(chunk, data, schema):

@@ -144,7 +144,8 @@ def rules_of(name: str, options: Options) -> Rules:
         return Rules(() if kind else (PLAIN,), kind, missing)
     as_text = {*map(schemas.folded, options.get("as_text", ()))}
     is_used_as_text = kind is None and not as_text.isdisjoint(("*", schemas.folded(name)))
-    plain, numbers = PLAIN, () if is_used_as_text else notations.NUMBERS
+    plain = PLAIN
+    numbers = () if is_used_as_text else notations.NUMBERS
     if "decimal_separator" in options or "thousands" in options:
         decimal = options.get("decimal_separator", "," if options.get("thousands") == "." else ".")
         default_thousands = COMMA.thousands if decimal == "," else ""
@@ -198,8 +199,10 @@ class Evidence:
 
     def __add__(self, other: Evidence) -> Evidence:
         """Return the evidence of both sets of rows: the common notations, with wider types."""
-        kinds, has_huge = self.kinds, self.has_huge or other.has_huge
-        example, culprit = self.example or other.example, self.culprit or other.culprit
+        kinds = self.kinds
+        has_huge = self.has_huge or other.has_huge
+        example = self.example or other.example
+        culprit = self.culprit or other.culprit
         if kinds is None or other.kinds is None:
             kinds = other.kinds if kinds is None else kinds
         else:
@@ -427,7 +430,8 @@ def examined(
 
 def sampled(cells: Any, known: Evidence, rules: Rules) -> tuple[str, ...]:
     """Return `Evidence.cells` for a task that has seen the distinct `cells` of a column."""
-    texts, (kind, notation) = _trimmed(cells, rules).drop_null(), known.reading(rules)
+    texts = _trimmed(cells, rules).drop_null()
+    (kind, notation) = known.reading(rules)
     return (*notations.merged(texts, notation, kind), *texts[:RETURNED_CELLS_MAX].to_pylist())
 
 
@@ -448,7 +452,8 @@ def _first_where(holds: Callable[[Any], bool], texts: Any, first: int) -> int:
 
     It bisects from the index `first`, and tries short prefixes first because they are cheap.
     """
-    low, high = first, len(texts) - 1
+    low = first
+    high = len(texts) - 1
     while low < high:
         middle = low if low == first else min((low + high) // 2, 4 * low)
         if holds(texts[: middle + 1]):

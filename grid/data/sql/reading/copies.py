@@ -37,12 +37,14 @@ def remarks(
 ) -> tuple[Remark, ...]:
     """Return a warning if one of `files`, which the user knows as `paths`, looks like a copy."""
     # The candidates are pairs of indexes into `files`: (original, copy).
-    by_name, by_size = [], []
+    by_name = []
+    by_size = []
     # The first file for each (partition, words of its stem), and for each (partition, size).
     first_index_by_key: dict[Any, int] = {}
     # An original has a shorter path than its copy, so it is seen first.
     for at in sorted(range(len(files)), key=lambda at: len(paths[at])):
-        file, partition = files[at], tuple(values[at] for values in partitions.values())
+        file = files[at]
+        partition = tuple(values[at] for values in partitions.values())
         name, stem = (tuple(_WORDS.findall(each.lower())) for each in (file.name, file.stem))
         # The original's stem may begin this name (`a.csv~`) or end this stem (`Copy of a`).
         original_stems = (base for n in range(1, len(name) + 1) for base in (name[:n], stem[-n:]))

@@ -58,11 +58,13 @@ def layout_of(chunk: Chunk) -> tuple[Layout, bool]:
 def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     """Yield the rows of `chunk` as tables of text, followed by notes."""
     options = OPTIONS_0_1_0 if chunk.options is None else chunk.options
-    verbatim, repair_examples = options.get("verbatim", False), dict[str, bytes]()
+    verbatim = options.get("verbatim", False)
+    repair_examples = dict[str, bytes]()
     # Keep the first example of each kind of repair.
     tell: Tell = repair_examples.setdefault  # type: ignore[assignment]
     encoding = options.get("encoding") or csv_text.encoding_of(data.peek(200))
-    lines, layout = csv_text.lines(data, options.get("encoding", ""), tell), chunk.layout
+    lines = csv_text.lines(data, options.get("encoding", ""), tell)
+    layout = chunk.layout
     if not chunk.start:
         layout, lines = csv_layout.guess(lines, chunk.kind, options, chunk.model)
         lines = csv_layout.without_lines(lines, len(layout.header.splitlines()))
@@ -119,7 +121,8 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
 
 def _table(block: bytes, layout: Layout, kept: list[str], options: Options, tell: Tell) -> Any:
     """Parse the columns `kept` of the well-formed rows in `block`."""
-    syntax, width = layout.syntax, len(layout.names)
+    syntax = layout.syntax
+    width = len(layout.names)
     if options.get("null_padding"):
         block = b"".join(_padded(row, layout) for row in syntax.cut(block))
     table = _parsed(block, layout, kept, options)
@@ -133,7 +136,8 @@ def _table(block: bytes, layout: Layout, kept: list[str], options: Options, tell
         and pc.any(functools.reduce(pc.and_, map(pc.is_null, table.columns))).as_py()
         and re.search(syntax.pattern(r"(?m)^(?:QQ)?D(?:D|QQ)*\r?$|\rD+\r"), block)
     ):
-        rows, is_empty = [], re.compile(syntax.pattern(r"(?:QQ)?D(?:D|QQ)*[\r\n]*")).fullmatch
+        rows = []
+        is_empty = re.compile(syntax.pattern(r"(?:QQ)?D(?:D|QQ)*[\r\n]*")).fullmatch
         for row in syntax.cut(block):
             if row.removeprefix(b"\xef\xbb\xbf").rstrip(b"\r\n") == (layout.header or None):
                 tell("repeated", row)
@@ -155,7 +159,8 @@ def _check_joined(block: bytes, rows: int, layout: Layout, tell: Tell) -> None:
 
     `rows` is the number of rows that `block` has given.
     """
-    syntax, delims_per_row = layout.syntax, len(layout.names) - 1
+    syntax = layout.syntax
+    delims_per_row = len(layout.names) - 1
     if b'"' not in block:
         return
     line_end = b"\n" if b"\n" in block else b"\r"
@@ -180,7 +185,8 @@ def _parsed(block: bytes, layout: Layout, kept: list[str], options: Options) -> 
     """Parse `block` with Arrow. Raises ValueError for a row with too few or too many fields."""
     import pyarrow.csv
 
-    syntax, ragged = layout.syntax, []
+    syntax = layout.syntax
+    ragged = []
     delim = syntax.delim
     # Arrow's delimiter is a single byte.
     if len(delim.encode()) > 1:

@@ -139,7 +139,8 @@ def _with_names(
     `known` has the names in the table's first file.
     """
     first_row, *body = rows
-    user_names, verbatim = options.get("names", ()), options.get("verbatim", False)
+    user_names = options.get("names", ())
+    verbatim = options.get("verbatim", False)
     has_header = options.get("header")
     if has_header is None:
         has_header, is_sure = is_header(first_row, body, user_names or known)
@@ -169,7 +170,8 @@ def _with_names(
         names = [""] * len(first_row)
     names = [*user_names, *names[len(user_names) :]]
     unnamed = len([*itertools.takewhile(lambda name: not name, names[:0:-1])])
-    syntax, is_padded = layout.syntax, layout.is_padded
+    syntax = layout.syntax
+    is_padded = layout.is_padded
     if "delim" not in options and not verbatim and syntax.delim.encode() + b" " in text:
         is_padded = not re.search(syntax.pattern(r"D[^ ]"), _unquoted(text, syntax))
     return layout._replace(
@@ -210,7 +212,8 @@ def without_lines(blocks: Iterator[bytes], count: int) -> Iterator[bytes]:
     for block in blocks:
         start = 0
         for line in itertools.islice(re.finditer(rb"\r\n?|\n|(?<=[^\r\n])\Z", block), count):
-            start, count = line.end(), count - 1
+            start = line.end()
+            count = count - 1
         if start < len(block):
             yield block[start:]
 
@@ -232,7 +235,8 @@ def _rows(sample: bytes, syntax: Syntax) -> tuple[list[bytes], list[Row]]:
 
 def _syntax(sample: bytes, delim: str, options: Options) -> Syntax:
     """Return the delimiter, quote and escape for `sample`. An empty `delim` is guessed."""
-    quote, escape = options.get("quote", '"'), options.get("escape")
+    quote = options.get("quote", '"')
+    escape = options.get("escape")
     syntax = Syntax(delim or ",", quote, "" if escape == quote else escape or "")
     if not delim and options.get("verbatim"):
         header = _unquoted(sample, syntax).partition(b"\n")[0].decode()

@@ -60,7 +60,8 @@ class Syntax(NamedTuple):
 
     def fields(self, row: bytes) -> list[bytes]:
         """Return the values in one well-formed row."""
-        row, quote = row.rstrip(b"\r\n"), self.quote.encode()
+        row = row.rstrip(b"\r\n")
+        quote = self.quote.encode()
         if not quote or quote not in row:
             return row.split(self.delim.encode())
         field = self.pattern(r"(?s)(?:Q((?:[^Q]++|QQ)*+)Q)?(.*?)D")
@@ -82,7 +83,8 @@ def encoding_of(head: bytes) -> str:
     if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return "utf-16"
     # In UTF-16, every other byte of ASCII text is zero.
-    even, odd = head[0:200:2].count(0), head[1:200:2].count(0)
+    even = head[0:200:2].count(0)
+    odd = head[1:200:2].count(0)
     if max(even, odd) > max(len(head[:200]) // 4, 4 * min(even, odd)):
         return "utf-16-be" if even > odd else "utf-16-le"
     return ""
@@ -103,7 +105,8 @@ def lines(
     if encoding and codecs.lookup(encoding).name == "utf-16" and encoding_of(block):
         encoding = encoding_of(block)
     decoder = codecs.getincrementaldecoder(encoding or "utf-8")()
-    rest, is_first = b"", True
+    rest = b""
+    is_first = True
     while block or rest or decoder.getstate()[0]:
         is_last = not block
         try:
@@ -125,7 +128,8 @@ def lines(
                 raise _too_long(rest)
             # Cut neither within a character of several bytes nor within a CRLF.
             end = len(rest.rstrip(b"\r" + bytes(range(128, 256))))
-            block, rest = block + rest[:end], rest[end:]
+            block = block + rest[:end]
+            rest = rest[end:]
         if block:
             block = block.removeprefix(codecs.BOM_UTF8) if is_first else block
             is_first = False
@@ -179,7 +183,8 @@ def rows(
     for lines in blocks:
         block, rest = _complete_rows(rest + lines, syntax, tell, verbatim)
         if len(rest) > ROW_BYTES_MAX:
-            block, rest = block + _despite_open_quote(rest, syntax, tell, verbatim), b""
+            block = block + _despite_open_quote(rest, syntax, tell, verbatim)
+            rest = b""
         if (
             len(block) > ROW_BYTES_MAX
             and len(row := max(syntax.cut(block), key=len)) > ROW_BYTES_MAX
@@ -219,7 +224,8 @@ def _complete_rows(block: bytes, syntax: Syntax, tell: Tell, verbatim: bool) -> 
         if _is_well_formed(block, syntax):
             return block, b""
         # The block probably ends within a value of several lines. Go back to the start of its row.
-        end, count = len(block), block.count(quote)
+        end = len(block)
+        count = block.count(quote)
         while count % 2:
             start = block.rfind(b"\n", 0, block.rfind(quote, 0, end)) + 1
             end, count = start, count - block.count(quote, start, end)
@@ -245,7 +251,8 @@ def _has_standard_quotes(block: bytes, syntax: Syntax) -> bool:
     """
     if not block.endswith((b"\n", b"\r")):
         return False
-    codes, is_quote = _codes(block), positions(block, syntax.quote.encode())
+    codes = _codes(block)
+    is_quote = positions(block, syntax.quote.encode())
 
     def neighbours(shifted: Any, mask: Any) -> bytes:
         selected = shifted.filter(mask)
@@ -308,11 +315,13 @@ def repaired(
         between = block[consumed : match.start()]
         if line_start := max(between.rfind(b"\n"), between.rfind(b"\r")) + 1:
             pieces.append(between[:line_start])
-            row_start, row_piece = consumed + line_start, len(pieces)
+            row_start = consumed + line_start
+            row_piece = len(pieces)
         form = match.lastgroup or ""
         if form == "unclosed":
             return b"".join(pieces[:row_piece]), block[row_start:]
-        value, consumed = match[form], match.end()
+        value = match[form]
+        consumed = match.end()
         if form == "escaped":
             value = re.sub(syntax.pattern("E([QE])"), rb"\1", value)
         if form != "standard":

@@ -38,7 +38,8 @@ Group 1 is the cell's address, and group 2 is the error, if it has one.
 
 def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     """Yield notes about the workbook `data`, and then one table with the rows of a sheet."""
-    options, content = chunk.options or {}, data.read()
+    options = chunk.options or {}
+    content = data.read()
     sheet, cells, other_sheet = _sheet(content, options.get("sheet"))
     top, left, bottom, right = _bounds(options.get("range", "A1"))
     top += options.get("skip", 0)
@@ -55,7 +56,8 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     rows = [_picked(row, used_columns) for row in rows]
     start, names, has_header = _layout(rows, options, top, notes)
     body_start = start + 1 if has_header else start
-    header, body = rows[start:body_start], rows[body_start:]
+    header = rows[start:body_start]
+    body = rows[body_start:]
     body = [row for row in body if row.count(None) < len(row)]
     if header and len(used_columns) > 1 and header[0] in body:
         notes["repeated"] = csv_files.WARNINGS["repeated"]
@@ -110,7 +112,8 @@ def _sheet(content: bytes, wanted: str | None) -> tuple[str, list[list[Any]], st
             if not matching:
                 raise ValueError(f"it has no sheet {literal(wanted)}, only {literal(names)[1:-1]}")
             candidates = (book.get_sheet_by_name(name) for name in matching[:1])
-        first, second = next(candidates, None), next(candidates, None)
+        first = next(candidates, None)
+        second = next(candidates, None)
     except calamine.CalamineError as error:
         # Excel stores an encrypted workbook as a stream of this name.
         is_encrypted = "EncryptedPackage".encode("utf-16-le") in content
@@ -196,7 +199,8 @@ def _layout(
                 f"begins with a title, which was left out: '{shown(max(sample[0], key=len))}'. To "
                 f"say where the table begins, write read_xlsx(…, skip = {top + start + title})"
             )
-        start, sample = start + title, sample[title:]
+        start = start + title
+        sample = sample[title:]
     first, *body = sample
     has_header = options.get("header")
     if has_header is None:

@@ -65,7 +65,8 @@ def explained(
     query could silently go wrong, for example by sorting numbers alphabetically.
     """
     function = FUNCTIONS.get(kind, f"read_{kind}")
-    why_text, remarks = {}, [*warnings(notes)]
+    why_text = {}
+    remarks = [*warnings(notes)]
     # Workers of earlier releases send a file's delimiter only in this text, and could not unpickle
     # a `Note` with another field.
     layouts = " ".join({note.text: None for note in notes if note.kind == "layout"})
@@ -73,7 +74,8 @@ def explained(
         each.notation in (COMMA, EITHER) for each in readings.values()
     )
     for column, column_evidence in evidence.items():
-        reading, declared_type = readings[column], rules[column].kind
+        reading = readings[column]
+        declared_type = rules[column].kind
         if declared_type not in (None, reading.kind):
             reason = _reason(column, column_evidence, function)
             raise SqlError(
@@ -243,7 +245,8 @@ def _doubt(
 
     `has_commas` says that the table seems to come from a country with decimal commas.
     """
-    notation, example = reading.notation, known.example
+    notation = reading.notation
+    example = known.example
     keep = _keep(column, function)
     if known.old_year:
         return (
@@ -291,11 +294,14 @@ def _invisible(column: str, cell: Cell) -> str:
     """Return the sentence for a text that doesn't equal what a user would type."""
     name = _as_name(column)
     if "\u00a0" in cell.text:
-        what, remedy = "non-breaking spaces", f"Write replace({name}, chr(160), ' ')"
+        what = "non-breaking spaces"
+        remedy = f"Write replace({name}, chr(160), ' ')"
     elif cell.text != cell.text.strip():
-        what, remedy = "spaces around its values", f"Write trim({name})"
+        what = "spaces around its values"
+        remedy = f"Write trim({name})"
     else:
-        what, remedy = "accents apart from their letters", "Convert the file with: uconv -x nfc"
+        what = "accents apart from their letters"
+        remedy = "Convert the file with: uconv -x nfc"
     return (
         f"the column {column} has {what}, as in {_quoted(cell)}, so texts that look equal may "
         f"differ. {remedy}"
@@ -327,7 +333,8 @@ def _kept(column: str, known: Evidence, function: str) -> str:
 
 def _reason(column: str, known: Evidence, function: str) -> str:
     """Return why no type fits a column, and what to do about it."""
-    example, culprit = known.example, known.culprit
+    example = known.example
+    culprit = known.culprit
     typed_call = f"{function}(…, types = {literal({column: 'DOUBLE'})})"
     if known.kinds is not None and example is None:
         return "its values have different types"

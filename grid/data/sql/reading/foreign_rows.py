@@ -205,7 +205,8 @@ def _stands_out(cells: Columns, index: int) -> bool:
 def _grand_total(column: list[int], is_whole: bool) -> dict[int, float]:
     """Return the index of the sum of all other numbers, with the odds against chance."""
     # A column that includes its own total adds up to twice that total.
-    total, term_count = sum(column) // 2, len(column) - column.count(0) - 1
+    total = sum(column) // 2
+    term_count = len(column) - column.count(0) - 1
     if not is_whole:
         *_, second_largest, largest = 0, *sorted(map(abs, column))
         is_huge = term_count >= GLANCE_ROWS and largest > second_largest * max(2, len(column) / 25)

@@ -95,11 +95,13 @@ class _Parser:
     """
 
     def __init__(self, chunk: Chunk, schema: Any, tell: Tell) -> None:
-        self._options, self._tell = chunk.options or {}, tell
+        self._options = chunk.options or {}
+        self._tell = tell
         self.scanner = Scanner(tell, self._options.get("ignore_errors", False))
         self._fields = {} if schema is None else {each.name: each for each in schema}
         self._fields = {n: each for n, each in self._fields.items() if n not in chunk.constants}
-        self._is_final, self._counts_lines = schema is not None, not chunk.first_line
+        self._is_final = schema is not None
+        self._counts_lines = not chunk.first_line
         self._names: list[str] = [*(self._fields or self._options.get("names", ()))]
         """The columns to yield. If there are none, the rows tell."""
         self._wanted = {*map(folded, self._names or chunk.columns)}
@@ -112,10 +114,12 @@ class _Parser:
         if (table := self._by_arrow(piece)) is not None:
             if self._counts_lines:
                 self.scanner.line += piece.count(b"\n") or piece.count(b"\r")
-            count, names = len(table), self._kept(table.schema.names)
+            count = len(table)
+            names = self._kept(table.schema.names)
             fields_and_values = [self._column(name, table[name].chunk(0), {str}) for name in names]
         elif rows := [*self.scanner.rows(piece.decode(), is_last=not piece)]:
-            count, values = len(rows), json_records.members(rows, self._names)
+            count = len(rows)
+            values = json_records.members(rows, self._names)
             fields_and_values = [
                 self._by_python(name, values[name]) for name in self._kept([*values])
             ]

@@ -45,7 +45,9 @@ class Scanner:
         """The shape of the text so far, as the option `format` calls it."""
         self._held: list[str] = []
         """The text that is not parsed yet: the start of an incomplete row, and the later pieces."""
-        self._in_array, self._tell, self._ignore_errors = False, tell, ignore_errors
+        self._in_array = False
+        self._tell = tell
+        self._ignore_errors = ignore_errors
         self._decode = json.JSONDecoder(
             object_pairs_hook=self._object, parse_float=Decimal, parse_constant=Decimal
         ).raw_decode
@@ -66,7 +68,8 @@ class Scanner:
             and sum(map(len, self._held)) < 2 * len(self._held[0])
         ):
             return
-        text, offset = "".join(self._held), 0
+        text = "".join(self._held)
+        offset = 0
         while (offset := _GAP.match(text, offset).end()) < len(text):  # type: ignore[union-attr]
             bracket = "]" if self._in_array else "["
             if text[offset] == bracket:
@@ -84,15 +87,11 @@ class Scanner:
                     f"is not valid JSON ({error.msg.removesuffix(' at')})",
                 )
                 if is_cut or (is_last and not text[fault_offset:].strip()):
-                    fault_offset, fault = (
-                        offset,
-                        "begins a row that is cut off by the end of the file",
-                    )
+                    fault_offset = offset
+                    fault = "begins a row that is cut off by the end of the file"
             except (RecursionError, ValueError, ArithmeticError):
-                fault_offset, fault = (
-                    offset,
-                    "is nested too deeply, or has a number that is too long",
-                )
+                fault_offset = offset
+                fault = "is nested too deeply, or has a number that is too long"
             else:
                 if isinstance(row, dict | None):
                     if self.form == "newline_delimited" and text.find("\n", offset, end) >= 0:
@@ -100,7 +99,8 @@ class Scanner:
                     yield row or {}
                     offset = end
                     continue
-                fault_offset, fault = offset, 'has a row that is not an object such as {"a": 1}'
+                fault_offset = offset
+                fault = 'has a row that is not an object such as {"a": 1}'
             if not self._ignore_errors or self._in_array:
                 raise self._error(text, offset, fault_offset, fault)
             offset = text.find("\n", offset) + 1 or len(text)

@@ -100,12 +100,14 @@ def _runs(blocks: Iterator[_Block]) -> Iterator[list[_Block]]:
     for block in blocks:
         if run and not block.rows.schema.equals(run[0].rows.schema, check_metadata=True):
             yield run
-            run, size = [], 0
+            run = []
+            size = 0
         run.append(block)
         size += block.rows.get_total_buffer_size()
         if size >= RUN_BYTES:
             yield run
-            run, size = [], 0
+            run = []
+            size = 0
     if run:
         yield run
 
@@ -125,7 +127,9 @@ class _Reader:
         """True as long as `readings` suits all blocks, so that the written file is complete."""
         first = chunks[0]
         self.file = first.file.name
-        self._chunks, self._given, self._is_final = chunks, given, decided is not None
+        self._chunks = chunks
+        self._given = given
+        self._is_final = decided is not None
         options = OPTIONS_0_1_0 if first.options is None else first.options
         # Release 0.1.0 keeps the keys `id` and `ID` of JSON apart.
         self._matches_names = first.options is not None or first.kind != "json"
@@ -153,7 +157,8 @@ class _Reader:
 
     def outcome(self) -> TableEvidence:
         """Return the evidence of all blocks, with that of each chunk and a sample of the cells."""
-        chunks, nothing = range(len(self._chunks)), Evidence()
+        chunks = range(len(self._chunks))
+        nothing = Evidence()
         by_column = {}
         for name, evidence in self.evidence.items():
             by_chunk = tuple(self._own.get((name, index), nothing) for index in chunks)

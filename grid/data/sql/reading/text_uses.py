@@ -78,7 +78,8 @@ def find(queries: Sequence[str]) -> tuple[str, ...]:
 def _takes_text(node: exp.Expr) -> bool:
     if not isinstance(node, exp.Anonymous):
         return isinstance(node, _TEXT_OPERATORS)
-    name, has_format = node.name.lower(), len(node.expressions) > 1
+    name = node.name.lower()
+    has_format = len(node.expressions) > 1
     return bool(_TAKES_TEXT.fullmatch(name) or (has_format and _TAKES_FORMAT.fullmatch(name)))
 
 
@@ -115,7 +116,8 @@ def _values(*nodes: exp.Expr) -> list[exp.Expr]:
 
     For `coalesce(a, max(b), c + 1)`, those are `a`, `b` and `c + 1`.
     """
-    values, waiting = [], [*nodes]
+    values = []
+    waiting = [*nodes]
     while waiting:
         node = waiting.pop()
         is_call = isinstance(node, exp.Anonymous) and _RETURNS_ARGUMENT.fullmatch(node.name.lower())

@@ -84,7 +84,8 @@ def read_delta_log(place: Place, files: Files) -> tuple[Table, dict[str, str], l
         )
         log = _open(place, str(folder))
         fields = pa.schema(log.schema().to_arrow())
-        schema, names = pa.schema((field.name, field.type) for field in fields), _names(log, fields)
+        schema = pa.schema((field.name, field.type) for field in fields)
+        names = _names(log, fields)
         if not log.file_uris():
             return Table([store(schema, [])], schema), {}, []
         add_actions = pa.table(log.get_add_actions(flatten=False))
@@ -118,7 +119,8 @@ def _open(place: Place, folder: str) -> Any:
     """Open the copy of the log in `folder` at the requested version, and check its features."""
     from deltalake import DeltaTable
 
-    log, version = DeltaTable(folder), place.number
+    log = DeltaTable(folder)
+    version = place.number
     # Use the times recorded in the commits. The library would use the log files' modification
     # times, which only say when we copied the files.
     if place.as_of_ms is not None:

@@ -58,7 +58,8 @@ def snapshot(place: Place, files: Files, takes_parts: bool) -> Table:
         True,  # noqa: FBT003
     ).result()
     stored_names = json.loads((schema.metadata or {}).get(_RENAMED, "{}") if takes_parts else "{}")
-    schema, rewrites = schema.remove_metadata(), []
+    schema = schema.remove_metadata()
+    rewrites = []
     files_by_names: dict[tuple[str, ...], list[grid.File]] = {}
     for index, (input_files, work) in enumerate(other_files):
         if names := stored_names.get(str(index)):
@@ -89,14 +90,17 @@ def read_iceberg_metadata(
         scan = DataScan(
             metadata, _io(files, metadata.location), snapshot_id=_snapshot_id(place, metadata)
         )
-        columns, is_read_by_name = scan.projection(), _is_read_by_name(metadata)
+        columns = scan.projection()
+        is_read_by_name = _is_read_by_name(metadata)
         # Each rewriting task gets a copy of the metadata, so leave out the history, which can be
         # large.
         trimmed_metadata = metadata.model_copy(
             update={"snapshots": [], "snapshot_log": [], "metadata_log": []}
         )
         file_scans = sorted(scan.plan_files(), key=lambda task: task.file.file_path)
-        schema, ready_files, stored_names = _arrow(columns, marks_uuids), [], {}
+        schema = _arrow(columns, marks_uuids)
+        ready_files = []
+        stored_names = {}
         other_files: list[Any] = []
         in_metadata = _kept_in_metadata(metadata, columns)
 
@@ -146,7 +150,8 @@ def _stored_names(file: grid.File, columns: Any, in_metadata: set[int]) -> list[
         fields_by_id = {_id(field): field for field in pq.read_schema(data)}
     if None in fields_by_id:
         return None
-    names, names_in_file = [], {field.name.lower() for field in fields_by_id.values()}
+    names = []
+    names_in_file = {field.name.lower() for field in fields_by_id.values()}
     for table_field in schema_to_pyarrow(columns):
         stored_field = fields_by_id.get(_id(table_field))
         if stored_field is not None and _members(stored_field.type) == _members(table_field.type):

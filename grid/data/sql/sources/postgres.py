@@ -138,7 +138,8 @@ class Postgres:
             query += f" FROM {name} t"
         cursor.execute(query)
         results = iter(cursor.fetchall()[0])
-        columns, why_text = {}, {}
+        columns = {}
+        why_text = {}
         for column in declared_columns:
             extremes = {field: next(results) for field in measurements.get(column.name, ())}
             measured = Measured(**{key: value for key, value in extremes.items() if value})

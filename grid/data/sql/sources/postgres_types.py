@@ -50,7 +50,8 @@ class Declared(NamedTuple):
         """The precision and scale of the decimal128 that holds all values of this type, if any."""
         if not (found := re.fullmatch(r"numeric\((\d+),(-?\d+)\)", self.type)):
             return None
-        precision, scale = int(found[1]), int(found[2])
+        precision = int(found[1])
+        scale = int(found[2])
         # PostgreSQL's scale may be negative or exceed the precision: numeric(2,-3) holds 99000.
         precision = max(precision, scale, precision - scale)
         return (precision, max(scale, 0)) if precision <= DECIMAL_DIGITS_MAX else None
@@ -68,7 +69,8 @@ class Measured(NamedTuple):
 
 def measuring_sql(declared: Declared, measures_digits: bool) -> dict[str, str]:
     """Return the SQL aggregate for each field of `Measured` that the column's type depends on."""
-    name, aggregates = quoted(declared.name), {}
+    name = quoted(declared.name)
+    aggregates = {}
     if declared.is_array:
         aggregates = {f"depth_{end}": f"{end}(array_ndims({name}))" for end in ("min", "max")}
     if measures_digits and declared.type.startswith("numeric") and not declared.digits:
@@ -130,12 +132,11 @@ def column(declared: Declared, measured: Measured, knows_digits: bool, table: st
     }
     array_suffix = "[]" if declared.is_array else ""
     # The database driver doesn't know arrays of domains, so every array is cast to its base type.
-    select_sql, filter_sql = (
-        f"{name}::{base}[]" if array_suffix and base in arrow_types else name,
-        name,
-    )
+    select_sql = f"{name}::{base}[]" if array_suffix and base in arrow_types else name
+    filter_sql = name
     if base in arrow_types:
-        arrow_type, replacements = arrow_types[base], _REPLACED.get(base, {}).items()
+        arrow_type = arrow_types[base]
+        replacements = _REPLACED.get(base, {}).items()
         if array_suffix:
             for old, new in replacements:
                 select_sql = f"array_replace({select_sql}, '{old}', '{new}')"
@@ -147,13 +148,12 @@ def column(declared: Declared, measured: Measured, knows_digits: bool, table: st
         select_sql += f"::{'text' if pa.types.is_decimal(arrow_type) else 'float8'}{array_suffix}"
     elif base == "money":
         # With an empty `filter_sql`, no filter on this column is passed to the server.
-        arrow_type, select_sql, filter_sql = (
-            pa.decimal128(22, 3),
-            f"{name}::numeric{array_suffix}::text{array_suffix}",
-            "",
-        )
+        arrow_type = pa.decimal128(22, 3)
+        select_sql = f"{name}::numeric{array_suffix}::text{array_suffix}"
+        filter_sql = ""
     else:
-        arrow_type, select_sql = pa.string(), f"{name}::text{array_suffix}"
+        arrow_type = pa.string()
+        select_sql = f"{name}::text{array_suffix}"
         # The cast to text would add /32 to a host's address.
         if base == "inet":
             select_sql = f"{name}::text::text[]" if array_suffix else f"abbrev({name})"
@@ -193,11 +193,15 @@ def converted(batch: Any, schema: Any, with_nan: dict[str, None]) -> Any:
 
     A decimal can't be NaN, so NaN becomes null, and the column's name is added to `with_nan`.
     """
-    driver_columns, columns = iter(batch.columns), []
+    driver_columns = iter(batch.columns)
+    columns = []
     for field in schema:
-        array, kind, depth = next(driver_columns), field.type, 0
+        array = next(driver_columns)
+        kind = field.type
+        depth = 0
         while pa.types.is_list(kind):
-            kind, depth = kind.value_type, depth + 1
+            kind = kind.value_type
+            depth = depth + 1
         values = array.values if depth else array
         if pa.types.is_decimal(kind):
             is_nan = pc.is_in(values, pa.array(_NOT_FINITE))

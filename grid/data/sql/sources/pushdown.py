@@ -216,7 +216,9 @@ class _StatementWriter:
             return self._column(expression)
         node = expression.to_variant()
         if kind == "BinaryExpr":
-            left, sign, right = node.left(), node.op(), node.right()
+            left = node.left()
+            sign = node.op()
+            right = node.right()
             if sign in ("AND", "OR"):
                 return (_all if sign == "AND" else _any)(
                     [self._condition(side, depth + 1) for side in (left, right)]
@@ -252,17 +254,20 @@ class _StatementWriter:
 
     def _comparison(self, subject: Any, sign: str, constants: list[Any]) -> str:
         """Translate the comparison of `subject` with `constants` by the operator `sign`."""
-        column, values = self._column(subject), list(map(_value, constants))
+        column = self._column(subject)
+        values = list(map(_value, constants))
         if not column or not values or None in values:
             return ""
-        first, database = values[0], self.table.database
+        first = values[0]
+        database = self.table.database
         if isinstance(first, str) and not all(database.can_compare(sign, each) for each in values):
             return ""
         if self.has_clock and not (isinstance(first, datetime.date) and sign[0] == ">"):
             return ""
         if isinstance(first, float):
             slack = abs(first) * FLOAT_SLACK + 1e-30
-            low, high = f"{column} >= {first - slack!r}", f"{column} <= {first + slack!r}"
+            low = f"{column} >= {first - slack!r}"
+            high = f"{column} <= {first + slack!r}"
             return (
                 {">": low, "<": high, "=": f"{low} AND {high}"}.get(sign[0], "")
                 if math.isfinite(2 * first)

@@ -61,14 +61,16 @@ class Sqlite:
     def connect(self) -> Any:
         from adbc_driver_sqlite import dbapi
 
-        path, mode = os.path.abspath(self.file), "immutable=1"
+        path = os.path.abspath(self.file)
+        mode = "immutable=1"
         # Outside a submitted job, we read the user's original file. Another program may be writing
         # to it, so it must not be opened as immutable.
         if not current().setup.code and not isinstance(self.file, StoredFile):
             mode = "mode=ro"
         elif self.log is not None:
             # SQLite needs write access to apply the log, so open a private copy of both files.
-            path, mode = str(shutil.copyfile(path, grid.scratch("copy.db"))), "mode=rw"
+            path = str(shutil.copyfile(path, grid.scratch("copy.db")))
+            mode = "mode=rw"
             shutil.copyfile(self.log, path + "-wal")
         return dbapi.connect(f"file:{urllib.parse.quote(path)}?{mode}")
 
@@ -123,7 +125,8 @@ class Sqlite:
             ) or [("",)]
             return bytes.fromhex(data).decode(encoding, "replace")
 
-        columns, why_text = {}, {}
+        columns = {}
+        why_text = {}
         for (name, kind), value_classes in zip(
             declared_types.items(), classes_by_column, strict=True
         ):
@@ -189,7 +192,8 @@ def _column(name: str, declared_type: str, held: str, is_utf8: bool) -> Column:
     widest, *narrower_classes = classes or [affinity or "text"]
     # SQLite stores 3.00 in a DECIMAL(10,2) column as an integer, but the user expects a float.
     if (widest, affinity) == ("integer", "real") and "," in declared_type:
-        widest, narrower_classes = "real", ["integer"]
+        widest = "real"
+        narrower_classes = ["integer"]
     # Cast mixed values to one type. Text also needs a cast if its column isn't declared as text.
     # Otherwise SQLite would treat '10' as a number in comparisons with that column.
     value = (

@@ -62,7 +62,8 @@ def as_batch(
     `array` is the value of `--array` on the command line, and `machines` are those that may run the
     job. The output is also written to files if `has_files`. Notes go to `lines.notes`.
     """
-    program, sbatch_values = command.program, lines.values
+    program = command.program
+    sbatch_values = lines.values
     text = inputs.text_of(program.file)
     header = script_header.read(Path(program.file), text).options if program.is_python else {}
     # `#SBATCH --array` applies only if the command line has listed no items.
@@ -94,7 +95,8 @@ def as_batch(
         options["env"] = exported | options.get("env", {})
 
     # Set up the log files, and the signal that warns the script of its time limit.
-    batch, in_place = Batch(variables), "in-place" in options
+    batch = Batch(variables)
+    in_place = "in-place" in options
     if has_files:
         batch = _with_files(batch, lines, bool(array), in_place)
     if "signal" in sbatch_values:

@@ -56,7 +56,8 @@ def request(
     cpus_per_task = sbatch_values.get("cpus-per-task")
     cpus = max(tasks * (cpus_per_task or 1), int(gpus * sbatch_values.get("cpus-per-gpu", 0)))
     if "cpus" in given:
-        cpus, cpus_per_task = given["cpus"], max(1, given["cpus"] // tasks)
+        cpus = given["cpus"]
+        cpus_per_task = max(1, given["cpus"] // tasks)
     memory_option = _last(sbatch_values, "mem", "mem-per-cpu", "mem-per-gpu")
     mebibytes = int(
         sbatch_values.get(memory_option, 0)

@@ -61,7 +61,8 @@ class PeerCollector(Collector):
         yield from self._storage()
 
     def _work(self) -> Iterator[Metric]:
-        slots, totals = self.slots, self.slots.totals
+        slots = self.slots
+        totals = self.slots.totals
         yield _gauge("slots", "Slots that this machine offers unless it rests.", slots.total)
         yield _gauge("slots_busy", "Slots that running tasks take.", slots.busy)
         yield _gauge("paused", "1 if grid pause is in effect.", self.rest_controller.is_paused)
@@ -77,7 +78,8 @@ class PeerCollector(Collector):
         yield _gauge("memory_offered_bytes", "Memory that all tasks may use.", slots.memory_bytes)
 
     def _jobs(self) -> Iterator[Metric]:
-        jobs, states = self.jobs, (PENDING, RUNNING, *ENDED_STATES)
+        jobs = self.jobs
+        states = (PENDING, RUNNING, *ENDED_STATES)
         for name, text, counts in (
             ("jobs_led", "Jobs led here.", Counter(run.output.state for run in jobs.led.values())),
             (
@@ -100,7 +102,8 @@ class PeerCollector(Collector):
         yield _counter("refused", "Refused datagrams, connections and messages.", refused, "kind")
 
     def _storage(self) -> Iterator[Metric]:
-        store, files = self.holdings.store, self.holdings
+        store = self.holdings.store
+        files = self.holdings
         yield _gauge("store_used_bytes", "Size of the blob store.", store.used_bytes)
         yield _gauge("store_quota_bytes", "Limit on the blob store.", store.quota_bytes)
         yield _gauge("files_used_bytes", "Size of the copies for grid://.", files.used_bytes)

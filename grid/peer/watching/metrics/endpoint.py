@@ -80,7 +80,8 @@ class Endpoint:
         except ConfigError as error:
             self._status.problem = error.message
             return None
-        self._status.address, self._status.problem = format_address(listener.address), ""
+        self._status.address = format_address(listener.address)
+        self._status.problem = ""
         return listener
 
     async def _serve(self, stream: Stream) -> None:

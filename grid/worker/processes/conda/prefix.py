@@ -82,7 +82,8 @@ async def install(
     `store` holds the downloads of all prefixes, and `work` is a temporary folder. Raises
     EnvironmentFailed or OSError.
     """
-    channels, path = await trio.to_thread.run_sync(Channels.configured), folder / "env"
+    channels = await trio.to_thread.run_sync(Channels.configured)
+    path = folder / "env"
     missing_urls = {
         pkg.sha256: f"{channels.locate(pkg.channel, installer.builds)}/{pkg.subdir}/{pkg.file}"
         for pkg in solution.packages
@@ -140,7 +141,8 @@ async def add_packages(
     from the index into a virtual environment of the peer's Python, and the files are moved from
     there. Raises what `Installer.install` raises.
     """
-    python, staging_venv = os.readlink(Path(rattler, "bin/python")), work / "stage"
+    python = os.readlink(Path(rattler, "bin/python"))
+    staging_venv = work / "stage"
     await tools.run_uv(
         work, "venv", "--relocatable", "--no-project", "--python", python, str(staging_venv)
     )

@@ -92,10 +92,8 @@ async def solve(
     fails, they are chosen for this machine. As under conda, CUDA builds are chosen only if this
     machine has the driver.
     """
-    this_system, baseline = (
-        _system(),
-        {"__unix": "0", "__linux": "4.18", "__archspec": "1", "__glibc": GLIBC},
-    )
+    this_system = _system()
+    baseline = {"__unix": "0", "__linux": "4.18", "__archspec": "1", "__glibc": GLIBC}
     baseline["__glibc"] = str(min(map(rattler.Version, (GLIBC, this_system.get("__glibc", GLIBC)))))
     baseline |= {name: this_system[name] for name in this_system if name.startswith("__cuda")}
     # Each system maps conda's virtual packages to their versions. They are tried in this order.

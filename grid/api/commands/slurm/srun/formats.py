@@ -27,7 +27,8 @@ def file_name(pattern: str, variables: Variables) -> str:
 
     For example, "%x-%3a.out" gives "train-007.out" for index 7 of an array named "train".
     """
-    job, step = variables["SLURM_JOB_ID"], variables.get("SLURM_STEP_ID", "")
+    job = variables["SLURM_JOB_ID"]
+    step = variables.get("SLURM_STEP_ID", "")
     numbers = {"j": job, "J": job, "n": "0", "s": step, "t": variables.get("SLURM_PROCID", "0")}
     numbers["A"] = variables.get("SLURM_ARRAY_JOB_ID", job)
     numbers["a"] = variables.get("SLURM_ARRAY_TASK_ID", NO_INDEX)

@@ -66,11 +66,9 @@ def read(words: list[str]) -> tuple[dict[str, str], list[str]]:
             completions = {each for each in (*FOLLOWED, *FLAGS, "nodes") if each.startswith(name)}
             name = completions.pop() if len(completions) == 1 else name
         else:
-            name, has_value, value = (
-                SHORT.get(option_text[1:2], ""),
-                option_text[2:],
-                option_text[2:],
-            )
+            name = SHORT.get(option_text[1:2], "")
+            has_value = option_text[2:]
+            value = option_text[2:]
         if words and not has_value and name not in FLAGS:
             value = words.pop(0)
             option_text += f" {value}"

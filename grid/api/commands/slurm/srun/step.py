@@ -100,7 +100,8 @@ def _run(folder: str, values: dict[str, str], argv: list[str]) -> int:
     shares_stdin = sum(fds[0] == 0 for fds in task_fds) > 1
 
     with _process_group(folder) as (group, signals):
-        tasks, labellers = [], []
+        tasks = []
+        labellers = []
         for rank, (env, fds) in enumerate(zip(task_envs, task_fds, strict=True)):
             stdin = subprocess.PIPE if shares_stdin else fds[0]
             out, err = (subprocess.PIPE, subprocess.PIPE) if "label" in values else fds[1:]

@@ -144,7 +144,8 @@ def _extreme(call: Call) -> Replacement:
     """Return the value in the row with the greatest or least key, among rows that have both."""
     floats.normalize(call.arguments[1:], call.context)
     value, key = call.counted(2)
-    is_max, present = "max" in call.name, _all_not_null(value, key)
+    is_max = "max" in call.name
+    present = _all_not_null(value, key)
     if call.is_distinct:
         raise call.error(f"{call.name} can't have DISTINCT. Leave it out")
     if isinstance(call.whole, exp.Window):

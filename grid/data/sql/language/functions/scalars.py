@@ -106,7 +106,8 @@ def _regexp_replace(call: Call) -> None:
     groups = {*group_names, *map(str, range(len(group_names) + 1))}
 
     def spelled(found: re.Match[str]) -> str:
-        name, number = found["name"], found["number"]
+        name = found["name"]
+        number = found["number"]
         if number:
             is_one_group = number in groups or not pattern.is_string
             return f"${{{number}}}" if is_one_group else f"${{{number[0]}}}{number[1:]}"

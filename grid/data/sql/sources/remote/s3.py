@@ -99,7 +99,9 @@ def _client(place: Place, url: str) -> Iterator[tuple[Any, str]]:
     """Yield a client for the bucket of `url`, and the key in it. Its errors become SqlErrors."""
     from obstore.exceptions import BaseError
 
-    endpoint, region, keys = place.options["endpoint"], place.options["region"], _keys(place)
+    endpoint = place.options["endpoint"]
+    region = place.options["region"]
+    keys = _keys(place)
     try:
         yield (
             _connect(_bucket(url), endpoint, region, keys),

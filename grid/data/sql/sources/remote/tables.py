@@ -40,7 +40,9 @@ class Folder(dict[str, grid.File]):
     """
 
     def __init__(self, place: Place, url: str) -> None:
-        self.place, self.url, self.tags = place, url, objects.tags(place)
+        self.place = place
+        self.url = url
+        self.tags = objects.tags(place)
         self.pattern = glob.escape(url)
         """The pattern that the files match."""
 

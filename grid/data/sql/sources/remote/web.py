@@ -214,7 +214,8 @@ def _refusal(place: Place, url: str, status: int, why: str) -> SqlError:
 
 def _request(place: Place, url: str, span: str) -> urllib.request.Request:
     """Return the request for `url`, with the password and parameters of the place's secret."""
-    parts, login = urllib.parse.urlsplit(url), ""
+    parts = urllib.parse.urlsplit(url)
+    login = ""
     if name := place.options.get("secret"):
         secret_url = access.secret(name, url).strip()
         # The groups are the scheme, USER:PASSWORD, HOST:PORT and the query.
@@ -225,7 +226,8 @@ def _request(place: Place, url: str, span: str) -> urllib.request.Request:
                 f"the secret {name} is not a URL at {parts.scheme}://{parts.netloc}. "
                 f"Type: grid secret {name}, and give it the whole URL"
             )
-        parts, login = parts._replace(query=match[4] or parts.query), match[2]
+        parts = parts._replace(query=match[4] or parts.query)
+        login = match[2]
     request = urllib.request.Request(
         urllib.parse.quote(parts.geturl(), safe="%/:=&?~+!$,;'@()*[]"),
         headers={"User-Agent": "peergrid", **({"Range": f"bytes={span}"} if span else {})},

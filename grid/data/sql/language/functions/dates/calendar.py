@@ -168,7 +168,8 @@ def _date_trunc(call: Call) -> Replacement:
     name, value = call.plain(2)
     if not name.is_string or not is_a(value, "date", "timestamp", "text"):
         return None
-    unit, value = _unit(call, name), moment(call, value)
+    unit = _unit(call, name)
+    value = moment(call, value)
     # DataFusion would return nanoseconds for a date or text. `timestamps.py` explains this mark.
     was_nanoseconds = not is_a(call.arguments[1], "timestamp")
     result = _truncated(timestamp(value) if is_a(value, "date") else value, unit)
@@ -178,7 +179,8 @@ def _date_trunc(call: Call) -> Replacement:
 
 def _truncated(value: exp.Expr, unit: str) -> exp.Expr:
     """Return the timestamp `value` rounded down to the start of its `unit`, in local time."""
-    zone, precision = zone_of(value), unit_of(value)
+    zone = zone_of(value)
+    precision = unit_of(value)
     builtin = build("date_trunc($1, $2)", unit, value.copy())
     if unit in _POSITIONS:
         # This is twice as fast as subtracting from a date.
@@ -253,7 +255,8 @@ def _date_diff(call: Call) -> exp.Expr:
             f"{call.name} takes dates or timestamps. "
             "For the seconds between two times of day, write epoch(later - earlier)"
         )
-    first, second = moment(call, first), moment(call, second)
+    first = moment(call, first)
+    second = moment(call, second)
     # Spark's form has no unit, and has the later date first.
     unit, start, end = (_unit(call, *name), first, second) if name else ("day", second, first)
     if unit in MONTHS:
@@ -272,7 +275,8 @@ def _date_diff(call: Call) -> exp.Expr:
 def _whole_units(call: Call) -> exp.Expr:
     """Count the complete units between two times."""
     name, *times = call.plain(3)
-    unit, (start, end) = _unit(call, name), (moment(call, each) for each in times)
+    unit = _unit(call, name)
+    (start, end) = (moment(call, each) for each in times)
     if unit in MICROSECONDS:
         start, end = in_one_zone(start, end)
         return build(f"({_micros('$2')} - {_micros('$1')}) / $3", start, end, MICROSECONDS[unit])

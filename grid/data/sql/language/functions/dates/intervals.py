@@ -125,7 +125,8 @@ def _interval(node: exp.Expr, context: Context) -> Replacement:
 @rule(exp.Mul, exp.Div)
 def _scaled(node: exp.Expr, context: Context) -> Replacement:
     """Multiply or divide an interval or a duration by a number."""
-    span, factor = node.this, node.expression
+    span = node.this
+    factor = node.expression
     is_product = isinstance(node, exp.Mul)
     if is_product and is_a(factor, "interval", "duration"):
         span, factor = factor, span

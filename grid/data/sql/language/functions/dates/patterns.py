@@ -184,7 +184,9 @@ def read(text: exp.Expr, pieces: Sequence[Piece], is_day: bool = False) -> tuple
     can't be read or repeats a field.
     """
     letters = [each.chrono[-1] if re.match("%[^%]", each.chrono) else "" for each in pieces]
-    match_sql, regex, fields = "regexp_match($1, $2)", "", dict[str, str]()
+    match_sql = "regexp_match($1, $2)"
+    regex = ""
+    fields = dict[str, str]()
     for index, (piece, letter) in enumerate(zip(pieces, letters, strict=True)):
         if not letter:
             words = re.split(r"\s+", piece.chrono.replace("%%", "%"))

@@ -46,7 +46,8 @@ def _pieces(call: Call, pattern: str) -> list[Piece]:
     # The names with "str" are DuckDB's: strftime, strptime and try_strptime.
     if "%" in pattern or "str" in call.name:
         return list(patterns.duckdb(pattern))
-    likely_dialect, fallback_dialect = patterns.postgres, patterns.spark
+    likely_dialect = patterns.postgres
+    fallback_dialect = patterns.spark
     # PostgreSQL's patterns are written in one case, and Spark's use both.
     if call.name in _SPARK_NAMES or pattern not in (pattern.lower(), pattern.upper()):
         likely_dialect, fallback_dialect = fallback_dialect, likely_dialect
@@ -104,7 +105,9 @@ def _number(call: Call, value: exp.Expr, pattern: exp.Expr) -> exp.Expr:
             "to_char of a number takes a pattern like '999.99', '000' or 'FM9,999.00'. "
             "If the number is a date, convert it with to_date or to_timestamp first"
         )
-    no_padding, integer_part, places = match[1], match[2], match[3] or ""
+    no_padding = match[1]
+    integer_part = match[2]
+    places = match[3] or ""
     digits = integer_part.replace(",", "")
     min_digits = max(len(digits.lstrip("9")), 0 if places else 1)
     rounded = f"CAST(round($1, {len(places)}) AS DECIMAL(38, {len(places)}))"
@@ -175,7 +178,8 @@ def _to_time(call: Call) -> Replacement:
 
     Return None if DataFusion's function of that name will do. It has no `try_` forms.
     """
-    returns_date, is_strict = call.name.endswith("date"), not call.name.startswith("try")
+    returns_date = call.name.endswith("date")
+    is_strict = not call.name.startswith("try")
     if not call.arguments:
         return None
     value, *rest = call.arguments

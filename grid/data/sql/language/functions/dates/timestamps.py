@@ -271,7 +271,8 @@ def _cast(node: exp.Expr, context: Context) -> Replacement:
     - A cast to TIMESTAMP keeps the local time of a zone (see `_is_local`). It gives microseconds,
       unless the value has nanoseconds already or is a constant within their range.
     """
-    value, target_type = node.this, node.args["to"]
+    value = node.this
+    target_type = node.args["to"]
     is_try_cast = isinstance(node, exp.TryCast)
     if is_try_cast and target_type.is_type("date") and is_a(value, "text"):
         # Other engines read these dates, which DataFusion would silently turn into nulls.
@@ -324,7 +325,8 @@ def _is_local(node: exp.Expr) -> bool:
 
 @rule(exp.AtTimeZone)
 def _at_time_zone(node: exp.Expr, context: Context) -> Replacement:
-    value, zone = node.this, node.args["zone"]
+    value = node.this
+    zone = node.args["zone"]
     if not zone.is_string or not is_a(value, "date", "timestamp", "text"):
         return None
     unit = "ns" if unit_of(value) == "ns" else "us"
