@@ -151,9 +151,8 @@ def _for_typer(function: parameters.Function, line: Sequence[str]) -> parameters
     signature = []
     for parameter in parameters.parameters_of(function):
         declare = typer.Option if parameter.names else typer.Argument
-        hint = Annotated[
-            parameter.annotation, declare(*parameter.names, **parameter.declared.settings)
-        ]  # type: ignore[name-defined]
+        declaration = declare(*parameter.names, **parameter.declared.settings)
+        hint = Annotated[parameter.annotation, declaration]  # type: ignore[name-defined]
         command.__annotations__[parameter.name] = hint
         default = (
             inspect.Parameter.empty

@@ -333,9 +333,8 @@ class _Scope:
             each for each in self._found.values() if each.key in loaded_and_saved
         ]:
             value = variable.value(self.local)
-            attributes = (
-                attributes_of(value) if is_own(type(value)) and is_plain(type(value)) else {}
-            )  # type: ignore[arg-type]
+            kind: type = type(value)
+            attributes = attributes_of(value) if is_own(kind) and is_plain(kind) else {}
             parts = [_Variable(f"{variable.name}.{key}", value, key) for key in attributes]
             # An object that is replaced, or loaded through its `__dict__`, is restored in full.
             is_whole = (variable.key,) in self._rebound or loaded_and_saved & {"__dict__", "vars"}
