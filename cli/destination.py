@@ -231,6 +231,7 @@ class Destination:
             os.path.lexists(os.path.join(path, mark)) for mark in STARTUP_MARKS
         ):
             return True
+        # Continue with the parent folder. `_is_startup_folder` is this method with a cache.
         return self._is_startup_folder(folder, base)
 
     def _link(self, path: str, bodies: Iterable[bytes]) -> bool:
@@ -257,9 +258,13 @@ class Destination:
     def _write(
         self, path: str, mode: int, time_ns: int, bodies: Iterable[bytes], staged: str | None
     ) -> None:
+        """Write a regular file under a temporary name, and rename it to `path`."""
+        # If `path` is a SQLite database, empty its write-ahead log first. SQLite would otherwise
+        # apply the user's old log to the job's new file.
         databases.merge_log(path)
         replaces = os.path.isfile(path) and not os.path.islink(path)
         temporary = os.path.join(os.path.dirname(path), self._temporary)
+        # A replacement stays private until `_inherit` has given it the old file's permissions.
         descriptor = os.open(
             temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if replaces else mode
         )
@@ -267,6 +272,8 @@ class Destination:
             with open(descriptor, "wb") as file:
                 if replaces:
                     self._inherit(path, temporary, mode)
+                # If the staged file can be moved, the empty `temporary` only supplies its
+                # permissions.
                 if staged and _move(staged, path, temporary, time_ns):
                     os.unlink(temporary)
                     return
@@ -293,6 +300,7 @@ class Destination:
         # every file system supports such attributes.
         with contextlib.suppress(OSError):
             shutil.copystat(path, temporary)
+        # `copystat` has also copied the old file's times, so reset them to the present.
         os.utime(temporary)
         os.chmod(temporary, self._replacing_mode(mode, old.st_mode))
 

@@ -3,6 +3,10 @@
 `fetch_in_place` puts each file where `python job.py` would have written it, replacing files from
 earlier runs. `fetch` puts all files into one folder. Both get the data from this machine's peer.
 
+A `File` entry locates its content: `size` bytes at offset `start` of the blob `blob`, whose own
+size is `whole`. If `size == whole`, the file has the blob to itself. Otherwise the blob is a *pack*
+of several small files.
+
 Large blobs arrive in a staging folder first (`cli.staging`), and small ones through the control
 socket. A download that is repeated fetches no large blob that is staged or already in its place.
 
@@ -148,8 +152,13 @@ def fetch_in_place(
         Normally that is the common ancestor of the working folder and the script's folder, so that
         a job can't overwrite unrelated files. A path that starts with `../` may reach into that
         ancestor's parent, but only if the script's text or its arguments mention the path.
+
+        For example, `job.py --out ../plots`, run in the script's folder, may write
+        `../plots/a.png` but not `../notes.txt`.
         """
         path = os.path.normpath(os.path.join(working_folder, name))
+        # Shorten the name until the user has mentioned it: "../plots/a.png" becomes "../plots".
+        # Without a mention, ".." remains. A bare "../.." names no folder, and doesn't count either.
         while name.startswith("../") and name not in script_and_arguments:
             name = posixpath.dirname(name)
         if (
@@ -207,9 +216,12 @@ def _fetch(
     """Download `files` under `names`, which are relative to the folder `into`.
 
     `bounds` returns the folder within which a name must stay. If `into` exists already, two kinds
-    of files stay out of it. Project files go into a new folder (`ProjectFiles` explains `starts`),
-    and files that other programs would run or read as settings are refused. If files are refused,
-    Failure is raised after the others have been written.
+    of files stay out of it. Project files go into a new folder, and files that other programs would
+    run or read as settings are refused. If files are refused, Failure is raised after the others
+    have been written.
+
+    `starts` has the working folder and the script's folder, from which a later submission would
+    look for project files.
     """
     is_working_folder = into == os.getcwd()
     staging = Staging(job, Path(os.curdir if is_working_folder else into), is_early=is_early)
@@ -324,6 +336,7 @@ class _Download:
         destination = Destination(into, bounds)
         is_new_folder = not os.path.exists(into)
         projects = ProjectFiles(into, () if is_new_folder else names, starts)
+        # 1. Fetch the large blobs.
         lost_blobs = self._stage(zip(names, files, strict=True), into, files.size)
         aside = Aside(self._job, into, self._packs.bodies, self._place)
 
@@ -332,9 +345,11 @@ class _Download:
                 map(projects.includes, {path, destination.real_path(path)})
             )
 
+        # 2. Save the user's versions of files that the job may have written without having them.
         # This precedes all writes, because a database and its log must be saved together.
         replacing = self._maybe_unseen(zip(names, files, strict=True), destination, lost_blobs)
         aside.keep_previous({path: file for path, file in replacing if not is_project_file(path)})
+        # 3. Decide on each file. These two dicts collect, by path, the files that go aside.
         project_files: dict[str, File] = {}
         appended: dict[str, File] = {}
         for file_number, (name, file) in enumerate(zip(names, files, strict=True), 1):
@@ -349,12 +364,16 @@ class _Download:
                 self.size += file.size
             elif file.size and file.blob in lost_blobs:
                 self.lost.append(clean(name))
+            # Project files and startup files are not written here. If the user already has the same
+            # content, there is nothing to put aside or to report.
             elif is_project_file(path):
                 if not has_content(path, self._packs.bodies(file)):
                     project_files[path] = file
             elif not is_new_folder and destination.is_run_automatically(path):
                 if not has_content(path, self._packs.bodies(file)):
                     self.startup.append(clean(name))
+            # The job appended to a file that was not sent, so its version lacks the user's rows. A
+            # copy from `grid result --now` has none of the user's rows, and may be replaced.
             elif not self._early.version(name) and aside.would_lose_rows(path, file):
                 appended[path] = file
             elif self._place(destination, path, file):
@@ -365,6 +384,7 @@ class _Download:
             if file_number % FILES_BETWEEN_UPDATES == 0:
                 count = f"{file_number:,} of {plural(len(names), 'file')}"
                 console.live([[(f"{bar(file_number, len(names), 20)} {count} fetched", "")]])
+        # 4. Correct the links, now that their targets exist, and write the files that go aside.
         if self._local.renamed:
             self._redirect_links(destination, into)
         if project_files:
@@ -372,6 +392,8 @@ class _Download:
         if appended:
             self.refused += aside.write_appended(appended)
         self._dead_paths.warn()
+        # 5. The peer counts a job as fetched once it has sent all blobs through the control socket.
+        # Large blobs bypass the socket, so we must tell it that the download is complete.
         is_partial = self.lost or self.refused or self.startup or self._staging.is_early
         if (self._blob_users or self._already_placed) and not is_partial:
             # A peer of an earlier release lacks this method, and has sent the blobs itself.
@@ -382,7 +404,8 @@ class _Download:
         """Make the job's symbolic links follow the files and folders that were renamed."""
         paths = (destination.real_path(os.path.normpath(f"{into}/{name}")) for name in self.written)
         links = {path: os.readlink(path) for path in paths if os.path.islink(path)}
-        # A target may lead through another link, which must be right first.
+        # A target may lead through another link, which must be corrected first. We therefore repeat
+        # until no link changes.
         for _ in range(LINK_DEPTH_MAX):
             is_settled = True
             for path, original in links.items():
@@ -423,7 +446,8 @@ class _Download:
         """
         blobs: dict[str, int] = {}
         large = (each for each in files if _is_staged(each[1]))
-        # A group is the files of one pack, or one file that has a blob of its own.
+        # Only whole blobs have a hash, so a pack's files are compared with the disk as one group. A
+        # file with its own blob is grouped by its name, since two equal files share that blob.
         for _, grouped in groupby(
             large, lambda each: each[0] if each[1].size == each[1].whole else each[1].blob
         ):
@@ -443,7 +467,9 @@ class _Download:
         if _is_staged(file):
             self._blob_users[file.blob] -= 1
             is_last = not self._blob_users[file.blob]
+        # A blob that is exactly this file can be renamed into place, which saves a copy.
         staged = self._staging.path(file.blob) if is_last and file.size == file.whole else None
+        # The chunks pass through unchanged. Paths into the job's workspace are noted for a warning.
         bodies = self._dead_paths.search(file.name, self._packs.bodies(file))
         is_placed = destination.place(path, _mode(file), file.time_ns or 0, bodies, staged)
         if is_last:
@@ -518,6 +544,7 @@ class Packs:
         if self._staging and _is_staged(file) and (path := self._staging.path(blob)):
             return _read(path, start, size)
         request = {"name": file.name, "blob": blob, "start": 0, "whole": blob_size}
+        # Stream only the file's range if the blob is no pack, or is too large to cache.
         if size == blob_size or blob_size > PACK_BYTES_MAX:
             return self._fetch(**request | {"start": start}, size=size)
         if self._blob != blob:

@@ -4,15 +4,21 @@ For example, a job on Linux may write both `TP53.txt` and `Tp53.txt`. On a disk 
 the second would overwrite the first, so it gets a name such as `Tp53~1f0c9a2b77.txt`.
 
 A disk may ignore case, Unicode normalization or trailing dots, and may refuse characters or long
-names. The rules vary even between folders, so we ask the disk: a folder's names are first created
-as empty files in a temporary folder. A file or folder gets a substitute name if that fails, or if
-its name leads to an existing entry that is spelled differently.
+names. The rules vary even between folders, so we ask the disk in a *trial*: a folder's names are
+first created as empty files in a temporary folder. A file or folder gets a substitute name in two
+cases:
+
+- It can't be created in the trial. Either the disk refuses the name, or takes it for one that was
+  created before. Above, `Tp53.txt` fails because `TP53.txt` is there.
+- Its name leads to an entry of the real folder that is spelled differently. If the user has
+  `tp53.txt`, the path `TP53.txt` exists although the folder's listing lacks that name.
 
 A substitute contains a hash of the original name. A repeated download therefore replaces its
 earlier copy, as it replaces any file of exactly the same name.
 
-A few disks list a name in another spelling than it was created with, such as in lower case. A
-hidden file in the folder records those names, or the next download would take them for the user's.
+A few disks list a name in another spelling than it was created with, such as in lower case. Our own
+`TP53.txt` would then look like the user's `tp53.txt` to the next download. The hidden file `RECORD`
+in the folder therefore keeps the original spelling of such names.
 """
 
 from __future__ import annotations
@@ -34,6 +40,7 @@ from cli.display.console import console
 from cli.display.text import clean, listed
 
 RECORD: Final = f"{STAGING_PREFIX}names"
+"""The names in this file are separated by "/", which no name can contain."""
 NAME_BYTES_MAX: Final = 255
 SAMPLES: Final = "nul", "NUL", "é", "e\u0301", '<>:"\\|?*\n😀\udcff .', "x" * NAME_BYTES_MAX
 """A disk that stores all of these as they are has Linux's rules, so it is spared further trials."""
@@ -88,11 +95,18 @@ class LocalNames:
     def _choose_below(self, folder: str, names: list[str], host: str) -> dict[str, str]:
         """Return the new path for each of the paths `names` in `folder` that must change.
 
-        `host` is the nearest existing folder, whose rules a new folder inherits. The names have not
-        been checked yet, so they never lead a trial out of the destination.
+        Each call handles one level. For "a/b.txt", it tries the name "a" in `folder`, and a
+        recursive call tries "b.txt" in `folder/a`.
+
+        `host` is the folder in which the trial takes place. It is the nearest existing one, since
+        `folder` may not exist yet, and a new folder inherits its parent's rules.
         """
+        # The names come from other machines, and unsafe ones are refused only later. `folder` may
+        # thus lie outside the destination, through ".." or a link. No trial may write there.
         if os.path.isdir(folder) and lies_within(os.path.realpath(folder), self._into):
             host = folder
+        # `entries` has the first component of each path, and `subfolders` maps it to the
+        # remainders.
         entries = set()
         subfolders: dict[str, list[str]] = {}
         for name in names:
@@ -102,6 +116,7 @@ class LocalNames:
             if subpath:
                 subfolders.setdefault(entry, []).append(subpath)
         new_paths = {}
+        # Even a disk with Linux's rules refuses a name that is too long.
         if self._needs_trial(host) or any(len(_bytes(each)) > NAME_BYTES_MAX for each in entries):
             with TemporaryDirectory(prefix=STAGING_PREFIX, dir=host) as trial:
                 new_paths = self._try_names(folder, entries, trial)
@@ -116,22 +131,31 @@ class LocalNames:
         return new_paths
 
     def _try_names(self, folder: str, entries: set[str], trial: str) -> dict[str, str]:
-        """Try out `entries` in the empty folder `trial`, and return the substitutes they need."""
+        """Try out `entries` in the empty folder `trial`, and return the substitutes they need.
+
+        `folder` is their real place, and is only read. `trial` gets a file for each name that is
+        taken, so the disk itself rejects any later name that it considers the same.
+        """
+        # The entries of `folder`, as the disk spells them.
         existing_names = set()
+        # The entries that earlier downloads have noted in `RECORD`, as those spelled them.
         recorded_names = set()
+        # The names, original or substitute, that this download will write.
         claimed_names = set()
         with suppress(OSError):
             existing_names = set(os.listdir(folder))
+            # Recorded names enter the trial first, to block their other spellings. Otherwise a new
+            # `tp53.txt` would match the listing exactly, and overwrite the earlier `TP53.txt`.
             for name in os.fsdecode(Path(folder, RECORD).read_bytes()).split("/"):
                 if os.path.lexists(f"{folder}/{name}") and _create(trial, name):
                     recorded_names.add(name)
 
         def take(name: str) -> bool:
-            """Reserve `name`, and return False if the disk refuses it or it collides with
-            another.
-            """
+            """Claim `name` for this download. Return False if it is refused or collides."""
             # A name that exists without being listed leads to an entry with another spelling.
             is_free = name in existing_names or not os.path.lexists(f"{folder}/{name}")
+            # A recorded name is ours to replace, and is in the trial already. For any other,
+            # `_create` both tests the name and reserves it.
             if name not in claimed_names and (
                 name in recorded_names or (is_free and _create(trial, name))
             ):
@@ -140,7 +164,8 @@ class LocalNames:
             return False
 
         substitutes = {}
-        # All original names go first, so that no substitute displaces one.
+        # The inner list claims all original names before the loop begins, so that no substitute
+        # displaces one. Each name that failed then claims its first available substitute.
         for name in [name for name in sorted(entries) if not take(name)]:
             shown_path = os.path.relpath(f"{folder}/{name}", self._into)
             substitutes[name] = next(filter(take, _substitutes(name)), "")
@@ -150,6 +175,7 @@ class LocalNames:
                 )
             self.renamed[os.path.join(os.path.realpath(folder), name)] = substitutes[name]
             self._changes.append(clean(f"{shown_path} to {substitutes[name]}"))
+        # A claimed name that the trial's listing lacks is listed in another spelling.
         respelled = claimed_names.difference(os.listdir(trial))
         if respelled and lies_within(os.path.realpath(folder), self._into):
             self._records[folder] = recorded_names | respelled

@@ -34,6 +34,7 @@ def main(arguments: list[str] | None = None) -> int:
     # In an ASCII locale, Python can't open files with other letters in their names, unless it was
     # started in UTF-8 mode. `grid run` must leave the user's script as plain Python would run it.
     if arguments is None and name != "run" and sys.getfilesystemencoding() == "ascii":
+        # `-Xpeergrid` makes our startup hook prefer peergrid's modules to those on PYTHONPATH.
         os.execv(sys.executable, [sys.executable, "-Xutf8", "-Xpeergrid", "-Pm", "cli", *argv])
     try:
         try:
@@ -50,10 +51,16 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 def _run(name: str, argv: list[str], *, owns_process: bool) -> int:
+    """Run the command `name`, and turn its exceptions into messages and an exit status.
+
+    `owns_process` is false if another program, such as a test, has called `main` with arguments.
+    The garbage collector and the imports are then left alone.
+    """
     # Modules are never freed. Searching them for garbage, while they load and again at the exit,
     # would take a tenth of a short command's time.
     if owns_process:
         gc.disable()
+        # This tells the package `grid` to skip the import hook that only users' scripts need.
         vars(sys)["is_grid_program"] = True
         _import_msgspec()
     from cli.display.console import StdoutClosed, console
@@ -64,6 +71,7 @@ def _run(name: str, argv: list[str], *, owns_process: bool) -> int:
 
     console.json = _wants_json(name, argv)
     console.debug = False
+    # `NOTICE` warns once if the peer runs another release. That must not disturb a tab completion.
     usual_show = NOTICE.show
     NOTICE.show = lambda text: None if COMPLETING in os.environ else console.warn(text)
     try:
@@ -107,9 +115,12 @@ def _dispatch(name: str, argv: list[str], *, owns_process: bool) -> int:
         parameters.print_version()
     command = COMMANDS.get(name)
     function: Any = command and command.load()
+    # The command's modules are loaded. Exempt them from garbage collection, which `_run` has turned
+    # off, and turn it on for the command's own objects.
     if owns_process and command:
         gc.freeze()
         gc.enable()
+    # Try our own fast parser first. It returns None for a line that needs typer, such as `--help`.
     if command and argv[0] == name:
         values = parameters.read(function, argv[1:], command.verbatim)
         if values is not None:

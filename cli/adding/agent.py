@@ -1,5 +1,10 @@
 """The part of `grid add` that runs on a host, and joins it to the grid or upgrades its peer.
 
+`bootstrap.py` has installed the new release on the host, and runs this module from it. So `OWN` and
+`sys.executable` belong to the new release, while a running peer may belong to any installation.
+`tell` and `ask` send messages over the SSH session to `rollout.py` on the user's machine, and `ask`
+waits for the answer. `_enrol` has the main steps.
+
 The peer is started and restarted with the ordinary commands, `grid join` and `grid set`. If a
 restart fails, the earlier installation's peer is started again.
 
@@ -80,6 +85,9 @@ def _last_line(*words: str | Path) -> str:
 def _login_variables() -> dict[str, str]:
     """Return the variables that the user has after logging in, such as PATH and GRID_HOME."""
     shell = os.environ.get("SHELL", "sh")
+    # A command that ssh runs misses most of the shell's startup files, so we start an interactive
+    # login shell. The first `print` ends any unfinished line from those files. csh accepts `-l`
+    # only as its sole flag.
     dump = "import json, os; print(); print(json.dumps(dict(os.environ)))"
     flags = "-ic" if shell.endswith("csh") else "-ilc"
     line = _last_line(shell, flags, f"exec '{sys.executable}' -I -c '{dump}'")
@@ -144,6 +152,7 @@ def _update(home: Home, options: JoinOptions, release: str) -> str:
 
     The peer keeps its variables, such as PATH and CUDA_VISIBLE_DEVICES. Raises ControlError.
     """
+    # 1. Find out what must change. The lock file holds the peer's process id.
     lock = home.path / "lock"
     peer = psutil.Process(int(lock.read_text()))
     python = peer.cmdline()[0]
@@ -153,6 +162,7 @@ def _update(home: Home, options: JoinOptions, release: str) -> str:
     is_current = python == sys.executable or _is_release(
         release, lock.stat().st_mtime, python, "-P", "-m", "cli"
     )
+    # `settle` fills in the saved settings, so empty options give the present ones.
     new_settings, old_settings = (
         _saved_settings(home.settle(each, save=False)) for each in (options, JoinOptions())
     )
@@ -160,6 +170,8 @@ def _update(home: Home, options: JoinOptions, release: str) -> str:
     if not (is_current and has_settings):
         # This blocks until `rollout.py` finds the restart safe.
         ask("restart")
+    # 2. Upgrade. `grid set --restart` replaces the peer with one of the installation that runs the
+    # command. If that fails and leaves no peer, the old interpreter starts one again.
     start_flag = "--service" if service.unit_path(home).exists() else "-d"
     try:
         if not is_current:
@@ -170,7 +182,7 @@ def _update(home: Home, options: JoinOptions, release: str) -> str:
         message = f"{error.message}. It was not upgraded, and its earlier peer is running"
         raise ControlError(error.code, message, error.hint) from None
     _link(release)
-    # If the peer can't start with these settings, it returns to its earlier ones by itself.
+    # 3. Change the settings. A peer that can't start with them returns to its old ones by itself.
     if not has_settings:
         _grid(sys.executable, env, "set", *as_arguments(JoinOptions(**_saved_settings(options))))
     if not is_current:
@@ -193,6 +205,8 @@ def _is_used(release: Path) -> bool:
 
 def _link(release: str) -> None:
     """Make `grid` run this release on this machine, and remove the release that it ran before."""
+    # 1. Point this machine's link at the new release. Delete the old release if `grid add`
+    # installed it and nothing uses it.
     link = LINKS / socket.gethostname()
     launcher = Path.home() / ".local/bin/grid"
     old_release = link.resolve()
@@ -210,6 +224,7 @@ def _link(release: str) -> None:
             shutil.rmtree(
                 old_release.rename(old_release.with_name(f".{os.getpid()}")), ignore_errors=True
             )
+    # 2. Install the launcher as ~/.local/bin/grid.
     is_ours = launcher.exists() and launcher.read_bytes() == LAUNCHER
     # The user's own `grid` stays if it is this release. Any other is kept as `grid.before`.
     if not (is_ours or _is_release(release, float("inf"), launcher)):
@@ -217,6 +232,7 @@ def _link(release: str) -> None:
         with suppress(FileNotFoundError):
             launcher.rename(launcher.with_name("grid.before"))
         write_file(launcher, LAUNCHER, 0o755)
+    # 3. If `grid` is not on PATH, have uv add the launcher's folder in the shell's startup file.
     if shutil.which("grid") is None:
         shell = Path(os.environ.get("SHELL", "sh")).name
         variables = f"SHELL={SHELL_LIKE.get(shell, shell)}", f"UV_TOOL_BIN_DIR={launcher.parent}"
@@ -230,7 +246,7 @@ def _enrol() -> str:
     """Join, start or update the host's peer, and return a key of `command.OUTCOMES`.
 
     The host is skipped if it is the machine that runs `grid add`, or was already handled under
-    another name. `ask` sends a request over the SSH session, and `rollout.py` answers it.
+    another name.
 
     Raises OSError, and ControlError if the host is in another grid, runs a newer release, or can't
     start its peer.
@@ -241,11 +257,13 @@ def _enrol() -> str:
     home = Home.open(home_path)
     if home_path:
         os.environ["GRID_HOME"] = str(home.path)
-    # Without a data folder of its own, this would be the peer that runs `grid add`.
+    # The same account on the same machine, with the default data folder, is the very peer from
+    # which the user runs `grid add`.
     elif orders["account"] == account():
         return "skipped"
     options = SettingFlags(**orders["settings"]).checked(is_change=True)
-    # The pair (membership, known addresses), or None if the host needs an invite.
+    # This is the pair (membership, known addresses), or None if the host needs an invite. The file
+    # `home.out` marks a membership that has ended.
     stored_membership = (
         read(home, identity_of(home)) if home.joined and not home.out.exists() else None
     )
@@ -255,10 +273,12 @@ def _enrol() -> str:
             f"it is in another grid ({stored_membership[0].grid.hex()[:8]}), and was left alone",
             "to move it to this one, type there: grid leave --forget, and run this again",
         )
+    # The answer is False if this `grid add` has already handled the peer.
     if stored_membership and not ask(
         "member", peer=identity_of(home).id.hex(), name=socket.gethostname()
     ):
         return "skipped"
+    # `order` makes versions comparable. `version` is "" if no peer is running.
     if order(version := _running_version(home)) > order(__version__):
         message = f"it runs the newer peergrid {version}, and was left alone"
         raise ControlError("newer", message, "upgrade this machine first")
@@ -269,6 +289,7 @@ def _enrol() -> str:
         _link(orders["release"])
         _start(home, options, "" if stored_membership else ask("invite"))
         outcome = "started" if stored_membership else "added"
+    # Report a new member too, because `rollout.py` waits for its id to appear in the grid.
     if not stored_membership:
         ask("member", peer=identity_of(home).id.hex(), name=socket.gethostname())
     with Client.open(home.path) as client:

@@ -80,7 +80,11 @@ def identity() -> tuple[str, float]:
 def tarball(abi: str, python: str, machine: str, glibc: str) -> bytes:
     """Return a compressed tar file of site-packages for a host's Python, with uv as `bin/uv`.
 
-    `glibc` is a version such as "2.36", or "" for another C library. Raises ControlError.
+    The arguments describe the host. `abi` is its SOABI, such as "cpython-313-x86_64-linux-gnu",
+    with "313t-" for a free-threaded build. `python` is its Python version, and `machine` its
+    processor. `glibc` is a version such as "2.36", or "" for another C library.
+
+    Raises ControlError.
     """
     peergrid, *dependencies = _distributions().values()
     can_copy_installed = (

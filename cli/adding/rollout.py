@@ -194,7 +194,9 @@ class Rollout:
             replicas[job.id] = (
                 len(alive & {*description.replicas}) if description.leader in alive else 0
             )
-            # An upgraded leader takes the older machines out of a job, and they can't come back.
+            # A job can't regain more replicas than there are machines that may hold one. An
+            # upgraded leader drops machines below the minimum version for good, so those count only
+            # while they are still replicas.
             eligible = alive - below_min_version.difference(description.replicas)
             replicas_needed = min(self._replicas.get(job.id, 0), len(eligible))
             if description.uncopied_bytes or (

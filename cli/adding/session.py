@@ -1,5 +1,12 @@
 """Runs the user's `ssh` for one host, and exchanges messages with the programs at its far end.
 
+A session has three steps:
+
+1. `ssh` runs `remote_command`, which finds a Python and reports "python", or else "no-python".
+2. We send the source of `bootstrap.py` as a string literal on one line. That Python executes it.
+3. `bootstrap.py`, and then `agent.py`, send lines of the form "MARK STEP JSON", until the step is
+   "done" or "failed". `MARK` tells them from anything that the host's startup files print.
+
 No option here concerns authentication or host keys, so the user's configuration decides those, and
 `ssh` asks its questions on the terminal. The options only bound the waits, and turn off what a
 configuration may have for interactive logins.
@@ -69,6 +76,11 @@ def remote_command(python: str | None) -> str:
     check = "import sys; sys.exit(sys.implementation.cache_tag[-3:] not in sys.argv[1:])"
     local_version = sysconfig.get_python_version().replace(".", "")
     supported = " ".join(VERSIONS).replace(".", "")
+    # `attempt PYTHON VERSIONS` replaces the shell with that Python if it has one of the versions,
+    # so the first success ends the search. The attempts are, in order:
+    # 1. the named or remembered Python, in any supported version;
+    # 2. each candidate, in this machine's version;
+    # 3. each candidate, in any supported version.
     return (
         f"""sh -c 'attempt() {{ "$1" -I -c "{check}" $2 </dev/null >/dev/null 2>&1 """
         f'&& echo {MARK} python && exec "$1" -I -c "exec(eval(input()))"; }}; '
@@ -117,6 +129,7 @@ def converse(host: str, python: str | None, answer: _Answer) -> Any:
                 process.wait(END_S)
             process.kill()
             process.wait()
+        # We get here only if the session ended before its last message. Stderr may say why.
         errors.seek(0)
         last_error = errors.read().decode(errors="replace").strip().rpartition("\n")[2]
     last_error = last_error or f"the session ended with status {process.returncode}"

@@ -134,10 +134,13 @@ def put(
             or len(sources) > 1
             or (not os.path.isdir(sources[0]) and is_folder(target))
         )
+        # `grid_roots` has the path in grid:// of each source. Unlike with `cp -r`, a single folder
+        # is not nested into an existing target, so a repeated `put sales grid://sales` updates it.
         grid_roots = [
             fs.normal(f"{target}/{_name(source)}") if is_into_folder else target
             for source in sources
         ]
+        # This maps the path in grid:// of each file to its local path.
         files: dict[str, str] = {}
         for source, grid_root in zip(sources, grid_roots, strict=True):
             for local, path in _walk(source, grid_root, ()):
@@ -184,14 +187,19 @@ def _warn_of_absent(path: str) -> None:
 def _store(files: dict[str, str], folders: list[str], progress: _Progress, overwrite: bool) -> int:
     """Store the files that the grid doesn't have yet, and return the lowest number of copies.
 
-    `files` maps paths in grid:// to local paths. They are compared with the files in `folders`.
+    `files` maps paths in grid:// to local paths. `folders` has the paths in grid:// of those
+    sources that are folders. A file below one of them is skipped if the grid has the same content
+    there. Nothing is skipped without `overwrite`, because an existing file must then be an error.
     """
+    # `fs.put` makes packs only if it is given a hash function for them.
     pack_with = blob_id if len(files) >= PACKED_FROM and _can_pack(len(files)) else None
+    # These are the files that the grid has. A stale listing can't prove that, and is ignored.
     stored: dict[str, fs.Info] = {}
     for folder in folders if overwrite else ():
         with suppress(FileNotFoundError):
             listing = fs.ls(folder, recursive=True)
             stored.update((info.path, info) for info in listing if not listing.stale)
+    # This collects the numbers of copies of both the skipped and the uploaded files.
     copies = set()
 
     def changed(hashes: HashCache) -> Iterator[tuple[str, str]]:
@@ -207,6 +215,7 @@ def _store(files: dict[str, str], folders: list[str], progress: _Progress, overw
 
     with closing(HashCache()) as hashes:
         copies.add(fs.put(changed(hashes), overwrite, progress.add, pack_with=pack_with))
+    # `fs.put` returns 0 if it had nothing to upload.
     return min(copies - {0})
 
 
@@ -227,6 +236,8 @@ def _can_pack(count: int) -> bool:
 
 def _digest(local: str, hashes: HashCache) -> str:
     """Return a local file's hash in hex. The file is read only if it may have changed."""
+    # The cache is keyed by the file's inode, size and times. It needs `began_ns` to reject a file
+    # that changed so recently that a further change might leave those times the same.
     began_ns = time.time_ns()
     states = [FileState.of(os.stat(local))]
     if (digest := hashes.get(states)) is None:
@@ -299,6 +310,7 @@ def get(
     else:
         urls = paths[:-1]
         dest = paths[-1]
+    # 1. Choose a local path for each file. The matches of a wildcard always go into a folder.
     files: dict[Path, fs.Info] = {}
     for url in urls:
         for matched_path, matched_files in matches(url).items():
@@ -309,7 +321,8 @@ def get(
                 or matched_path != remote(url)
             )
             for info in matched_files:
-                # In a folder, the match keeps its own name. Otherwise `dest` replaces that name.
+                # If the match is `data/sales`, the file `data/sales/a.csv` goes into a folder as
+                # `DEST/sales/a.csv`. Otherwise `dest` is the match's new name, giving `DEST/a.csv`.
                 local = Path(
                     dest,
                     fs.normal(
@@ -325,7 +338,8 @@ def get(
                         f"{files[local].url} and {info.url} would both be saved as {local}",
                         "download a folder that contains both files",
                     )
-    # `dest` is among the files if it is the new name of a single file.
+    # 2. Replace the names that this disk refuses or can't tell apart. `root` is the folder that
+    # receives the files, which is the parent of `dest` if that is a single file's new name.
     root = Path(dest).parent if Path(dest) in files else Path(dest)
     names = LocalNames(root)
     safe_names = names.choose([str(local.relative_to(root)) for local in files])
@@ -339,10 +353,12 @@ def get(
                 f"to write to {real}, give that path as the destination",
             )
     progress = _Progress(len(files), sum(info.size for info in files.values()))
+    # 3. Download in parallel, with one call of `_fetch` for each blob.
     by_blob: dict[str, list[_Download]] = {}
     for local, info in files.items():
         by_blob.setdefault(info.blob, []).append((local, info))
     pool = ThreadPoolExecutor(GETS_AT_ONCE)
+    # This flag stops the running threads after an error or Ctrl-C, since `shutdown` waits for them.
     stopped: list[bool] = []
     try:
         for count_and_size in pool.map(lambda each: _fetch(each, stopped), by_blob.values()):
@@ -385,6 +401,7 @@ def cat(urls: list[str] = URLS) -> None:
     """Print the contents of files on the grid."""
     for url in urls:
         for matched_path, (info, *_) in matches(url).items():
+            # If the first file lies below the match, the match is a folder.
             if info.path != matched_path:
                 raise fs.error(errno.EISDIR, matched_path)
             with info.open() as source:

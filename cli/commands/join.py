@@ -61,9 +61,11 @@ class JoinFlags(SettingFlags, frozen=True):
         help="Give this machine a new identity. Use it if the disk was copied from another member."
     )
     as_service: bool = option(hidden=True)
+    """True in the process that systemd starts. `--service` only installs the unit for it."""
     throwaway: bool = option(hidden=True)
     """True for a peer of a local grid, which ends with the command that started it."""
     invites: str | None = option(hidden=True)
+    """Passes `JoinOptions.invites` on to the background process."""
     json: bool = JSON
 
 
@@ -76,9 +78,12 @@ def join(flags: JoinFlags) -> None:
     """
     if flags.slots == 0:
         raise UsageError("--slots must be at least 1", "to run no tasks here, use --no-work")
+    # 1. Check the options. `invite` is the text that the user gave. If it consists of the words
+    # from `grid invite --short`, `code` is set, and the real invite has yet to be fetched.
     invite = _invite_or_code(flags.words)
     code = checked_code(invite)
-    # This says when the started peer prints an invite for the next machine.
+    # The started peer prints an invite for the next machine: always with `--json`, and otherwise
+    # while it is the only member. A service never does, because others may read its journal.
     invites = ALWAYS if console.json else IF_ALONE
     options = replace(
         flags.checked(is_service=flags.service),
@@ -90,7 +95,8 @@ def join(flags: JoinFlags) -> None:
     )
     home = open_migrated(flags.home, may_be_copy=flags.new_identity)
     if options.metrics:
-        # If this home's own peer has the port, the lock gives the better message.
+        # The port may be taken by this home's own peer. Locking first reports that the peer is
+        # running, which is more useful than a busy port.
         with home.lock():
             check_ports(home, JoinOptions(metrics=options.metrics))
     if (flags.via or flags.wait) and not (invite or home.joined):
@@ -99,6 +105,7 @@ def join(flags: JoinFlags) -> None:
             f"this machine is in no grid yet, so {option_text} needs an invite",
             f"type grid invite on a member, and then here: grid join -d {option_text} - <<<INVITE",
         )
+    # 2. Exchange a code for its invite, and deal with the home's earlier membership or identity.
     if code is not None:
         from cli.peer_process.short_code import with_invite
 
@@ -113,6 +120,8 @@ def join(flags: JoinFlags) -> None:
         with home.lock():
             take_new_identity(home, invited=invite is not None)
             home.record_machine()
+    # 3. Start the peer, which normally redeems the invite itself. With `--wait`, or in the
+    # foreground of a terminal, this command joins first, and may wait for a member to dial in.
     is_watched = invite and is_terminal(sys.stderr) and not (flags.detach or console.json)
     if (flags.wait or is_watched) and not flags.service:
         from cli.peer_process.waiting import join_or_wait

@@ -195,6 +195,7 @@ def _revoke_invite(text: str) -> None:
     from dht.core.invite import Invite, InviteError
 
     params = {"id": text}
+    # The text is not an id, but the invite itself or the whole line `grid join -d - <<<INVITE`.
     if text.startswith("grid"):
         try:
             decoded_invite = Invite.decode(text.rpartition("<<<")[2])
@@ -292,6 +293,9 @@ def leave(
     try:
         client = Client.open(home.path)
     except NoPeer:
+        # Without a peer, only two things can be done: forget a membership that has already ended
+        # (which the file `home.out` marks), or remove a stopped service. Otherwise NoPeer is
+        # raised.
         if forget and home.out.exists():
             from grid.peer.members.membership import forget_if_out
 

@@ -95,6 +95,8 @@ def _watch(
 
     progress = Progress(lasting=False)
     stream = ask()
+    # `shown_bytes` is the offset up to which each stream was shown. A repeated request sends the
+    # output from its start, so `bytes_to_skip` keeps the offsets of the last disconnection.
     shown_bytes = {"stdout": 0, "stderr": 0}
     bytes_to_skip = dict(shown_bytes)
     try:
@@ -158,8 +160,9 @@ def wait(
             return client.stream("wait", job=full, timeout_s=left_s)
 
         answer = _watch(client, full, ask)
+        # All jobs share one deadline. If an earlier job has used up the time, the peer answers
+        # without looking at this one, so the list of jobs must tell whether it has ended.
         if selection.is_many and answer["state"] in LIVE:
-            # An earlier job may have used up the time, so that the peer didn't look at this one.
             answer["state"] = states_at_deadline().get(full, "running")
             if answer["state"] not in LIVE:
                 answer = client.call("wait", job=full)
@@ -220,6 +223,7 @@ def folder_name(name: str, job: str) -> str:
 def _result(selection: Selection, output: Path | None, now: bool, json: bool, full: str) -> int:
     """Carry out `grid result` for the job with the id `full`, and return its exit status."""
     client = selection.client
+    # With many jobs, each gets a subfolder of `output`. Only then does the JSON name a `folder`.
     folder: str | UnsetType = UNSET
     if selection.is_many:
         if not json:
@@ -229,6 +233,8 @@ def _result(selection: Selection, output: Path | None, now: bool, json: bool, fu
             folder = str(output)
     if now and output and _download_if_running(client, full, output, folder):
         return 0
+    # Wait for the job and show its output. Meanwhile the peer downloads finished files into the
+    # staging folder, for as long as the connection lasts. `ask` renews that after a reconnect.
     staging = None
     if output:
         from cli.staging import Staging
@@ -240,6 +246,7 @@ def _result(selection: Selection, output: Path | None, now: bool, json: bool, fu
             staging.begin(client)
         return client.stream("result", job=full, stdout=True)
 
+    # With `--json`, the output is collected for the record instead of being printed.
     text = bytearray() if json else None
     try:
         answer = _watch(client, full, ask, text, staging)

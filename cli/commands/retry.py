@@ -57,14 +57,18 @@ def retry(
     The jobs run with the files that were sent with them.
     """
     env_values = environment(env or []) or {}
+    # For each selected job, the ids of the new jobs that were submitted for it and its dependents.
     retries: dict[str, list[str]] = defaultdict(list)
 
     def repair(job: str) -> int:
         """Resubmit one selected job and the dependents that have failed because of it."""
+        # The job may have been retried already, as a dependent of another selected job.
         if job not in pipeline.due:
             return 0
         pipeline.due.remove(job)
         to_retry = pipeline.repairs(job)
+        # All jobs are checked before any is submitted, so that a missing variable or an edited file
+        # doesn't leave half a pipeline running.
         variables = {each.id: _check(home, client, each) for each in to_retry}
         needed_names = {name for names in variables.values() for name in names}
         if missing := sorted(needed_names - env_values.keys()):
@@ -87,14 +91,17 @@ def retry(
                 "retry": old_job.id,
                 "env": {name: env_values[name] for name in variables[old_job.id]},
                 "after": plain(pipeline.dependencies_of(old_job)),
+                # For a retry, any non-empty list keeps the finished results of all functions.
                 "kept": ["*"] if keep_finished else [],
             }
             new_id, submit_status = _submit(home, client, old_job, submission)
             retries[job].append(new_id)
             status = status or submit_status
+            # From here on, `dependencies_of` gives the new job in place of the old one.
             pipeline.add(new_id)
             pipeline.due.discard(old_job.id)
             reruns.inherit(home, new_id, old_job.id)
+        # Without `--detach`, `follow` supplies the exit status.
         return status if detach else 0
 
     def follow(job: str) -> int:
@@ -131,6 +138,10 @@ class _Pipeline:
         """Each origin's position in a topological order, in which dependencies come first."""
         self._dependents: dict[str, set[str]] = defaultdict(set)
         """Maps a job to the jobs that depend on it. Each is named by its first attempt's id."""
+        # A job names its dependencies, but not its dependents or its retries. To find those, we
+        # scan the list of jobs. Each job costs a request, so the scan is limited to the same
+        # owners, and to the time since the first attempt at a selected job or at one of its
+        # dependencies.
         owners = set()
         since_s = float("inf")
         for job in jobs:
@@ -142,6 +153,7 @@ class _Pipeline:
                 for id_ in (job, *(dependency.id for dependency in selected_job.after or ())):
                     with suppress(ControlError):
                         since_s = min(since_s, self._show(self._origin(id_)).submitted_s)
+        # Oldest first. A job is submitted after its dependencies, so this order is topological.
         for row in reversed(job_rows(listed_jobs(client))):
             if row.owner in owners and row.submitted_s >= since_s:
                 with suppress(ControlError):
@@ -171,6 +183,8 @@ class _Pipeline:
             while earlier := self._show(job).reuses:
                 name = self._show(job).name
                 later = job
+                # Step back before asking about `earlier`. If the grid has forgotten that job, its
+                # id is still the origin that its retries have in common.
                 job = earlier
                 if self._show(earlier).name != name:
                     return later
@@ -209,6 +223,7 @@ class _Pipeline:
         if job.state == CANCELLED:
             return f"it was cancelled. To run it, type: grid retry {short(job.id)}"
         try:
+            # This is only a check. It raises if the grid can't describe one of the dependencies.
             self.dependencies_of(job)
         except ControlError as error:
             return error.message
@@ -233,6 +248,8 @@ class _Pipeline:
                 text = f"{_label(root)} needs {_label(dependency)}, which has not succeeded"
                 raise UsageError(text, f"type: grid retry {short(dependency.id)}")
             to_retry[root.id] = root
+        # Visit dependencies before their dependents, so that `to_retry` already says whether the
+        # failed dependencies of a job will be retried.
         affected = self._downstream(self._origin(root.id))
         for origin in sorted(self._order.keys() & affected, key=self._order.__getitem__):
             job = self._newest[origin]
@@ -302,6 +319,8 @@ def _submit(
     """Submit one retry and print its id. Return the id, and the status of `grid submit -d`."""
     ids: list[str] = []
     options = {"name": old.name} | ({"in-place": True} if old.in_place else {})
+    # The peer takes the script and files from the old job. This `Job` has only the fields that
+    # `detached` needs for its messages and its exit status.
     job = Job(
         Path(),
         [],

@@ -54,7 +54,8 @@ def run(
     found_module = runnable.find(str(script), has_packages=bool(texts or files)) if module else None
     path = script if found_module is None else found_module.script
     python, script_imports = _prepare(path, texts, files, found_module)
-    # The interpreter may not be the one in which the user's project is installed.
+    # The chosen interpreter may not be the one in which the user's project is installed, so the
+    # folders in which the script's own modules were found go on PYTHONPATH.
     if folders := [str(folder) for folder in script_imports.path if str(folder) not in sys.path]:
         user_paths = filter(None, [os.environ.get("PYTHONPATH")])
         os.environ["PYTHONPATH"] = os.pathsep.join([*user_paths, *folders])
@@ -88,6 +89,8 @@ def _prepare(
     from grid.packing.packages.choose import Wanted, choose, declared_by
     from grid.packing.packages.shipment import ship
 
+    # 1. Follow the script's imports through the user's own files. A module of an installed package,
+    # as in `-m pytest`, is not the user's code, and is treated as an empty script.
     is_installed = module is not None and module.is_installed
     text, tree = ("", ast.parse("")) if is_installed else imports.parse(script)
     options = {"with": texts, "requirements": files}
@@ -98,6 +101,9 @@ def _prepare(
     # Nothing is sent, so the limits of packing don't apply. Python reports the other errors itself.
     except PackError:
         script_imports = imports.Imports()
+    # 2. Choose the packages. Implied ones are needed without an import, like the engine of
+    # `grid.sql`. Of the `foreign` imports, which the user's own files don't provide, only those
+    # count that this interpreter can't find.
     implied_packages = implied.requirements([] if is_installed else [script, *script_imports.files])
     missing_modules = {
         name: where
@@ -119,6 +125,8 @@ def _prepare(
     from grid.worker.sandbox.probe import probe
     from grid.worker.sandbox.sandbox import Sandbox
 
+    # 3. Install them. `ship` produces the lock and wheels as for a submission, and `ensure` builds
+    # the environment from those as a worker would, or finds it in the cache.
     cache = Path(platformdirs.user_cache_dir("peergrid")) / "environments"
     for note in choice.notes:
         console.note(note)
@@ -143,6 +151,7 @@ def _interpreter(built: Environment, folder: Path) -> str:
 
     The virtual environment is created below `folder` on first use.
     """
+    # Keep the cache from evicting these packages while the script runs, after our `exec`.
     built.keep()
     peergrid_site = sysconfig.get_path("purelib")
     cache_key = "\0".join((*built.sites, peergrid_site, sys.executable))
@@ -151,6 +160,8 @@ def _interpreter(built: Environment, folder: Path) -> str:
     if venv.exists():
         return python
     folder.mkdir(parents=True, exist_ok=True)
+    # A virtual environment needs only a link to Python, `pyvenv.cfg` and a site-packages folder. It
+    # is built under a temporary name, so that no other `grid run` sees it half finished.
     temporary_venv = Path(tempfile.mkdtemp(dir=folder))
     site = temporary_venv / os.path.relpath(built.sites[0], built.prefix)
     site.mkdir(parents=True)
@@ -160,7 +171,10 @@ def _interpreter(built: Environment, folder: Path) -> str:
     (temporary_venv / "pyvenv.cfg").write_text(
         f"home = {os.path.dirname(base)}\ninclude-system-site-packages = false\n"
     )
+    # This file tells `grid.api.session.launch` which interpreter has peergrid's own dependencies.
     (temporary_venv / OWN_PYTHON).write_text(sys.executable)
+    # Python runs these lines at startup. Unlike a plain path, `addsitedir` also processes the
+    # folder's own .pth files.
     lines = [
         f"import site; site.addsitedir({entry!r})\n" for entry in (*built.sites, peergrid_site)
     ]

@@ -113,7 +113,8 @@ def run(
     `chosen` is a value of `Format`, "preview" for a shortened table, or "explain" for the query
     plan.
     """
-    # The script's file has the suffixes of `output`, since they select compression and warnings.
+    # The script chooses compression and warnings by the name of its result file, so that name gets
+    # the suffixes of `output`. For `-o sales.csv.gz`, it is `result.csv.gz`.
     suffix = f".{chosen}" if output and formats.of_path(output, "") == chosen else ""
     suffix += Path(output).suffix if output and formats.codec_of(output) else ""
     result_name = f"result{suffix}"
@@ -235,6 +236,7 @@ def _run_on_grid(
                 submission = pack_job(
                     Job(script, [], options, stdin=None, detach=False, output=None), staging
                 ) | {
+                    # Machines download only the files that their tasks read, instead of all first.
                     "lay_out": False,
                     "kind": JobKind.QUERY,
                 }

@@ -72,6 +72,8 @@ class Tables:
                 name: list(map(self._place, texts)) for name, texts in _used(query, given).items()
             }
             all_places = [place for table_places in self.places.values() for place in table_places]
+            # These are the kinds of source, such as "s3" or "delta", that the query may read,
+            # directly or through views. They decide the job's packages and its network access.
             kinds = views.kinds(query, self.places).union(*(place.kinds for place in all_places))
         except errors.SqlError as error:
             raise UsageError(str(error)) from None
@@ -105,15 +107,18 @@ class Tables:
         if place.kind == "postgresql":
             return self._postgres(place)
         if place.is_remote:
+            # `is_remote` means an S3 or web URL, and `is_local` that its host is `localhost` or the
+            # like. That is a different server on each machine, so the URL must name this machine.
             machine_option = {urls.MACHINE: secrets.machine()} if place.is_local else {}
             is_signed = place.kind == "s3" and "anonymous" not in place.options
             place = replace(place, options=machine_option | place.options)
             return self._with_secret(place, secrets.aws_keys() if is_signed else "")
+        # Every machine can read grid://, so nothing has to be sent.
         if fs.is_url(place.path):
             return place
         path = _absolute(place.path, self._query)
-        # A view outlasts the working folder, whose name matters only if it looks like a Hive
-        # partition, such as `year=2024`.
+        # A view outlasts the working folder, so its paths get no marker. The exception is a working
+        # folder that could be mistaken for a Hive partition, such as `year=2024`.
         if place.kind == "files" and (not self._is_view or "=" in os.getcwd()):
             path = _mark_typed_part(path, place.path)
         # On a grid, the database is sent with the job, so it must be one consistent file.
@@ -150,6 +155,8 @@ class Tables:
         return self._pipe_copies[pipe]
 
     def _postgres(self, place: Place) -> Place:
+        # Other machines lack the user's libpq settings, such as PGHOST, so they become options of
+        # the URL. "machine" says whose `localhost` is meant.
         options = {"machine": secrets.machine(), **libpq.completed(place).options}
         return self._with_secret(replace(place, options=options), libpq.password(place))
 
@@ -227,7 +234,8 @@ def _is_piped(path: str) -> bool:
 def _mark_typed_part(absolute: str, typed_path: str) -> str:
     """Return `absolute` with the marker `TYPED` before the relative path that the user typed.
 
-    For example, `sales/a.csv` in the folder /home/ada becomes `/home/ada/./sales/a.csv`.
+    For example, `sales/a.csv` in the folder /home/ada becomes `/home/ada/./sales/a.csv`. The
+    engine recovers the relative path from that, so the query gives the same result as in a script.
     """
     if os.path.isabs(typed_path):
         return absolute

@@ -7,6 +7,16 @@ With `--detach`, it instead returns as soon as the job can continue without this
 With `--local`, or if this machine has not joined a grid, the job runs on a local grid. That is
 a temporary grid on this machine, which ends with the command.
 
+There are four kinds of job, which the fields `module` and `command` of `Job` tell apart:
+
+    grid submit job.py              a Python script   neither is set
+    grid submit -m package.train    a Python module   `module`
+    grid submit --as-is pytest      a Python tool     `module`, with `module.tool`
+    grid submit -- gzip a.txt       a command         `command`
+
+The first three are *Python jobs*. A tool is a Python program in the `bin` folder of the user's
+environment. A command may have *items*, as from `--each` or `--array`, and then runs once for each.
+
 `cli.submitting.submit_options` declares the options, and `cli.submitting.command_jobs` has the
 parts that concern only programs and shell scripts.
 """
@@ -96,6 +106,7 @@ def submit(flags: SubmitFlags, line: Sequence[str]) -> None:
     try:
         with termination_raises():
             job = _job_of(flags, options, line)
+            # `paced` applies `--jobs` and `--fail-fast`.
             job = replace(job, command=command_jobs.paced(job.command, flags))
             reusing.check_programs(job.command, job.reuse, job.kept, job.notes)
             status = _dry_run(job) if flags.dry_run else _submit(job, flags.local, flags.notify)
@@ -186,12 +197,15 @@ def _job_of(flags: SubmitFlags, options: OptionValues, line: Sequence[str]) -> J
     if flags.as_is and words and not flags.sources:
         from grid.packing.own_code import runnable
 
-        # Only the pools in a Python job's own process can use the grid.
+        # `--as-is` moves process pools to the grid, but only those in a Python job's own process.
+        # Without items (`flags.sources`), `python -m NAME` and Python tools therefore become Python
+        # jobs instead of commands.
         match runnable.without_python(words):
             case ["-m", name, *arguments]:
                 return _as_module(replace(job, arguments=arguments), name, has_items=False)
             case words if tool := runnable.find_tool(words[0]):
                 return replace(job, script=tool.script, module=tool, arguments=words[1:])
+    # The result is a `Command`, or else a list of a Python script and its arguments.
     command_or_script = command_jobs.command_of(
         words, preceding_word == "--", flags, line, job.notes
     )
@@ -200,6 +214,7 @@ def _job_of(flags: SubmitFlags, options: OptionValues, line: Sequence[str]) -> J
             words, command_or_script if isinstance(command_or_script, Command) else None
         )
     )
+    # A script for Slurm may add to `options`, `job.notes` and `job.after`. Others pass unchanged.
     command_or_script = slurm_scripts.adapt(command_or_script, flags, options, job.notes, job.after)
     if isinstance(command_or_script, Command):
         return replace(job, command=command_or_script)
@@ -232,6 +247,7 @@ def _dry_run(job: Job) -> int:
         job.notes.append("the calls of a Python job are known only when it runs")
     else:
         raise UsageError(f"no such script: {job.script}", "put the options before the script")
+    # `--as-is` sends the whole project. Packing it adds the list of those files to the notes.
     if "as-is" in job.options:
         with staging_folder(Path(tempfile.gettempdir())) as staging:
             pack_job(replace(job, stdin=None), staging)
@@ -313,6 +329,10 @@ def detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> i
     The peer accepts the job as soon as this machine can be switched off. If the peer can't ensure
     that the job would continue without this machine, it accepts the job with a warning. The job's
     id is printed to stdout, and all messages go to stderr.
+
+    The event "submitted" means that this machine's peer has the job. From then on, the job exists
+    even if the stream is interrupted. "copying" and "preparing" show other machines getting ready
+    to take it over, "note" brings the warning, and "accepted" ends the wait.
     """
     job_id = warning = ""
     transfer = Transfer()
@@ -492,7 +512,8 @@ def _download_files(
         files = output_stream.client.ask(
             Result, "result", job=output_stream.job, stdout=False
         ).files
-        # A program that is not sent counts as lying in the working folder.
+        # The script's folder limits where files may be written. A program that is not sent, such as
+        # gzip, gets a made-up path in the working folder.
         script = Path(job.command.program.file or "program") if job.command else job.script
         if output is None:
             arguments = job.command.mentioned if job.command else job.arguments
@@ -516,12 +537,16 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
     from grid.packing.pack import pack
     from grid.packing.staging import Recipient
 
+    # Through these callbacks, packing shows its progress, and asks the peer which input files it
+    # has already and which package index it uses.
     recipient = Recipient(console.busy)
     if client:
         recipient = Recipient(
             console.busy, partial(_stored_packs, client), partial(_peers_index, client)
         )
     options = dict(job.options)
+    # 1. Choose the job's stdin. The option "stdin" names a file whose content is sent now.
+    # `_send_replaceable` may set "stdin-path" instead, which is read only when the job starts.
     stdin = "-" if job.stdin is None and _is_given_input(job) else job.stdin
     if job.after:
         _send_replaceable(job, options)
@@ -529,6 +554,7 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
         options["stdin"] = str(_stdin_file(stdin, staging))
     if job.command:
         options["name"] = job.called
+    # 2. Pack the job. One that works in place uses the user's own folder instead of a copy.
     if job.in_place:
         from grid.packing.in_place import InPlacePacker
 
@@ -551,8 +577,9 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
             module=job.module,
             recipient=recipient,
         )
-    # The lock lists the job's packages. These two show that it may read PostgreSQL or S3, so it
-    # gets the user's connection settings.
+    # 3. Add environment variables, and the features that a peer `needs` to take part. The lock
+    # lists the job's packages. These two show that the job may read PostgreSQL or S3, so it gets
+    # the user's connection settings.
     if "adbc-driver-postgresql" in (submission.lock or ""):
         from grid.data.sql.sources import libpq
 
@@ -563,7 +590,8 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
         submission.env.update(urls.for_submission())
     if "stdin-path" in options:
         submission.needs.append(features.LATE_INPUTS)
-    # The peer puts these variables into the job's spec, without encrypting them.
+    # These carry the user's language, time zone and umask. The peer puts them into the job's spec
+    # without encrypting them.
     variables = locale.variables()
     if "as-is" in options:
         from grid.ipc import wire

@@ -212,6 +212,8 @@ class Console:
     @contextlib.contextmanager
     def whole_screen(self) -> Iterator[None]:
         """Switch to the terminal's alternate screen during the block, for use with `frame`."""
+        # Mode 1049 is the alternate screen, and 25 the visible cursor. "h" sets a mode, "l" clears
+        # it.
         self._write(b"\x1b[?1049h\x1b[?25l")
         try:
             yield
@@ -222,6 +224,8 @@ class Console:
         """Replace the content of the whole screen with `lines`."""
         width, height = size()
         shown = [render(fit_line(line, width), sys.stdout) for line in lines[:height]]
+        # Go to the top left (H), overwrite each line and erase its rest (K), and erase all below
+        # (J).
         self._write(("\x1b[H" + "\x1b[K\n".join(shown) + "\x1b[J").encode("utf-8", "replace"))
 
     def _erase(self) -> None:
@@ -251,8 +255,9 @@ class Console:
             width, height = size()
             lines = self._live[: height - 1]
             text = "".join(f"{render(fit_line(line, width - 1), sys.stderr)}\n" for line in lines)
-            # Some terminals rewrap their lines when they are narrowed and others cut them, so the
-            # way back up is known only now. The cursor therefore waits on the first live line.
+            # Move the cursor back up (A) to the first live line at once, so that `_erase` only has
+            # to erase downwards. Later we could not tell how far up that is, because some terminals
+            # rewrap their lines when the window is narrowed, and others cut them.
             self._write_stderr(f"{_WRAP_OFF}{text}\x1b[{len(lines)}A{_WRAP_ON}")
             self._is_drawn = True
 

@@ -79,6 +79,10 @@ def overview(
 
     `rate` is the number of tasks per second, if the caller has measured it. `news` selects whether
     recent events are shown.
+
+    From the top, the screen has the summary line, the jobs, the machines, and a tail of warnings,
+    events and the footer. Room is handed out from the bottom: first to the tail, then to the
+    machines, which must leave enough for `JOBS_LEAST` jobs, and the rest to the jobs.
     """
     peers = status.peers
     jobs = by_urgency(status.jobs, FAILED_FIRST_MOST)
@@ -200,7 +204,10 @@ def _machines(
     """Return one line per machine if they fit into `height` lines.
 
     Otherwise this machine (`own`) and the machines that have a remark come first, and
-    the rest are arranged in columns.
+    the rest are arranged in columns. Those read downwards, as with `ls`:
+
+        ws1 BAR 2/4   ws3 BAR 0/8   ws5 BAR 4/4
+        ws2 BAR 4/4   ws4 BAR 1/8
     """
     names = short_names([peer.name or short(peer.id) for peer in peers])
     rows = [
@@ -218,6 +225,8 @@ def _machines(
     # If the machines don't fit with bars, try again without them.
     for bar_width in (4, 0):
         bar_and_space = bar_width + 1 if bar_width else 0
+        # A cell has the name, a space, the bar, the cores and a gap of 3. The last column needs no
+        # gap, hence `width + 3`. The number of lines is rounded up.
         cell_width = names_width + 1 + bar_and_space + cores_width + 3
         column_count = max((width + 3) // cell_width, 1)
         line_count = -(-len(others) // column_count)
@@ -230,6 +239,7 @@ def _machines(
         line: Line = []
         for name, peer, _ in others[: line_count * column_count][index::line_count]:
             busy, total = _cores(peer)
+            # Without a bar, the colours alone show whether a machine is busy.
             line.append((set_cell_size(name, names_width + 1), "" if busy or bar_width else "dim"))
             if bar_width:
                 line.append((f"{bar(busy, total, bar_width)} ", "green"))
@@ -256,6 +266,7 @@ def _machine_table(rows: Sequence[tuple[str, Machine, Cell]], width: int, height
     # A link is nearly always direct, so its column is the first to give way to GPUs and tags.
     has_room = width >= NARROW and not {"gpus", "tags"}.intersection(offer_columns)
     has_links = has_room and any(peer.link for peer in peers)
+    # "cores" stands above the bar. The counts beside it, and the remark at the end, have no title.
     titles = ["machine", "cores", "", *offer_columns]
     if wide:
         titles += ["address", "owner", "role"]
@@ -273,6 +284,8 @@ def _machine_table(rows: Sequence[tuple[str, Machine, Cell]], width: int, height
         row += _link_and_note(peer, note, has_links)
         body.append(row)
     lines = table([*titles, ""], body, width)
+    # `table` cuts the remarks to fit the width. Find the reasons that didn't survive whole, and
+    # repeat each once below the table, with the names of its machines.
     names_by_cut_reason: dict[str, list[str]] = {}
     for (name, peer, _), line in zip(rows, lines[1:], strict=True):
         reason = one_line(peer.idle_because)

@@ -102,6 +102,8 @@ class Progress:
                 self._ended.add(index)
                 if self._lasting and now_s - started_s >= LONG_S:
                     console.say_line(self._line(stage, now_s))
+        # A terminal gets redrawn bars. A log gets new lines only if a count has changed, or an
+        # estimate of the time left has appeared or disappeared.
         counts = [(stage.done, stage.failed, stage.total, bool(stage.left_s)) for stage in stages]
         if is_terminal(sys.stderr):
             if now_s >= self._next_redraw_s:
@@ -112,6 +114,7 @@ class Progress:
             console.say_line(*[self._line(stage, now_s) for stage in self._running()])
 
     def _wait(self, event: following.Waiting) -> None:
+        # The estimates of the time left don't hold while the job waits, and 0 hides them.
         for stage in self._stages:
             stage.left_s = 0
         lines = [self._line(stage, self._now()) for stage in self._running()]
@@ -162,6 +165,7 @@ class Prints:
     def __init__(self, job: str, now: Clock = time.monotonic) -> None:
         self._job = job
         self._now = now
+        # This is a token bucket, in which each printed line costs one token.
         self._tokens = float(PRINT_LINES_BURST)
         self._refilled_s = now()
         self._left_out = 0

@@ -2,6 +2,12 @@
 
 A running peer applies its slots, memory, GPUs and tags at once. For any other setting it restarts.
 Without a peer, a change is only saved. A command changes either all of its settings or none.
+
+Three values of `JoinOptions` recur below. In each, None means that a setting has no value.
+
+- `before` has the settings that were saved when the command began, or their defaults.
+- `given` has only this command's changes. Its `reset` lists the saved fields to delete.
+- `after` is `before` with `given` applied.
 """
 
 from __future__ import annotations
@@ -41,7 +47,9 @@ class Setting(NamedTuple):
     """A saved setting that a running peer can't change, and the way in which it is shown."""
 
     field: str
+    """The setting's name in `JoinOptions`."""
     default: str
+    """The text that is shown if no value is saved."""
     text: Callable[[Any], str] = str
 
     def show(self, value: object) -> str:
@@ -124,6 +132,8 @@ def _apply(home: Home, flags: SetFlags, before: JoinOptions) -> Offer:
     """Make the changes in `flags`, and return what the machine then offers. Raises ControlError."""
     given = flags.checked(is_service=service.unit_path(home).exists(), is_change=True)
     reset = _fields(flags.reset or [])
+    # Where possible, turn a reset into an ordinary change, which needs no restart. For example,
+    # `--reset gpus` becomes `--gpus none`.
     for field in reset & LIVE_DEFAULTS.keys():
         if getattr(given, field) is None:
             given = replace(given, **{field: LIVE_DEFAULTS[field]})
@@ -138,6 +148,8 @@ def _apply(home: Home, flags: SetFlags, before: JoinOptions) -> Offer:
         tuple(flags.add_tag or ()),
         tuple(flags.drop_tag or ()),
     )
+    # `given` must include that part too, in case the peer restarts or is not running. `applied_to`
+    # turns `--add-tag` and `--drop-tag` into the complete list of tags.
     given = replace(given, reset=tuple(reset - LIVE_DEFAULTS.keys()), **change.applied_to(before))
     if flags.restart:
         # The warning about a peer of another release advises this very command.
@@ -145,6 +157,7 @@ def _apply(home: Home, flags: SetFlags, before: JoinOptions) -> Offer:
     try:
         Client.open(home.path).close()
     except NoPeer:
+        # These options act on a running peer, and are not settings that could be saved for later.
         if flags.restart or flags.until or flags.trust or flags.via:
             raise
         return _without_peer(home, given)
@@ -174,8 +187,8 @@ def _restart_if_needed(
     new settings.
     """
     after = home.settle(given, save=False)
-    # A default that is typed out, such as `--hours off`, differs from no saved value, but is not
-    # worth a restart.
+    # `fields` lists the settings to compare. It omits those that show their default both before and
+    # after. For example, `--hours off` differs from no saved value, but is not worth a restart.
     fields = [
         setting.field
         for setting in SETTINGS.values()
@@ -189,13 +202,16 @@ def _restart_if_needed(
             call_peer("trust", peers=flags.trust)
         return False
     checked_gpus(given.gpus)
-    # The peer's own ports can't be tried beforehand. If one of them fails, the peer falls back.
+    # Test new ports before stopping the peer. Those that it holds itself would appear busy, and are
+    # skipped. If one of them fails later, the peer returns to its earlier settings.
     peer_ports = {home.last_port, _port(before.listen), _port(before.metrics)}
     listen, metrics = (
         None if _port(address) in peer_ports else address
         for address in (given.listen, given.metrics)
     )
     check_ports(home, JoinOptions(listen=listen, metrics=metrics))
+    # `relaunch` changes the peer's installation and keeps its settings, whereas `restart` changes
+    # its settings. A command may need both. `--until` is never saved, so it must be passed again.
     if flags.restart:
         ready = relaunch(home, force=flags.force)
     if is_changed or given != JoinOptions():
