@@ -59,6 +59,8 @@ class Flags(msgspec.Struct, frozen=True):
     """A command line as one struct. A field that isn't given has its declared default."""
 
     def __post_init__(self) -> None:
+        # To msgspec, the default of a field is the `Option` object that declares it. A field that
+        # still holds that object was not given, so it gets the real default.
         for each in _declared(type(self)):
             if getattr(self, each.name) is each.declared:
                 msgspec.structs.force_setattr(self, each.name, each.default)
@@ -110,6 +112,7 @@ _hints = functools.cache(typing.get_type_hints)
 
 def _declared(owner: Any) -> list[Parameter]:
     """Return the parameters of a function, or the fields of a subclass of `Flags`."""
+    # Every parameter has its declaration as its default, so types and defaults pair up in order.
     defaults = getattr(owner, "__struct_defaults__", None) or owner.__defaults__ or ()
     hints = [each for each in _hints(owner).items() if each[0] != "return"]
     return [Parameter(*hint, declared) for hint, declared in zip(hints, defaults, strict=True)]
@@ -124,7 +127,10 @@ def parameters_of(function: Function) -> list[Parameter]:
 
 
 def options_of(function: Function) -> dict[str, tuple[Parameter, bool]]:
-    """Return a command's options by their spellings, each with False if that one negates a flag."""
+    """Map each spelling of a command's options to (parameter, the value that it gives a flag).
+
+    As in typer, the name "--relay/--no-relay" has two spellings, which give True and False.
+    """
     return {
         spelling: (parameter, position == 0)
         for parameter in parameters_of(function)
@@ -152,6 +158,10 @@ def read(function: Function, words: Sequence[str], verbatim: bool) -> dict[str, 
     """Return the values of a command's parameters, or None if typer must parse the `words`.
 
     If `verbatim` is true, the options end at the first argument.
+
+    For example, with `def show(job: str = argument(), json: bool = option())`, the words `--json
+    fit` give {"job": "fit", "json": True, "debug": False}. Forms such as `--name=x` and `-df` are
+    not recognised here, and so go to typer.
     """
     parameters = parameters_of(function)
     options = options_of(function)
@@ -159,6 +169,8 @@ def read(function: Function, words: Sequence[str], verbatim: bool) -> dict[str, 
     arguments: list[str] = []
     unread = iter(words)
     try:
+        # 1. Give each option its value, and set the positional words aside. Adding `unread` to
+        # `arguments` takes all remaining words, and so ends the loop.
         for word in unread:
             if word == "--":
                 arguments += unread
@@ -169,10 +181,12 @@ def read(function: Function, words: Sequence[str], verbatim: bool) -> dict[str, 
                 words_by_name[parameter.name].append(
                     is_positive if parameter.kind is bool else next(unread)
                 )
+        # 2. Deal the positional words out in order. A list takes all that are left.
         for parameter in parameters:
             if isinstance(parameter.declared, Argument):
                 count = len(arguments) if parameter.is_list else 1
                 words_by_name[parameter.name], arguments = arguments[:count], arguments[count:]
+        # 3. Convert the words, and fill in the defaults.
         values = {
             parameter.name: _value(parameter, words_by_name[parameter.name])
             for parameter in parameters
@@ -180,6 +194,7 @@ def read(function: Function, words: Sequence[str], verbatim: bool) -> dict[str, 
     # These mean an unknown option, a missing value and an invalid value, respectively.
     except (KeyError, StopIteration, ValueError):
         return None
+    # A surplus word or a missing required parameter is an error, which typer reports.
     return None if arguments or REQUIRED in values.values() else values
 
 
@@ -188,6 +203,7 @@ def _value(parameter: Parameter, words: list[Any]) -> Any:
     kind = parameter.kind
     settings = parameter.declared.settings
     values = [kind(word) for word in words]
+    # `int` also accepts forms such as "+5" and "1_000", which are left to typer.
     if kind is int and not all(
         word == str(number) and settings.get("min", number) <= number <= settings.get("max", number)
         for word, number in zip(words, values, strict=True)

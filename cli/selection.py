@@ -77,10 +77,21 @@ class Selection:
         self._own: dict[str, list[str]] = defaultdict(list)
         """The ids of the user's jobs for each name."""
         self._by_short_id: dict[str, list[str]] = defaultdict(list)
+        # The peer's note that `rows` may be incomplete, because some machines did not answer.
         self._warning = ""
 
     def find(self, words: list[str], every: bool, states: Collection[str]) -> None:
-        """Fill in `jobs`. If `every` is true, a name stands for all of the user's jobs with it."""
+        """Fill in `jobs`. `every` is true with `--all` or `--state`.
+
+        Each word is handled in one of two ways:
+
+        - An id, "last" or a plain name stands for one job, which `_resolve` finds.
+        - A pattern, or a name if `every` is true, stands for all of the user's jobs with the
+          matching names. `_search` filters those by state, after all words have been read.
+
+        For example, `grid cancel 2fe0c454 'fit-*'` selects the job with that id, and then the
+        user's pending and running jobs whose names begin with "fit-".
+        """
         self.is_many = every or len(words) > 1
         if self.is_many or _has_wildcard(words[0]) or self._command == "jobs":
             try:
@@ -89,8 +100,10 @@ class Selection:
                 # A peer of an earlier release can still look up names and ids.
                 if every or error.code != "unknown-method" or self._command == "jobs":
                     raise
+        # The names for `_search`, unlike `self.names`. Without a word, all names are searched.
         names = set() if words else set(self._own)
-        # Ids select the same jobs, whichever machines have answered.
+        # A name or a pattern may miss jobs if the list is incomplete. A command line that has only
+        # ids from the list misses nothing, and needs no warning.
         if self._warning and (every or any(short(word) not in self._by_short_id for word in words)):
             console.warn(self._warning)
         for word in words:
@@ -140,16 +153,19 @@ class Selection:
 
     def _resolve(self, word: str, every: bool) -> str:
         """Return the id of the one job that an id, a name or "last" means. Raises ControlError."""
-        # The peer would go through all jobs again for each of thousands of words.
+        # Use the fetched list if there is one. A command line may have thousands of words, and the
+        # peer would search all jobs for each of them.
         if word in self._own and word != "last":
             self.names.add(word)
             return self._own[word][-1]
         if len(matching_ids := self._by_short_id[word]) == 1:
             return matching_ids[0]
+        # In a command that changes a job, "last" must not fall back on the grid's newest job.
         own_jobs_only = self._command in ("cancel", "retry", "forget")
         job = options.resolve_job(self.home, self.client, word, own=own_jobs_only)
         # The word is no prefix of the id, so the peer has taken it as a name.
         if word != "last" and not job.startswith(word.lower()):
+            # `_names_for` has already taken the user's own names, so this one is a colleague's.
             if every:
                 hint = "name a colleague's job by its id"
                 raise ControlError("unknown-job", f"you have no job {word!r}", hint)
@@ -159,6 +175,7 @@ class Selection:
     def _search(self, names: set[str], states: Collection[str]) -> None:
         """Add the user's jobs with these names and states, and print how many were left out."""
         state_by_job = {job: self.rows[job].state for name in names for job in self._own[name]}
+        # "retried" is not a real state and is never wanted, so such a job counts as left out.
         if self._command in OUTCOME_COMMANDS:
             state_by_job |= {job: "retried" for name in names for job in self._retried(name)}
         wanted_states = states or USUAL_STATES.get(self._command, LIVE + ENDED)
@@ -172,7 +189,11 @@ class Selection:
             console.note(f"left out: {', '.join(counts)}")
 
     def _retried(self, name: str) -> Iterator[str]:
-        """Yield the user's unsuccessful jobs of this name that a later one has repeated."""
+        """Yield the user's unsuccessful jobs of this name that a later one has repeated.
+
+        A retry names the job that it repeats in `reuses`. Reading that takes a request, so it is
+        read only for the jobs that are newer than an unsuccessful one.
+        """
         unsuccessful: set[str] = set()
         for job in self._own[name]:
             if unsuccessful:

@@ -117,6 +117,13 @@ def run_peer(home: Home, options: JoinOptions) -> None:
 
     A restart keeps the process, and thus its terminal, its environment and whatever supervises it:
     systemd, Slurm or a container.
+
+    Each call of `_serve` is one start of the peer. After `grid set --listen ADDRESS`, for example:
+
+    1. The running peer stops, and `_serve` returns (the new options, a fallback).
+    2. The peer starts with the new options, and saves them once it is ready.
+    3. If it fails before that, it starts with the fallback, which uses the settings that are still
+       saved. The fallback carries the error in `failed_change`, so that `grid set` can report it.
     """
     report = Report(not console.json and is_terminal(sys.stderr) and is_terminal(sys.stdout))
     logger = logging.getLogger()
@@ -128,7 +135,8 @@ def run_peer(home: Home, options: JoinOptions) -> None:
     try:
         successor = _serve(home, options, report, None)
         while successor is not None:
-            # `--cores` has pinned this process, and the new value may be higher.
+            # `--cores` may have pinned this process to a few cores. Undo that, because the next
+            # start may be allowed more.
             capacity.pin_to(cores)
             gc.collect()
             successor = _serve(home, successor[0], report, successor[1])
@@ -139,6 +147,7 @@ def run_peer(home: Home, options: JoinOptions) -> None:
         raise leaf from None
     finally:
         logger.removeHandler(handler)
+        # The file `home.out` marks a machine that is no longer a member, and so can't continue.
         report.close(may_continue=not home.out.exists())
         if options.throwaway:
             trees.remove(home.path)
@@ -162,6 +171,7 @@ def _serve(
             fallback = None
         report(event)
 
+    # `settle` fills in each option that was not given, from the saved settings or its default.
     full_options = home.settle(options, save=False)
     try:
         new_options = trio.run(_run, home, full_options, report, on_event)
@@ -174,6 +184,8 @@ def _serve(
         )
         report({"text": f"the settings were not changed: {failure.message}"})
         return replace(fallback, failed_change=(failure.code, failure.message, failure.hint)), None
+    # The fallback leaves the settings unset, so that `settle` supplies the saved ones. `--until` is
+    # never saved, and must be carried over.
     rollback_options = JoinOptions(until_s=options.until_s, invites=NEVER)
     return None if new_options is None else (new_options, rollback_options)
 
@@ -209,6 +221,7 @@ async def _stop_on_signal(scope: trio.CancelScope, home: Home, options: JoinOpti
     if number == signal.SIGTERM and options.until_s:
         with suppress(ControlError), trio.move_on_after(DEPART_S):
             await _ask(home, "depart")
+            # The peer stops by itself after the handover, and `_run` then cancels this task.
             await trio.sleep_forever()
     scope.cancel()
 

@@ -53,6 +53,9 @@ WantedBy=default.target
 """The service has a cgroup of its own, and nice values have no effect across cgroups. The weights
 therefore make it yield to the user's programs, which have 100. Within the service, the peer comes
 before its jobs (see `grid.worker.sandbox.kernel`).
+
+The exit status 3 is `cli.errors.NO_PEER`. A peer exits with it if, for example, its machine is no
+longer a member, which a restart would not cure.
 """
 SETTINGS_FILE = "service.env"
 INDEX_VARIABLES = re.compile(
@@ -68,7 +71,16 @@ caches. A peer has no use for the token with which its owner publishes, or the s
 
 
 def unit_path(home: Home) -> Path:
-    """Return the path of the unit file for the peer whose data folder is `home`."""
+    """Return the path of the unit file for the peer whose data folder is `home`.
+
+    Machines that share a home directory over NFS also share the folder of units, and each needs a
+    unit of its own. There are three names:
+
+    - `peergrid.service` is for the default data folder, which is named after the machine's id.
+    - `peergrid-HASH.service`, with a hash of the path, is for any other data folder.
+    - If another peer has taken that usual name, the hash covers the path and the machine's id. Once
+      such a unit exists, it stays in use even if the usual name becomes free.
+    """
     import platformdirs
 
     folder = platformdirs.user_config_path() / "systemd" / "user"
@@ -77,8 +89,8 @@ def unit_path(home: Home) -> Path:
     per_machine_unit = (
         folder / f"peergrid-{_digest(bytes(home.path) + machine_id().encode())}.service"
     )
-    # Machines that share a home directory over NFS also share this folder, so the usual name may
-    # belong to another machine. The units of earlier releases name only their data folder.
+    # The usual unit is another peer's if it names another data folder or another host. A unit of an
+    # earlier release names no host, so its data folder alone decides.
     text = usual_unit.read_text("utf-8", "replace") if usual_unit.exists() else ""
     hosts = re.findall(r"(?m)^ConditionHost=(.*)", text)
     is_taken = text and (_quoted(str(home.path)) not in text or hosts not in ([], [machine_id()]))
@@ -183,6 +195,9 @@ def install(home: Home, options: JoinOptions) -> Ready:
     from grid.peer.members.membership import ALONE_NOTE, COMPANY_S, enrol, identity_of
 
     check_available()
+    # 1. Become a member in this process, and save the options (`settle`). The unit then needs
+    # neither the invite nor any option. With `--wait`, a member dials this machine to admit it, and
+    # `enrol` merely finds the saved membership.
     if options.wait:
         options = join_or_wait(home, options)
     with home.lock():
@@ -197,6 +212,8 @@ def install(home: Home, options: JoinOptions) -> Ready:
         )
         home.settle(options)
     unit = unit_path(home)
+    # 2. Install and start the unit. systemd starts a user's units at boot only if that user has
+    # "lingering" enabled, which may need root.
     unit.parent.mkdir(parents=True, exist_ok=True)
     save_settings(home)
     unit.write_text(unit_text(home), "utf-8")
@@ -207,6 +224,8 @@ def install(home: Home, options: JoinOptions) -> Ready:
             "The service starts when you log in. To start it at boot: "
             f"sudo loginctl enable-linger {getpass.getuser()}"
         )
+    # 3. Do through the running peer what the saved options don't cover: ask for the invite to
+    # print, and apply `--trust`.
     ready = started(home, options.invites)
     with Client.open(home.path) as client:
         ready.warning = client.ask(Trust, "trust", peers=options.trust).warning
@@ -234,6 +253,7 @@ def started(home: Home, invites: str = NEVER) -> Ready:
     Raises ControlError if it doesn't start, or if it has fallen back to its earlier settings.
     """
     unit = unit_path(home)
+    # There is no fixed timeout: `waits` yields short waits until the process counts as stuck.
     for wait_s in progress.waits(_process_of(home), console.note, "the peer"):
         deadline = time.monotonic() + wait_s
         while time.monotonic() < deadline and not home.out.exists():

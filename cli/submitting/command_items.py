@@ -37,8 +37,10 @@ def with_items(program: Program, flags: SubmitFlags, line: Sequence[str], notes:
 
     `line` is the command line. It gives the order of the options, which `flags` has lost.
     """
+    # 1. List the sources in the order in which they were typed.
     texts_by_option = {option: [*texts] for option, texts in flags.sources.items()}
-    # All patterns of --each form a single list, which `read` takes from `flags`.
+    # All patterns of --each together are one source, so one empty text stands in for them. `read`
+    # takes the real patterns from `flags`.
     texts_by_option |= {"--each": [""]} if flags.each else {}
     (option, texts), *other_options = texts_by_option.items()
     # In earlier releases the last value of these two options overrides the others, and users'
@@ -52,20 +54,26 @@ def with_items(program: Program, flags: SubmitFlags, line: Sequence[str], notes:
                 "for every combination of the lists, write {1} and {2} in the command"
             )
         )
-    # Each occurrence of an option on the command line takes its next value.
+    # Walk along the command line, and let each occurrence of an option take its next value. Other
+    # words have no values, and are skipped. The options are appended in case `line` lacks one.
     order = [*(word.partition("=")[0] for word in line), *texts_by_option]
     sources = [
         (option, texts_by_option[option].pop(0)) for option in order if texts_by_option.get(option)
     ]
+    # 2. Read each source's items, and combine them.
     lists = [read(option, text, flags) for option, text in sources]
     combinations = items.product([source_items for _, source_items in lists])
     # As in Slurm, `--array 1-9%2` runs at most two commands at once. 0 is no limit.
     limit = max(items.split_limit(text)[1] if name == "--array" else 0 for name, text in sources)
+    # If a list doesn't exist yet, the job gets a stand-in for its items, and keeps the sources.
     if any(source_items is UNWRITTEN for _, source_items in lists):
         return Command(program, UNWRITTEN.rows, limit, sources=lists)
+    # 3. Decide whether {1} and {name} are placeholders. With a single list of files, lines or
+    # numbers they are ordinary text, which `headings=None` expresses.
     has_columns = len(sources) > 1 or flags.each_row or flags.each_value
     names = [name for name in combinations.headings if name]
     uses_heading = any(f"{{{name}" in word for name in names for word in program.words)
+    # If the command uses no heading, the table may have no header, and would lose its first row.
     if flags.each_row and not flags.no_header and not uses_heading:
         notes.append(
             f"the table's first row is read as the header ({', '.join(names)}): "
@@ -82,6 +90,7 @@ def read(option: str, text: str, flags: SubmitFlags) -> tuple[Source, Items]:
     try:
         return source, source.read()
     except PackError as error:
+        # A job that this one waits for may yet write the file. A dry run needs the items at once.
         if flags.has_dependencies and source.file and not flags.dry_run:
             return source, UNWRITTEN
         if isinstance(error.__cause__, OSError):

@@ -47,6 +47,14 @@ def command_of(
     `has_dashes` means that `--` precedes the words. A name that is not a file is taken for a
     program only then, or with items. Otherwise the mistyped script `test` would run /usr/bin/test.
 
+    | Command line                 | Result                                          |
+    | ---------------------------- | ----------------------------------------------- |
+    | `fit.py 3`                   | a Python job                                    |
+    | `run.sh`, or `-- gzip a.txt` | a command that runs once                        |
+    | `--array 1-9 fit.py {}`      | a command for each item                         |
+    | `gzip a.txt`                 | an error that suggests `--`                     |
+    | `missing.py`                 | a Python job, which fails when it is packed     |
+
     Raises UsageError or PackError.
     """
     from cli.submitting import command_items
@@ -59,6 +67,8 @@ def command_of(
     first_word = words[0]
     patterns = flags.each
     sources = flags.sources
+    # The shell turns an unquoted `--each *.txt wc` into `--each a.txt b.txt wc`, which would make
+    # b.txt the program.
     if patterns and os.path.exists(patterns[-1]) and _is_stray_match(patterns[-1], first_word):
         raise UsageError(
             f"the shell has expanded the pattern of --each to {patterns[-1]!r}, {first_word!r}, …",
@@ -77,6 +87,8 @@ def command_of(
         if not sources and programs.is_python_script(first_word):
             return words
     elif not (sources or has_dashes) or _must_be_file(first_word):
+        # The first word is no file, and may not be taken for a program. Look for two likely
+        # mistakes: GNU parallel's syntax, such as `:::`, and a forgotten `--`.
         if word := next(filter(gnu_parallel.SOURCES.__contains__, words), None):
             raise UsageError(f"{word} is GNU parallel's syntax", gnu_parallel.SOURCES[word])
         if not has_dashes and "/" not in first_word and shutil.which(first_word):
@@ -122,14 +134,19 @@ def print_commands(command: Command) -> None:
 
 
 def _must_be_file(word: str) -> bool:
-    """Return whether a command's first word can't be a program that other machines have."""
+    """Return whether a command's first word can only mean a file that is sent with the job.
+
+    That holds for `fit.py` and `./solver`, but not for `gzip`, which other machines may have.
+    """
     from grid.packing.commands.placeholders import BRACES
     from grid.packing.commands.programs import PYTHON_SUFFIXES, SHELL_SUFFIXES
 
+    # With a placeholder, the program depends on the item, so it can't be looked for yet.
     if BRACES.search(word):
         return False
     if not word or word.endswith((*PYTHON_SUFFIXES, *SHELL_SUFFIXES)):
         return not shutil.which(word)
+    # An absolute path that is missing here may name a program that is installed elsewhere.
     return "/" in word and (not os.path.isabs(word) or os.path.exists(word))
 
 
@@ -139,6 +156,8 @@ def _is_stray_match(match: str, word: str) -> bool:
 
     if not os.path.exists(word) or shutil.which(os.path.basename(word)):
         return False
+    # `is_marked` means that the file's suffix or first line shows a program or a script. Even such
+    # a file is a match if it has the suffix of the previous match, as with `--each *.py`.
     return not is_marked(word) or Path(word).suffix == Path(match).suffix != ""
 
 
@@ -182,11 +201,17 @@ class BatchOutputStream(OutputStream):
         self, home: Path, client: Client, command: Command, *, is_local_grid: bool
     ) -> None:
         super().__init__(home, client, is_local_grid=is_local_grid)
+        # True while live copies are shown: for a single command, until the job's output begins.
         self._is_live = command.items is None
         self._ahead = {"stdout": bytearray(), "stderr": bytearray()}
         """The bytes that were shown live, and have not yet arrived as the job's output."""
 
     def _show_print(self, event: Printed, body: bytes) -> None:
+        """Show a live copy, and remember it in `_ahead`.
+
+        The base class must see every event, because it tracks the position in the stream. It gets
+        an empty body if it must print nothing. On a terminal, it skips copies of stdout by itself.
+        """
         if not self._is_live:
             body = b""
         elif event.fd != 1:
@@ -204,6 +229,7 @@ class BatchOutputStream(OutputStream):
         new_bytes = super()._unseen(name, offset, body)
         shown_bytes = self._ahead[name]
         overlap = min(len(new_bytes), len(shown_bytes))
+        # If they differ, as after a discarded attempt, the real output is shown in full.
         if new_bytes[:overlap] != shown_bytes[:overlap]:
             shown_bytes.clear()
             return new_bytes

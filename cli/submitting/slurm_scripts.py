@@ -37,27 +37,35 @@ def adapt(
     """Make a script that was written for Slurm run as it would there. Return other jobs unchanged.
 
     `found` is the result of `command_of`. A script counts as Slurm's if it has `#SBATCH` lines or a
-    suffix such as `.sbatch`. A command that is given `--array` and mentions Slurm's index gets the
-    variables, but no output files. The script's needs are added to `options`, messages for the user
-    to `notes`, and the jobs of its `--dependency` to `after`.
+    suffix such as `.sbatch`. Any other command that is given `--array` and mentions
+    `INDEX_VARIABLE` gets the `SLURM_*` variables too, but not sbatch's log files.
+
+    Three arguments are changed in place. The script's needs are added to `options`, messages for
+    the user to `notes`, and the jobs of its `--dependency` to `after`.
     """
+    # 1. Search the text for any sign of Slurm. A Python job may have `#SBATCH` lines too, so it is
+    # examined as a command.
     command = found if isinstance(found, Command) else Command(programs.program_of(found), None)
     program = command.program
     text = text_of(program.file)
     has_suffix = program.file.endswith(programs.SLURM_SUFFIXES)
-    # A script may also follow its interpreter and one option, as in `Rscript --vanilla fit.R`.
+    # The files that the first three words name are searched as well, because a script may follow
+    # its interpreter and one option, as in `Rscript --vanilla fit.R`.
     has_index = INDEX_VARIABLE in " ".join([*program.words, *map(text_of, program.words[:3])])
     if not (has_index or has_suffix or "#SBATCH" in text):
         return found
     # Imported here because it takes a fifth of the time that a submission does.
     from grid.packing.commands.slurm.directives import Directives
 
+    # 2. Parse the `#SBATCH` lines. `directives.ignored` collects all that will have no effect.
     directives = Directives(program.file, text, notes)
     is_slurm_script = directives.exist or has_suffix
     # An array that is combined with other lists has no index that would name a single command.
     array = flags.array[-1] if flags.array and len(command.sources) == 1 else None
+    # Like sbatch, we read no `#SBATCH` line after the first command. `late` has their numbers.
     if directives.late:
         directives.ignored.append(f"line {series(directives.late, 5)} (after the first command)")
+    # 3. Convert the job.
     if is_slurm_script or (has_index and array):
         from grid.packing.commands.pack import imports_grid
         from grid.packing.commands.slurm.job import as_batch
@@ -70,6 +78,7 @@ def adapt(
             )
             return found
         machines = [] if flags.dry_run else _machines(flags.local, options.get("tags", ()))
+        # In sbatch, --output is a pattern for log files, such as out-%a.txt.
         if "%" in str(flags.output):
             notes.append(
                 warning_note(
@@ -77,6 +86,8 @@ def adapt(
                     "to name the file of each run, write #SBATCH --output in the script"
                 )
             )
+        # The command line's --dependency overrides the script's. The script may name jobs of a real
+        # cluster, so the job waits only for those that this grid knows.
         if (dependency := directives.values.get("dependency")) and flags.dependency is None:
             known_jobs, is_complete = (
                 ([], False) if flags.local else dependencies.of_script(dependency)
@@ -92,6 +103,7 @@ def adapt(
                     else f"--dependency={dependency}"
                 )
         found = as_batch(command, directives, array, options, machines, has_files=is_slurm_script)
+    # 4. Tell the user what won't work as it does in Slurm.
     is_array = array or (command.items is None and "array" in directives.values)
     if has_index and not is_array and INDEX_VARIABLE not in options.get("env", ()):
         directives.warn(
@@ -123,6 +135,7 @@ def _machines(local: int | None, tags: list[str]) -> list[Machine]:
             serving = [peer for peer in peers if peer.state == "alive" and peer.slots.total]
             up_to_date = [peer for peer in serving if not release.is_below_minimum(peer.version)]
             return [peer for peer in up_to_date if required_tags <= {*(peer.tags or ())}]
+    # With --local, or without a running peer, only this machine is known.
     from grid.packing.commands.slurm.resources import local_peer
 
     return [local_peer(local or 1)]

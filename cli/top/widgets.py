@@ -90,7 +90,9 @@ class Table(Widget, can_focus=True):
     BINDINGS = [
         ("enter", "screen.open", "open"),
         ("s", "next_sort", "sort"),
-        Binding("slash", "move(0)", "filter", key_display="/"),  # See `edit_filter`.
+        # This entry only lists the key in the footer. The app passes each key to `edit_filter`
+        # before it looks at the bindings, and "/" is handled there.
+        Binding("slash", "move(0)", "filter", key_display="/"),
         Binding("S", "reverse"),
         Binding("up,k", "move(-1)"),
         Binding("down,j", "move(1)"),
@@ -109,6 +111,7 @@ class Table(Widget, can_focus=True):
         super().__init__(id=title)
         self._filter = ""
         self._is_typing = False
+        # The identities (see `Columns.identity`) of the rows that are shown with a "*".
         self.marked: set[object] = set()
         self.rows: list[Any] = []
         """The rows that match the filter, in the chosen order."""
@@ -118,6 +121,7 @@ class Table(Widget, can_focus=True):
         """`_sort` is the title of the column to sort by, or "" for the order given to `show`."""
         self._cursor = self._top = 0
         """The indexes in `rows` of the row under the cursor, and of the first visible row."""
+        # The line of column titles as it was last drawn, in which `on_click` finds the column.
         self._titles: Line = []
 
     @property
@@ -154,6 +158,7 @@ class Table(Widget, can_focus=True):
         self.action_move(0)
 
     def action_move(self, rows: int) -> None:
+        """Move the cursor by `rows`, and redraw. A move by 0 just brings the table up to date."""
         self._cursor = max(min(self._cursor + rows, len(self.rows) - 1), 0)
         title = f"{self.id} {self._cursor + bool(self.rows):,}/{len(self.rows):,}"
         if self._sort:
@@ -173,6 +178,7 @@ class Table(Widget, can_focus=True):
 
     def action_next_sort(self) -> None:
         if self.rows:
+            # Cycle from unsorted ("") through the columns, and back to unsorted.
             titles = ["", *self.columns.sort_keys, ""]
             self._sort_by(titles[titles.index(self._sort) + 1])
 
@@ -180,6 +186,7 @@ class Table(Widget, can_focus=True):
         self._sort_by(self._sort)
 
     def _sort_by(self, title: str) -> None:
+        """Sort by a column. Choosing the current column again reverses the order."""
         self._is_reversed = title == self._sort and not self._is_reversed
         self._sort = title
         self._select()
@@ -219,6 +226,7 @@ class Table(Widget, can_focus=True):
         """Sort by a title or move to a row. A double click opens the row."""
         row = event.y - 2  # The border and the titles come first.
         if row == -1:
+            # The first character of each line is reserved for the mark.
             column_x = 1
             for text, _ in self._titles:
                 if (
@@ -237,6 +245,7 @@ class Table(Widget, can_focus=True):
             return Text("" if self._all is None else " none", "dim")
         width = self.size.width
         room = self._room
+        # Scroll as little as possible, so that the cursor is visible and the table stays full.
         top = min(self._top, self._cursor, len(self.rows) - room)
         self._top = max(top, self._cursor - room + 1, 0)
         visible_rows = self.rows[self._top : self._top + room]

@@ -85,10 +85,12 @@ def notable_tasks(trace: JobTrace) -> NotableTasks:
     # An actor's task is endless, and not slow.
     rows = [row for row in trace.tasks() if not row.function.startswith(ACTOR_PREFIX)]
     rows.sort(key=lambda row: -row.seconds)
-    # Tasks that are too short for a row of their own show only in the sums of their function.
+    # The longest finished run of each function. Very short tasks have no row, so each function that
+    # has finished any task starts at 0. The rows then overwrite that, the longest last.
     longest_s = {f.name: 0.0 for lane in trace.lanes for f in lane.lane.functions if f.tasks}
     longest_s |= {row.function: row.seconds for row in reversed(rows) if row.state == kinds.DONE}
     running = [row for row in rows if row.state == kinds.RUNNING]
+    # `slow` and `copied` are ordered sets. No task is slow until one of its function has finished.
     slow = {
         row.key: None
         for row in running
@@ -107,6 +109,11 @@ class _Job:
 
     A *profile* has a number for each slice, which says how many activities went on at once during
     that slice, on average.
+
+    For example, with slices of 1 s, a script that runs for the first 3 s has the profile [1, 1, 1,
+    0], and a download from 1.5 s to 4 s has [0, 0.5, 1, 1]. The script's time without a download is
+    then `total(script, unless=download)`, which is 1 + 0.5 + 0 + 0 seconds. Taking the `min` of two
+    profiles in each slice means "both", and the `max` means "either".
     """
 
     def __init__(self, trace: JobTrace) -> None:
@@ -117,8 +124,8 @@ class _Job:
         self._slice_s = max(self.seconds, 1e-3) / SLICES
         self.working = self.profile(trace.spans(*kinds.ROW_KINDS))
         """The profile of running tasks, over all machines."""
-        # A takeover's gap begins when a leader is last heard of. Before the first known leader,
-        # there may have been one whose lane is missing.
+        # The job has no leader between two LEAD spans, during a takeover. The time before the first
+        # such span counts as led, because an earlier leader's lane may be missing.
         leads = [*trace.spans(kinds.LEAD)]
         first_s = min((lane.period(span)[0] for lane, span in leads), default=self.seconds)
         periods = [(0.0, first_s, 1.0), *((*lane.period(span), 1.0) for lane, span in leads)]
@@ -203,18 +210,20 @@ def _script(job: _Job) -> _Charges:
 
 def _slow_task(job: _Job) -> _Charges:
     """Charge the longest task with the time in which only it ran, if no other is nearly as long."""
-    # An actor's task is endless, and not slow.
-    # A task may have run several times. The run that finished, or else the longest one that is
-    # still going on, says how long the task takes.
+    # 1. Pick one run of each task: one that finished, or else the longest that is not lost. That
+    # run sorts last, and so stays in the dictionary. Actors never end, and are left out.
     ranked = sorted(
         (row for row in job.tasks if not row.function.startswith(ACTOR_PREFIX)),
         key=lambda row: (row.state == kinds.DONE, row.state != LOST, row.seconds),
     )
     runs = sorted({row.key: row for row in ranked}.values(), key=lambda row: -row.seconds)
+    # 2. The slowest task must be an outlier.
     if not runs or not _has_comparison(job, slowest := runs[0]):
         return
     if len(runs) > 1 and slowest.seconds < OUTLIER_RATIO * runs[1].seconds:
         return
+    # 3. Collect all of its runs, including those that were stopped. Subtracting their profile from
+    # `job.working` leaves the profile of all other tasks.
     task = slowest.key
     periods = [
         (row.start_s, row.start_s + row.seconds, 1.0) for row in job.tasks if row.key == task
@@ -233,6 +242,7 @@ def _slow_task(job: _Job) -> _Charges:
         call = job.call(slowest.peer, task, slowest.function)
         task_s = slowest.seconds
         repeats = ""
+        # If the job waited over a second longer than the picked run took, report all runs' time.
         if alone_s > task_s + 1:
             task_s = job.total(task_profile)
             repeats = ", in several runs"
@@ -244,6 +254,9 @@ def _has_comparison(job: _Job, row: TaskRun) -> bool:
     """Return True if a task that compares with this one has finished.
 
     The first of several equal tasks would otherwise count as slow, and so would a job's only task.
+
+    In a stage of several tasks, another task of that stage must have finished. A task that is alone
+    in its stage is compared with the tasks of any function.
     """
     # Used as 0 or 1, this keeps the task itself out of the counts of finished tasks.
     is_done = row.state == kinds.DONE
@@ -257,7 +270,14 @@ def _has_comparison(job: _Job, row: TaskRun) -> bool:
 
 
 def _links(job: _Job) -> _Charges:
-    """Charge each kind of transfer with the time for which it left workers idle."""
+    """Charge each kind of transfer with the time for which it left workers idle.
+
+    There are three kinds, and each is grouped by the helper that it concerns:
+
+    - `results`: the leader fetched large results from the helper, as the leader recorded it.
+    - `uploads`: the helper waited for the leader to log its results, as the helper recorded it.
+    - `downloads`: the helper fetched code, arguments or files.
+    """
     results, uploads, downloads = (
         _long_transfers(job.trace, kind) for kind in (kinds.RESULTS, kinds.UPLOAD, kinds.DOWNLOAD)
     )
@@ -268,7 +288,8 @@ def _links(job: _Job) -> _Charges:
         waits = {peer: _idle_s(job, peer, spans) for peer, spans in by_peer.items()}
         peers = [peer for peer, wait_s in waits.items() if job.matters(wait_s)]
         if not peers:
-            # The machines may have taken turns on one slow link.
+            # No single machine waited long, but they may have taken turns on one slow link. Judge
+            # their transfers together. "" names no machine, so `_idle_s` looks at the whole job.
             peers = [*by_peer]
             waits = {"": _idle_s(job, "", [*chain(*by_peer.values())])}
         if job.matters(wait_s := max(waits.values())):
@@ -290,7 +311,11 @@ def _long_transfers(trace: JobTrace, kind: str) -> dict[str, _Transfers]:
 
 
 def _series(transfers: _Spans, least_s: float) -> Iterator[_Transfers]:
-    """Yield the series of transfers that go on for `least_s` without a pause."""
+    """Yield the series of transfers that go on for `least_s` without a pause.
+
+    A transfer continues a series if it is between the same machines, and starts exactly when the
+    previous one ends.
+    """
     all_series: list[_Transfers] = []
     previous_end = None
     for lane, span in transfers:
@@ -300,7 +325,8 @@ def _series(transfers: _Spans, least_s: float) -> Iterator[_Transfers]:
         previous_end = lane.peer, span.track, span.end_us
     for series in all_series:
         busy_us = sum(span.busy_us for _, span in series)
-        # A merged span may consist of short transfers with pauses in between.
+        # A merged span may consist of short transfers with pauses in between. A dense series must
+        # last `least_s` as a whole. In any other, the average transfer must last that long.
         is_dense = busy_us >= DENSE_SHARE * (series[-1][1].end_us - series[0][1].start_us)
         if busy_us >= (1 if is_dense else sum(span.count for _, span in series)) * least_s * 1e6:
             yield series
@@ -325,6 +351,7 @@ def _idle_s(job: _Job, peer: str, transfers: _Transfers) -> float:
     if not lanes:
         return job.total(transfer_profile, unless=job.working)
     task_spans = [each for lane in lanes for each in lane.spans(*kinds.ROW_KINDS)]
+    # The `track` of a task's span identifies the worker that ran it.
     worker_count = len({span.track for _, span in task_spans}) or 1
     # Workers whose results only queue up behind earlier ones are as good as idle.
     backlog_profile = job.profile(
@@ -334,6 +361,8 @@ def _idle_s(job: _Job, peer: str, transfers: _Transfers) -> float:
         for lane, span in series
         if span.kind != kinds.DOWNLOAD
     )
+    # In each slice, `level / worker_count` of the workers were busy. Their work counts only for the
+    # part of the slice without a backlog, which is `1 - share`.
     levels = zip(job.profile(task_spans), backlog_profile, strict=True)
     return job.total(
         transfer_profile, unless=(level / worker_count * (1 - share) for level, share in levels)
@@ -343,6 +372,7 @@ def _idle_s(job: _Job, peer: str, transfers: _Transfers) -> float:
 def _link_advice(job: _Job, peers: list[str], spans: _Transfers) -> Advice:
     """Describe the slow transfers `spans` of the helpers `peers`: direction, time and rate."""
     transfer_profile = job.profile(spans)
+    # The job may have had several leaders. Name the one that led for most of the transfers' time.
     seconds_by_leader = {
         lane.peer: job.total(map(min, transfer_profile, job.profile([(lane, span)])))
         for lane, span in job.trace.spans(kinds.LEAD)

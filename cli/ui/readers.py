@@ -68,6 +68,7 @@ class GridReader:
         self._pulse = NO_PULSE
         self._jobs: dict[str, JobRow] = {}
         """The rows by their ids, with the one that was read longest ago first."""
+        # True if `_jobs` has every queued job, so that their positions can be computed here.
         self._has_whole_queue = False
         self._is_expired = True
 
@@ -93,13 +94,17 @@ class GridReader:
             now_s = time.monotonic()
             max_age_s = STATUS_S + STATUS_S_PER_MACHINE * len(self._status.peers)
             previous_rows = self._jobs.copy()
+            # 1. Fetch the whole list of jobs if it is too old. `_listed_s` and `_status_s` are the
+            # times at which the jobs and the machines were last fetched.
             if now_s >= self._listed_s + max_age_s + min(
                 LIST_S_PER_JOB * len(previous_rows), LIST_S_MAX
             ):
                 self._read_jobs(client)
                 self._listed_s = now_s
+            # 2. Always fetch the pulse, which also updates `_jobs`.
             previous_pulse = self._pulse
             pulse = self._read_pulse(client)
+            # 3. Fetch the machines if their list is too old, or if one has come or gone.
             machines_changed = (
                 pulse.gone != previous_pulse.gone
                 or pulse.peers.keys() != previous_pulse.peers.keys()
@@ -110,11 +115,13 @@ class GridReader:
             self._pulse = pulse
             if self._has_whole_queue:
                 self._renumber()
-            # A view redraws only the rows that are new objects.
+            # 4. Build the snapshot. A row that is unchanged keeps its old object, because a view
+            # redraws only the rows that are new objects.
             self._jobs |= {
                 job: row for job, row in previous_rows.items() if row == self._jobs.get(job)
             }
             rows = [row for row in self._jobs.values() if row.state != "removed"]
+            # Running jobs come first, then queued ones, then ended ones, each newest first.
             rows.sort(key=lambda row: (row.state in FINAL, row.state == PENDING, -row.submitted_s))
             status = replace(
                 self._status,
@@ -149,6 +156,7 @@ class GridReader:
             if error.code != "unknown-method":
                 raise
             return NO_PULSE
+        # Move each refreshed row to the end, because the peer expects the stalest jobs first.
         for row in pulse.jobs:
             self._jobs.pop(row.id, None)
             self._jobs[row.id] = row
@@ -206,6 +214,7 @@ class JobReader:
             tail = client.ask(
                 Tail, "tail", job=self._job, stream=name, start=old_length, size=TAIL_BYTES
             )
+            # If the new bytes don't continue where the old ones end, the old ones are dropped.
             data = ((data if tail.offset == old_length else b"") + tail.data)[-TAIL_BYTES:]
             length = tail.offset + len(tail.data)
             self._tails[name] = length, data
