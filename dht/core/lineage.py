@@ -31,8 +31,9 @@ class Machine:
     chains: list[Chain] = field(default_factory=list)
     """The machine's own certificate chains."""
     sponsors: list[Chain] = field(default_factory=list)
-    """The certificate chains that authorised the machine's admission, such as its inviter's
-    chain.
+    """The chains that authorised the machine's admissions, in the order of the roster: the
+    inviter's for a join, and the machine's previous one for a renewal. `chains` need not contain
+    the inviter, because another member may have signed the certificate in its place.
     """
     invited: bool = False
     """True if a recorded admission shows that the machine used an invite."""
@@ -93,13 +94,19 @@ def plan(
     invite. If `target` created the grid or joined before admissions were recorded, the records may
     be incomplete. An invited machine could then be mistaken for one without an invite, so no
     machine other than `target` is removed.
+
+    For example, T invited A, and also certified the key R without an invite, as is done for a
+    recovery key. T signed the certificate of B too, but somebody else had invited B. Revoking T
+    removes R, and keeps A and B. With `with_invited`, it removes R and A, and keeps B.
     """
     sponsors = {key: machine.sponsors for key, machine in known.items()}
     valid_chains = {
         key: [c for c in machine.chains if not roster.amendments.is_revoked(c)]
         for key, machine in known.items()
     }
+    # 1. Find the machines that joined through the target (A and R in the example).
     descendants = _descendants([target], sponsors)
+    # 2. Choose those that go. Each root is removed with all that joined through it.
     removal_roots = [target]
     if not with_invited:
         invited_keys = {key for key in descendants if known[key].invited}
@@ -112,8 +119,8 @@ def plan(
             and invited_keys.isdisjoint(each.key for each in sponsors[key][0])
         ]
     removed_keys = {*removal_roots, *_descendants(removal_roots, sponsors)} - {target, *spared}
-    # A machine is also affected if a removed member merely signed one of its certificates. Every
-    # affected machine that stays must be listed as kept.
+    # 3. List the certificates to keep. A machine would also lose its membership if a removed member
+    # merely signed its certificate (B), so this search follows signers as well as sponsors.
     affected_keys = _descendants(
         [target, *sorted(removed_keys)],
         {key: each.sponsors + each.chains for key, each in known.items()},
@@ -123,6 +130,7 @@ def plan(
         for key in (*spared, *sorted(affected_keys - removed_keys))
         for chain in valid_chains[key]
     ]
+    # A machine without a valid chain was revoked earlier, so it is neither going nor staying.
     return RevocationEffect(
         [key for key in sorted(removed_keys) if valid_chains[key]],
         [key for key in sorted(descendants - removed_keys) if valid_chains[key]],

@@ -25,6 +25,10 @@ which say which certificates are still valid.
 - Each kind of statement has its own size quota, and this peer's own statements have separate
   quotas. A flood of other statements therefore cannot keep out a revocation or the machines that
   this peer invites.
+
+In the code, `chain[-1]` is a member's own certificate, and `chain[:-1]` is its signer's chain. An
+admission's `claim` is the new machine's signed request, so `claim.key` identifies that machine. Its
+`grant` has the invite's terms, or is None if no invite was used, as in a renewal.
 """
 
 from __future__ import annotations
@@ -134,14 +138,20 @@ class Roster:
         """
         lineage: list[Certificate] = []
         visited_names: set[bytes] = set()
+        # Walk from the member towards the founder. Each step goes to the sponsor in the
+        # certificate's admission, or to the signer if there is no admission.
         while chain:
+            # This is the `name_of` the certificate's admission.
             name = digest(chain[-1:])
             if name in visited_names:
                 return ()
             visited_names.add(name)
+            # A renewal leads to the same member's previous certificate, which is not listed again.
             if not lineage or lineage[-1].subject != chain[-1].subject:
                 lineage.append(chain[-1])
             admitted = self.statements.get(name)
+            # If the founder's certificate (`chain[:1]`) has an admission, the grid has recorded
+            # admissions from its start. A missing one is then the second case above.
             if not isinstance(admitted, Admitted):
                 if (
                     len(chain) > 1
@@ -183,9 +193,12 @@ class Roster:
         uses = self.uses(invite, terms)
         assert uses[0].grant is not None
         inviter = uses[0].sponsor[-1].key
-        # The inviter cannot retract an admission that it signed itself.
+        # The winners are the best-ranked machines up to the invite's limit, and all that the
+        # inviter admitted itself.
         signed_by_inviter = {use.claim.key for use in uses if signer(use) == inviter}
         winners = signed_by_inviter | {use.claim.key for use in uses[: uses[0].grant.uses]}
+        # A withdrawal spares only the machines that it lists as joined. The inviter's own
+        # withdrawal also spares those that it admitted itself, since it cannot retract that.
         for withdrawal in self.withdrawals(invite, inviter):
             spared = set(withdrawal.joined)
             if signer(withdrawal) == inviter:
@@ -248,6 +261,8 @@ class Roster:
     def _check(self, statement: Statement, now_s: float, vouched: bool) -> None:
         """Raise `MembershipError` if a statement is invalid, too late, or over its quota."""
         verify_statement(self._grid, statement)
+        # The signer must still be a member. An admission is exempt: its chain is the new member's,
+        # and peers need even a void admission in order to know that its certificate is void.
         if not isinstance(statement, Admitted):
             self.amendments.check(statement.chain, ANY_TIME if vouched else now_s)
         if isinstance(statement, Extension):
@@ -273,6 +288,7 @@ class Roster:
                 and self._bytes_by_quota[self._room(statement)] < 2 * ROOM_BYTES
             ):
                 return  # It replaces an older extension, so it may exceed the quota.
+        # A late statement must not remove a machine whose admission can no longer be disputed.
         if any(
             admission.grant and admission.grant.expires_s + DISPUTE_S < now_s
             for admission in self._displaced(statement)
@@ -295,7 +311,8 @@ class Roster:
             ]
             return [admission for admission in uses if admission.claim.key not in new.joined]
         if isinstance(new, Admitted) and new.grant is not None:
-            # The slice is empty while the invite has uses left.
+            # If the invite allows n uses, a better-ranked admission pushes out the n-th. The slice
+            # holds that one, and is empty while the invite has uses left.
             last_valid_use = self.uses(new.grant.key, new.claim.terms)[
                 new.grant.uses - 1 : new.grant.uses
             ]
@@ -310,6 +327,7 @@ class Roster:
         return type(statement), is_signed_here
 
     def _keep(self, statement: Statement, name: bytes = b"") -> None:
+        """Store and index an accepted statement. `_settle` must follow, to find what it voids."""
         self.statements[name or name_of(statement)] = statement
         self._bytes_by_quota[self._room(statement)] += len(encode(statement))
         match statement:
@@ -330,12 +348,14 @@ class Roster:
     def _settle(self, now_s: float) -> None:
         """Recompute the set of void certificates and the roster's digest."""
         self._prune(now_s)
+        # Start afresh, with the admissions whose invite was used up or withdrawn.
         void = self.amendments.void = {
             loser.chain[-1].signature
             for invite_and_terms in self._uses
             for loser in self._losers(*invite_and_terms)
         }
-        # Voiding a certificate can void those that it sponsored, so they are checked again.
+        # Add those whose sponsor is revoked or void. `is_revoked` reads the same set `void`, so
+        # each addition can void the admissions that it sponsored, and those are checked again.
         unchecked = self.all(Admitted)
         admissions_by_sponsor = defaultdict(list)
         for admitted in unchecked:
@@ -375,6 +395,7 @@ class Roster:
             return ignoring_void.holds(each.chain, now_s)
 
         needed = {name: each for name, each in self.statements.items() if is_needed(each)}
+        # Rebuild the indexes and the quotas' counts from the statements that remain.
         if len(needed) < len(self.statements):
             for table in (
                 self.statements,

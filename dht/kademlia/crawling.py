@@ -59,7 +59,18 @@ Ask = Callable[[Contact, KademliaNode], Awaitable[list[Contact]]]
 
 
 class Crawl(SpiderCrawl):  # type: ignore[misc]
-    """A lookup of the `want` responsive contacts nearest to `node`, starting from `peers`."""
+    """A lookup of the `want` responsive contacts nearest to `node`, starting from `peers`.
+
+    The base class supplies these attributes:
+
+    - `nearest.heap` has all contacts that the lookup has learnt of, and `nearest.contacted` has the
+      ids of those that it has asked.
+    - `ksize` is the number of nearest contacts that are considered for asking.
+    - `alpha` is `ALPHA`.
+
+    A contact that is asked enters `_slow_at_s`, moves to `_slow` if its time there runs out, and
+    ends in `answered` or `failed`. All four are keyed by the contact's id.
+    """
 
     def __init__(
         self, protocol: Protocol, node: KademliaNode, want: int, peers: list[Contact] | None = None
@@ -159,6 +170,7 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
             self.nearest.push([c for c in neighbours if c.id not in self.failed])
         finally:
             self._slow_at_s.pop(contact.id, None)
+            # A slow request that is cancelled stays in `_slow`, so that `_find` schedules a ping.
             if contact.id in self.answered or contact.id in self.failed:
                 self._slow.pop(contact.id, None)
             self._changed.set()
@@ -169,6 +181,7 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
             len(nearest) == self.want and all(c.id in self.answered for c in nearest)
         ):
             return True
+        # `_launch` has just run, so with no request in flight there is nobody left to ask.
         return not self._slow_at_s and not self._slow
 
     def _satisfied(self) -> bool:
@@ -176,6 +189,7 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
         return False
 
     async def _wait(self) -> None:
+        """Wait until a request ends or becomes slow. Either makes room for another request."""
         next_s = min((at_s for at_s, _ in self._slow_at_s.values()), default=float("inf"))
         with trio.move_on_at(next_s):
             await self._changed.wait()
@@ -212,6 +226,11 @@ class ValueCrawl(Crawl):
         return newest(self.records.values())
 
     async def _ask_for_records(self, contact: Contact, node: KademliaNode) -> list[Contact]:
+        """Add all of a contact's records to `records`, and return its contacts near `node`.
+
+        Only the first page, number 0, has contacts. Each answer gives the number of the next page,
+        or 0 if there is none.
+        """
         key = Target(self.key)
         contacts, records, page = await self.protocol.call_find_value(
             contact, key, self.kind, 0, node.id != self.key
@@ -247,6 +266,7 @@ class Census:
     def __init__(self, protocol: Protocol) -> None:
         self._protocol = protocol
         self._waiting: deque[Contact] = deque()
+        # The ids of all contacts that were ever queued, and our own, so that none is visited twice.
         self._named: dict[bytes, None] = {protocol.source_node.id: None}
         self._members: list[Contact] = []
         self._visits_in_flight = 0

@@ -118,6 +118,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         advertise: Address | None,
     ) -> None:
         # The base class's __init__ is skipped, because its routing table uses the system clock.
+        # `trust` caches the members' certificates, and `introductions` exchanges them with peers.
         self.trust = Trust(membership)
         self.rpc = Rpc(membership, socket, tunnel, rng, self.handle, self.trust)
         self.introductions = Introductions(membership, self.trust, self.rpc, storage, clock)
@@ -133,6 +134,8 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         self.suspects: OrderedDict[bytes, Contact] = OrderedDict()
         self.claims: OrderedDict[bytes, Contact] = OrderedDict()
         self.named: OrderedDict[bytes, Contact] = OrderedDict()
+        # The time at which each contact failed or left (see `GONE_S`). An id that is evicted from
+        # this table is dropped from `left` too, which keeps that set bounded.
         self._gone_s = BoundedTable[bytes, float](GONE_MAX, lambda id_, _: self.left.discard(id_))
         # The ids of the peers in `_gone_s` that announced their shutdown.
         self.left: set[bytes] = set()
@@ -160,8 +163,10 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         self.named.pop(contact.id, None)
         self.left.discard(contact.id)
         self.indirect_reports.forget(contact.id)
+        # An address that the peer has advertised, and that a ping has verified, takes precedence.
         if state.advertised is not None:
             contact = Contact(contact.key, state.advertised)
+        # If the bucket is full, the contact waits as a replacement, and the oldest one is pinged.
         oldest_in_bucket = self.router.add_contact(contact)
         if oldest_in_bucket is not None:
             self.suspect(oldest_in_bucket)
@@ -174,6 +179,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         table_entry = self.router.get(contact)
         if table_entry is None:
             self._remember_gone(contact)
+        # Silence at another address than the table's says nothing about the table's entry.
         if table_entry is None or table_entry.address != contact.address:
             return
         state = self.rpc.states.of(contact.id)
@@ -204,6 +210,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         self.suspects.pop(contact.id, None)
         self._remember_gone(contact)
         bucket = self.router.bucket_of(contact)
+        # The bucket fills the gap from its list of replacements, which may be long out of date.
         previous_ids = set(bucket.nodes)
         self.router.remove_contact(contact)
         self.rpc.states.pop(contact.id, None)
@@ -248,11 +255,15 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         The caller has verified the sender's signature and address. This method checks that the
         sender is a member.
         """
+        # HELLO brings the certificates that prove membership, so it precedes the check. The answer
+        # WHO asks an unknown sender for them.
         if kind is Kind.HELLO:
             return self.rpc_hello(sender, decode(packet.body, Hello))
         if not self.introductions.is_member(sender.key):
             self.rpc.counters["not_a_member"] += 1
             return Kind.WHO, b""
+        # A repeated request may be an attacker's replay. It is answered, but it proves neither that
+        # the sender is alive nor that it is leaving.
         is_repeated = self.rpc.is_repeated(sender, packet)
         if kind is Kind.BYE:
             if not is_repeated:
@@ -294,6 +305,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         )
 
     def rpc_ping(self, sender: Contact, ping: Ping) -> bytes:
+        """Answer a ping. A newly advertised address is queued in `claims`, to be verified."""
         state = self.rpc.states.of(sender.id)
         if ping.advertise is None:
             state.advertised = None
@@ -310,6 +322,9 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         place = antipode(value.key) if value.at_antipode else value.key
         contacts = self._infos(place, sender, VALUE_CONTACTS_MAX) if value.page == 0 else ()
         records = self.storage.records(value.key, value.kind)
+        # Page n starts at the record with index n - 1. Pages 0 and 1 thus start at the same record,
+        # but page 0 also has the contacts, which may leave no room for it. In the answer, a next
+        # page of 0 means that no records are left.
         start = max(0, value.page - 1)
         free_bytes = BODY_BYTES_MAX - len(encode(contacts)) - PAGE_OVERHEAD_BYTES
         page: list[Record] = []
@@ -376,6 +391,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             await self.introductions.introduce(contact)
         for _ in range(INTRODUCTIONS_MAX):
             packet = await self.rpc.ask(contact, kind, body)
+            # The only other answer is WHO, which means that the contact lacks our certificates.
             if packet.kind == Kind.ANSWER:
                 return packet.body
             await self.introductions.introduce(contact)

@@ -18,6 +18,15 @@ peers' requests to the handler in `dht.kademlia.protocol`.
   handler is synchronous and starts no task.
 - A repeated request is answered again, because the first answer may have been lost. An attacker
   could have recorded and resent the request, so it does not prove that its sender is alive.
+
+The first request from A to B takes two round trips:
+
+1. A sends the request without a token. B answers `RETRY`, with a token for A's address.
+2. A repeats the request with the token. B's handler answers `ANSWER`, or `WHO` if it needs A's
+   certificates first.
+
+These three are the only kinds of answer, and `kind >= Kind.ANSWER` tests for them. A `PROBE` asks
+who is at an address. It always gets `RETRY`, which is enough because that shows the signer's key.
 """
 
 from __future__ import annotations
@@ -126,8 +135,10 @@ class Rpc:
         self._rng = rng
         self._handler = handler
         self._tokens = Tokens(rng)
+        # The open requests, and those that have recently failed, by message id.
         self._pending: dict[bytes, _Pending] = {}
         self._failed_requests = BoundedTable[bytes, _Pending](GIVEN_UP_MAX)
+        # The (sender's key, message id) of recent incoming requests.
         self._seen = BoundedTable[tuple[bytes, bytes], None](SEEN_MAX)
         self._slots = trio.Semaphore(REQUESTS_MAX)
         self._throttle = Throttle()
@@ -188,7 +199,8 @@ class Rpc:
         token = envelope.packet.token
         now_s = trio.current_time()
         has_token = token != NO_TOKEN and self._tokens.check(token, envelope.key, address, now_s)
-        # In the tunnel, each member that hands us datagrams has its own allowance for strangers.
+        # Strangers are limited by source address, which a tunnelled datagram lacks. The id of its
+        # carrier, the member that handed it to us, stands in for the host.
         throttled_address = address if tunnelled is None else (tunnelled.carrier.hex(), 0)
         if not self._is_within_rate_limit(envelope.key, throttled_address, has_token, now_s):
             raise Dropped("throttled")
@@ -221,7 +233,13 @@ class Rpc:
     def _is_within_rate_limit(
         self, key: bytes, address: Address, has_token: bool, now_s: float
     ) -> bool:
-        """Count a request against its sender's rate limit, and return whether it is allowed."""
+        """Count a request against its sender's rate limit, and return whether it is allowed.
+
+        The signature is not verified yet, so anybody could have put a member's key into the
+        request. The member's large allowance therefore applies only at its known address. From
+        elsewhere, the key has the small allowance of a "newcomer". A request that exceeds its
+        allowance, or has an unknown key, counts as a stranger's.
+        """
         if key in self._trust:
             state = self.states.get(peer_id(key))
             # Port 0 marks the tunnel. It has no source address to compare, so the token decides.
@@ -259,6 +277,10 @@ class Rpc:
         return False
 
     def _receive_answer(self, envelope: Envelope, address: Address) -> None:
+        """Hand an answer to the request that waits for it. Raises `Dropped`.
+
+        A late answer, whose request has already failed, only gives a round-trip sample.
+        """
         id_ = envelope.packet.id
         sender = Contact(envelope.key, address)
         pending = self._pending.get(id_)
@@ -393,9 +415,11 @@ class Rpc:
         only UDP. Raises `Unanswered` when the timeouts or `RETRIES_MAX` are used up.
         """
         retries = timeouts = 0
+        # True once the tunnel had a route to the contact for one of the transmissions.
         had_route = False
         by_udp = True
         by_tunnel = contact is not None and self.is_tunnelled(contact.id)
+        # The timeouts that are left. Only silence uses one up, and a `RETRY` does not.
         waits_s = list(self.waits_s(contact))
         while waits_s:
             pending.sendings += 1
@@ -403,6 +427,7 @@ class Rpc:
                 pending.sent_s = trio.current_time()
             if by_udp:
                 await self._send(self._signed(kind, id_, contact, body, address), address)
+            # The tunnel uses the count of timeouts to take another route at each attempt.
             if by_tunnel and contact is not None:
                 self.tunnel.send(
                     contact.id, self._signed(kind, id_, contact, body, TUNNEL), timeouts
@@ -433,6 +458,7 @@ class Rpc:
             by_udp = not pending.tunnelled
             by_tunnel = pending.tunnelled
             pending.answer, pending.answered, pending.sendings = None, trio.Event(), 0
+        # Give up, but watch for a late answer, and have the tunnel seek a route for later requests.
         self._failed_requests[id_] = pending
         if contact is not None:
             self.tunnel.open(contact.id, address)

@@ -7,8 +7,8 @@ belongs on the `REPLICAS` peers whose ids are nearest to its key.
 - Each round makes a bounded number of requests, and each request has a timeout.
 - Intervals vary randomly, so that peers that started together do not act in lockstep.
 - The peers that store a key's records are its holders. To avoid duplicate traffic, only the two
-  holders nearest to the key copy the records. They send the records once to each new holder, and
-  again to all holders every `Tuning.reoffer_s`.
+  holders nearest to the key copy the records to a new holder. In addition, every holder sends them
+  to all others once in `Tuning.reoffer_s`.
 - A node without contacts keeps trying all addresses that it knows, with growing pauses. An address
   that doesn't answer by UDP is tried through the tunnel (see `dht.kademlia.tunnel`).
 """
@@ -107,9 +107,13 @@ class Upkeep:
         self._protocol = protocol
         self._tuning = tuning
         self._addresses = list(dict.fromkeys(addresses))
+        # The holders of each stored key, as they were when the key was last examined.
         self._placements: dict[bytes, _Placement] = {}
+        # The ids of the contacts with a ping in flight.
         self._pinging: dict[bytes, None] = {}
+        # The keys that `replicate` has yet to examine in its current pass over the storage.
         self._keys: list[bytes] = []
+        # This is set once a known address has answered, or all have been tried.
         self.ready = ready
         self._found_somebody = trio.Event()
         protocol.on_kept = self._note_kept
@@ -306,6 +310,7 @@ class Upkeep:
         """Copy a batch of stored records to the contacts that have become responsible for them."""
         storage = self._protocol.storage
         budget = STORES_PER_ROUND
+        # A pass over all keys may take many rounds. Begin the next one without the expired keys.
         if not self._keys:
             storage.cull()
             self._keys = storage.held_keys()
@@ -336,6 +341,8 @@ class Upkeep:
         """
         if key not in self._placements:
             nearest = self._protocol.router.find_neighbors(self._place(key), REPLICAS)
+            # This time lies in the future, which delays the first resending by a random amount. The
+            # holders all got the record at once, and would otherwise all resend it at once.
             offered_s = trio.current_time() + self._jittered(0.5 * self._tuning.reoffer_s)
             self._placements[key] = _Placement({c.id: None for c in nearest}, offered_s)
 
@@ -343,6 +350,12 @@ class Upkeep:
         """Return the holders of `key` to which this peer should copy the key's records.
 
         The list is empty if peers that are nearer to the key are responsible for the copying.
+
+        For example, the holders are A, B, C and so on, nearest first, and N joins even nearer to
+        the key. A and B send N the records. C does not, because it sees `RESPONSIBLE` nearer peers
+        that were holders before.
+
+        This also records the present holders, so the next call no longer takes them for new.
         """
         protocol = self._protocol
         now_s = trio.current_time()
@@ -356,6 +369,7 @@ class Upkeep:
         placement.holders = holders
         if len(nearer_contacts) >= REPLICAS:
             return []  # This peer is no longer among the key's holders.
+        # When it is time to resend the records, all holders are treated as new.
         if now_s - placement.offered_s > self._tuning.reoffer_s:
             old_holders = {}
             placement.offered_s = now_s
@@ -369,5 +383,6 @@ class Upkeep:
             for record in records:
                 await self._protocol.call_store(contact, record)
         except Unanswered:
+            # Forget this holder, so that the next pass takes it for new and tries again.
             if key in self._placements:
                 self._placements[key].holders.pop(contact.id, None)
