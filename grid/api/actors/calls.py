@@ -46,6 +46,7 @@ BATCH_CALLS_MAX: Final = 128
 UNREAD_ERRORS_MAX: Final = 3
 """Each process reports only this many errors that nobody has read, because a loop may make many."""
 _UNKNOWN: Final = None, wire.ANSWERED_AHEAD
+"""The (digest, answer) of a position without a recorded answer. It matches no call's digest."""
 _unread_errors = itertools.count()
 
 
@@ -59,6 +60,7 @@ class ActorCalls(open_stages.Stage):
         self._lock = threading.RLock()
         """Guards the numbering and sending of calls. The reader thread never takes it."""
         self._changed = threading.Condition()
+        # The futures of the unanswered calls, by position.
         self._futures: dict[int, ActorFuture] = {}
         self._ahead: dict[int, tuple[bytes, wire.Parcel]] = {}
         """The digests and recorded answers of calls that have yet to be made, by position."""
@@ -68,6 +70,7 @@ class ActorCalls(open_stages.Stage):
         """The answers that have blobs, and whose futures may still be read."""
         self._read_until = 0
         """The position before which all calls are answered, and no answer's blobs are needed."""
+        # Running totals of the calls' sizes. Their difference is the size of the unanswered calls.
         self._sent_bytes = self._answered_bytes = 0
         self._is_stalled = False
         self._actor, self._first = b"", 0
@@ -81,8 +84,8 @@ class ActorCalls(open_stages.Stage):
     def idle(self) -> bool:
         """True if the process does not count as waiting for an actor.
 
-        That holds if all calls are answered. It also holds in a task until the leader sends
-        `ActorStalled`, because a task keeps its slot while it waits for an actor until then.
+        That holds if all calls are answered. It also holds in a task that has unanswered calls,
+        because such a task keeps its slot. That ends when the leader sends `ActorStalled`.
         """
         return not self._futures or (self._session.worker and not self._is_stalled)
 
@@ -90,6 +93,7 @@ class ActorCalls(open_stages.Stage):
         """Send or buffer a call, and return its future. Raises GridError if the session failed."""
         session = self._session
         future = ActorFuture(self._session, self)
+        # 1. If too much is unanswered, wait until that has fallen to half of the limit.
         future.size = len(arguments.data) + wire.ACTOR_ITEM_BYTES * (1 + len(arguments.blobs))
         future.size += parcels.stored_bytes(arguments) // STORED_DIVISOR
         if self._sent_bytes - self._answered_bytes > UNANSWERED_BYTES_MAX:
@@ -98,13 +102,19 @@ class ActorCalls(open_stages.Stage):
         with self._lock:
             if self.number not in session.stages.by_number:
                 session.enlist(self)
+            # 2. Number the call. `session.caller.calls` is the next position. A batch has
+            # consecutive positions for one actor, so a call that doesn't continue it starts a new
+            # one. Creating an actor also uses up a position.
             if actor != self._actor or session.caller.calls != self._first + len(self._batch):
                 self.flush()
                 self._actor, self._first = actor, session.caller.calls
+            # `future.call` is a second number, which also counts calls that start tasks. It puts
+            # the text that the method prints in order with theirs.
             future.index, future.call = session.caller.next_call(), next(siblings.calls)
             future.digest = digest
             self._sent_bytes += future.size
             with self._answering:
+                # 3. In a replay, the answer may be here already.
                 self._futures[future.index] = future
                 was_ahead = bool(self._ahead) and self._answer_ahead(future.index)
             # A call that was answered ahead is reported without its arguments. Arguments in blobs
@@ -115,8 +125,10 @@ class ActorCalls(open_stages.Stage):
             self._batch_bytes += (
                 wire.ACTOR_ITEM_BYTES if arguments is wire.ANSWERED_AHEAD else future.size
             )
-            # The first test sends at once after the last recorded answer at hand, or if this is the
-            # only unanswered call.
+            # 4. Send the batch if it is full, if nothing was sent for a while, or if the caller
+            # may be about to wait for the leader. In a replay, that is when the next recorded
+            # answer has not arrived. Otherwise it is when this is the only unanswered call. A
+            # batch that is held back is sent by the session's flusher shortly afterwards.
             if (
                 (future.index + 1 not in self._ahead if was_ahead else len(self._futures) == 1)
                 or len(self._batch) >= BATCH_CALLS_MAX
@@ -240,6 +252,7 @@ class ActorCalls(open_stages.Stage):
         if answer.printed:
             task_output.arrive(TaskEffects(printed=[_text_of(answer)]), (future.call, 0))
         outcome = _Error(answer) if answer.error else _Answer(answer)
+        # `_spare` must not let the peer drop these blobs while the answer may still be read.
         if answer.blobs:
             self._unread[position] = outcome
         self._complete(position, outcome)

@@ -63,13 +63,20 @@ class AccessPaths:
     def of(self, node: ast.AST, room: int = STEPS_MAX) -> set[Path]:
         """Return the paths with which the code around `node` reads the value of `node`.
 
-        `room` is the number of steps that may still be followed.
+        The search climbs the syntax tree. For `x` in `print(x.rate)`, the parent `x.rate` gives the
+        step ".rate". The search then repeats for `x.rate`, whose parent is the call of `print`,
+        which ends the path with `TEXT`. The comments below write `x` for `node`.
+
+        `room` is the number of steps that may still be followed. Following a variable or a
+        parameter uses one up too, so the search ends even in a recursive function.
         """
 
         def after(step: str | int, part: ast.AST) -> set[Path]:
+            """Return the paths of the enclosing expression `part`, each with `step` in front."""
             return {(step, *path) for path in self.of(part, room - 1)}
 
         parent = self.parents[node]
+        # `x = 1` and `del x` don't read the old value, but `x += 1` does.
         if isinstance(getattr(node, "ctx", None), ast.Store | ast.Del):
             return {(VALUE if isinstance(parent, ast.AugAssign) else STORED,)}
         if not room:
@@ -78,9 +85,12 @@ class AccessPaths:
             return {(ITEMS, *path) for path in self._of_target(*target_and_loop, room - 1)}
         grandparent = self.parents.get(parent)
         match parent, grandparent:
-            # With `x` for `node`: `x.get("key")` reads the same as `x["key"]`.
+            # `x.get("key")` reads the same as `x["key"]`.
             case ast.Attribute(_, "get"), ast.Call(_, [ast.Constant(str(key)), *_]):
                 return after(f"[{key}", grandparent)
+            # The type of `x` is unknown, so `x.items()` gets two readings. For a dictionary, the
+            # step leads to the call's result. For another object, it leads to a method that is
+            # called.
             case ast.Attribute(_, "items" | "keys" | "values" as name), ast.Call(called, []) if (
                 called is parent
             ):
@@ -106,6 +116,8 @@ class AccessPaths:
             case ast.Compare(_, [ast.In() | ast.NotIn()], [over]), _ if over is node:
                 return {(ITEMS, VALUE)}
         name = _called_name(parent)
+        # No further step applies, so the path ends here. In `grid.submit(f, len(x))`, only the
+        # length is sent, and not `x`.
         if name != "len" and self._is_sent(parent):
             return {(SENT,)}
         return {_BY_FUNCTION.get(name, (VALUE,))}
@@ -119,9 +131,14 @@ class AccessPaths:
         return False
 
     def _loop_over(self, node: ast.AST) -> tuple[ast.AST, ast.AST] | None:
-        """Return the target that a loop binds to each item of `node`, and the loop, if any."""
+        """Return the target that a loop binds to each item of `node`, and the loop, if any.
+
+        For `x` in `for i, row in enumerate(x)` or in `for a, row in zip(y, x)`, the target is
+        `row`.
+        """
         parent = self.parents[node]
         if getattr(parent, "iter", None) is node:
+            # The `for` clause of a comprehension has no body. Its scope is the whole comprehension.
             return parent.target, parent if hasattr(parent, "body") else self.parents[parent]
         name = _called_name(parent)
         if name in ("enumerate", "zip") and node in parent.args:
@@ -139,6 +156,7 @@ class AccessPaths:
             case ast.Name(name) | ast.arg(name):
                 uses = [node for node in ast.walk(scope) if getattr(node, "id", "") == name]
                 return {path for node in uses for path in self.of(node, room)}
+            # With the target `a, b`, a use of `b` reads item 1. A `*rest` makes positions unknown.
             case ast.Tuple(parts) if ast.Starred not in map(type, parts):
                 return {
                     (index, *path)

@@ -60,10 +60,13 @@ _WRAPPERS = (
     types.GetSetDescriptorType,
     FIELD,
 )
+"""The types of the class attributes that define methods and fields. They don't count as data."""
 _parts = attrgetter("__code__", "__defaults__", "__kwdefaults__")
 """Returns the attributes of a function that can be reassigned and that affect its calls."""
 _MISSING = object()
+"""The recorded value of a name that is not among the globals, such as that of a builtin."""
 _NOTHING = repeat(_MISSING)
+"""Supplies the default for each lookup in `map(namespace.get, names, _NOTHING)`."""
 
 
 _DATA = Policy(lambda obj: by_address(obj) if isinstance(obj, _DEFINITIONS) else NotImplemented)
@@ -87,6 +90,12 @@ class Captures:
             self.closed = False
 
     def _record(self, thing: Any) -> None:
+        """Take the snapshot.
+
+        1. Pickle `thing`, only to learn which functions and classes would be sent with it.
+        2. Note the object to which each of their names is bound. This will reveal `rate = 0.2`.
+        3. Pickle those objects that are mutable. This will reveal `rates.append(0.2)`.
+        """
         pickler = CloudPickler(io.BytesIO())
         pickler.dump(thing)
         self._bound: dict[int, tuple[Any, Namespace]] = {}
@@ -113,6 +122,7 @@ class Captures:
                         (f"{part.__qualname__.replace('<locals>.', '')} -> {name}", value),
                     )
         self._namespaces = [pair for pair in self._bound.values() if pair[1]]
+        # The other functions that are sent, each with its present code and defaults.
         self._functions = [
             (part, _parts(part))
             for part in pickler.by_value
@@ -127,6 +137,7 @@ class Captures:
         """
         self._data = list(mutable_values.values())
         """The captured values that can change in place, each with a description for the warning."""
+        # An instance or a partial holds data of its own, so `_dump` pickles it too.
         self._is_callable_object = not isinstance(thing, _DEFINITIONS)
         self._before = [bytes(part) for part in self._dump(thing)]
         """The pickle and the buffers of the mutable data, as they were at the snapshot."""
@@ -134,8 +145,10 @@ class Captures:
         """The total number of bytes compared so far."""
 
     def _watch(self, part: Any) -> Iterator[tuple[str, Any]]:
-        """Record what a function or class refers to. Yield a description and the value of each
-        reference.
+        """Yield a description and the value of each reference of a function or class.
+
+        Iterating also records the references in `_bound`, `_cells`, `_attributes` and `_set_up`. A
+        value that is recorded but not yielded is left out of the pickle of the mutable data.
         """
         if isinstance(part, type):
             # Pickle caches `__slotnames__` in a class on first use. We trigger that here, so that
@@ -149,6 +162,8 @@ class Captures:
                     self._set_up.append((module, name, value))
                     continue
                 yield f"global {name!r}", value
+                # `MODULES` watches the globals of modules, but doesn't check large values at every
+                # submit. Those that this function names, as in `config.table`, are compared here.
                 if isinstance(value, types.ModuleType):
                     for attribute, large_value in MODULES.large_in(value).items():
                         if attribute in part.__code__.co_names:

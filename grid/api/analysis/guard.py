@@ -64,7 +64,9 @@ class _Check(NamedTuple):
     finding: str = _MAY_BE_LOST
     """The text that follows the function's name. The variable's name is put in place of `{}`."""
     thing: Any = ...
-    """If the task returns this object, the script receives the change, which is then not lost."""
+    """If the task returns this object, the script receives the change, which is then not lost.
+    The default, `...`, stands for no object.
+    """
 
 
 @functools.lru_cache(1024)
@@ -89,20 +91,28 @@ class Guard:
         that the script is sure to read is an error. If the read is only possible, or the change
         is in a library's object or in hidden state, it is a warning.
         """
+        # 1. Unpack the script's instructions, whose keys `lost_updates.py` describes. `names` are
+        # the variables that tasks must not change, `generators` are the random generators to
+        # reseed, and `_marks` identify the objects whose hidden state is watched.
         names, generators = states[lost_updates.NAME]
         warn_only_names, self._marks = states.get(lost_updates.DOUBTFUL, ((), []))
-        # A script of an earlier release sends no paths.
+        # A script of an earlier release sends only names, whose values are then compared whole.
         whole_paths = {name: [(WHOLE,)] for name in (*names, *warn_only_names)}
         possible_paths, sure_paths, argument_paths, read_attributes = states.get(
             lost_updates.PATHS, (whole_paths, {}, {}, ())
         )
+        # The ways in which the script reads the objects of libraries, which have no paths.
         self._plan = library_updates.GuardPlan(*states.get(library_updates.NAME, ({}, {}, {})))
         self._name = getattr(function, "__name__", type(function).__name__)
         self._function = function
         self._loaded = states.get(lost_updates.LOADED, ())
         """The job's own modules that the script has imported."""
+        # The script's possible reads from modules that it has not imported yet, and the modules of
+        # that sort that are watched so far (see `_watch_lazy_modules`).
         self._lazy_reads = states.get(lost_updates.LAZY_READS, ())
         self._lazy_modules: list[str] = []
+        # 2. Find this worker's copies of the variables. `uses` has a getter for each, so that a
+        # check also notices when a task binds the name to another object.
         uses = uses_of(function, self._loaded)
         self._codes = uses.codes
         self._named = {self._name} | mentioned(uses.codes)
@@ -120,6 +130,9 @@ class Guard:
         """For each random number generator, its getter and the hash of its original state."""
         self._variables: dict[str, list[_Check]] = {}
         """The checks of each watched variable, by its name."""
+        # 3. Give each variable up to four kinds of checks: of its hidden state, of the parts that
+        # the script is sure to read, of those that it may read, and of the library objects in it.
+        # Only the second kind raises an error. A failure of the analysis itself is a warning.
         for name, get_value in uses.values.items():
             with warning_on_failure():
                 checks = list(self._hidden(get_value()))
@@ -163,6 +176,7 @@ class Guard:
                     and type(value) is not LazyImport
                     and not is_cache(name, value)
                 ):
+                    # A module's global may be read as `name` or as `module.name`.
                     paths = {*reads.get(name, ()), *reads.get(f".{name}", ())}
                     view = View(lost_updates.distinct(value, paths), read_names)
                     get = functools.partial(module_globals.get, name)
@@ -248,7 +262,7 @@ class Guard:
     def _compare(self, name: str, checks: list[_Check], result: Any, budget: Budget) -> None:
         """Make the checks of a variable after a task has returned `result`, and report each change.
 
-        Of the changes that may be lost, only the function's first is named.
+        Once the function has had the warning `_MAY_BE_LOST`, checks with that finding are skipped.
         """
         findings = []
         with budget.charged(), warning_on_failure():
@@ -259,6 +273,8 @@ class Guard:
                 if not (self._has_warned and check.finding is _MAY_BE_LOST)
                 if id(check.thing) not in returned and check.changed()
             ]
+        # `plain` gives the name as the script spells it. `ARGUMENT` and `OBJECT` are descriptions
+        # and not names, so they get no quotes.
         shown = plain(name) if plain(name) in (ARGUMENT, OBJECT) else repr(plain(name))
         for finding in findings:
             text = f"{self._name} {finding.format(shown)}. {_TURN_OFF}"

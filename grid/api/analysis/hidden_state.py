@@ -12,6 +12,10 @@ Each kind is recognized by its interface, at any depth of a task's variables and
 script's process sends a *mark* for each such object whose change would be observed. A worker
 watches the copies that have these marks. A generator's mark is a checksum of its state, so a task
 that gets a generator of its own is not mistaken for one that shares a generator.
+
+For example, in `grid.map(simulate, [rng] * 8)` all items hold one generator, so its mark is sent. A
+worker finds a generator with that checksum in its task's argument, and warns if the task draws from
+it. With `rng.spawn(8)`, no generator is shared, and no mark is sent.
 """
 
 from __future__ import annotations
@@ -131,20 +135,24 @@ def marks(
 ) -> list[Any]:
     """Return the marks of the objects whose hidden state someone would observe after a task.
 
-    Every task gets the values in `held`. `given` holds the iterables of their arguments, and
-    `passed` the `parts_of` those. `reseeded` has the ids of the generators that need no watching,
-    and `named` returns the names in the task's code.
+    - `held` has the values of the function's variables, which every task gets.
+    - `given` has the iterables from which the tasks' arguments come.
+    - `passed` is `parts_of(given)`: the objects inside those, without entering libraries' objects.
+    - `reseeded` has the ids of the generators that get a new seed for each task anyway.
+    - `named` returns the names in the task's code.
 
     An array that writes through to a file always counts as observed. A gradient counts if the
     script may use it later. A generator counts if several tasks share it, or if the script may draw
     from it or send it again. `read_later` returns the script's later reads (see `liveness.py`).
     """
+    # 1. Collect the objects with hidden state that reach the tasks, as (kind, object).
     in_variables = [
         pair for value in held for pair in holders_in(value) if id(pair[1]) not in reseeded
     ]
     in_repeated_items = [
         pair for part in passed for value in _repeats(part) for pair in holders_in(value)
     ]
+    # The arguments are searched again only if `passed` has stopped at a library's object.
     has_library = any(map(is_from_library, map(type, passed)))
     in_arguments = holders_in(given) if has_library else _holders(passed)
     candidates = [
@@ -154,18 +162,21 @@ def marks(
     ]
     if not candidates:
         return []
+    # 2. Select those that are observed, by the rule for each kind.
     observed_ids = {id(part) for kind, part in candidates if kind is MAPPED}
     if any(kind is GRADIENT for kind, _ in candidates):
         observed_ids |= _observed_gradients(candidates, read_later())
     if any(kind is GENERATOR for kind, _ in candidates):
-        # Sharing takes several tasks. Only lists of at most one item rule that out.
+        # Generators can be shared only if there are several tasks. We assume that there are, unless
+        # every input is a list of at most one item.
         if any(type(source) is not list or len(source) > 1 for source in given):
             observed_ids |= _generators(in_variables + in_repeated_items) | _in_several_items(
                 passed, given
             )
         observed_ids |= _observed_generators(named(), read_later())
         if not SEEDING.isdisjoint(named()):
-            # Seeding by the task doesn't reach a generator inside a library's object.
+            # The task mentions a method such as `seed`, so we assume that it seeds its generators
+            # itself. Those inside a library's object are out of its reach, and stay watched.
             observed_ids -= _generators(holders_in((*held, given), libraries=False))
     return sorted(
         {kind.mark(part) for kind, part in candidates if id(part) in observed_ids}, key=str
@@ -185,7 +196,8 @@ def _repeats(source: Any) -> list[Any]:
     frame = source.gi_frame
     code = source.gi_code
     values = [*map(frame.f_globals.get, code.co_names), *map(frame.f_locals.get, code.co_freevars)]
-    # A generator expression usually takes another item of a collection in each round.
+    # Collections are left out: `(rngs[i] for i in ...)` gives each item another generator, whereas
+    # `((rng, i) for i in ...)` gives them all the same.
     return [value for value in values if not isinstance(value, list | tuple | dict)]
 
 
@@ -193,7 +205,8 @@ def _in_several_items(argument_parts: list[Any], inputs: Args) -> set[int]:
     """Return the ids of the generators that occur in more than one item of a map's input."""
     seen_ids: set[int] = set()
     shared_ids: set[int] = set()
-    # An input is given directly, or is behind an iterator such as `zip`.
+    # An input is given directly, or is behind an iterator such as `zip`. The iterator of a list has
+    # `__length_hint__`, and `gc.get_referents` reveals its list without advancing it.
     iterator_sources = (
         gc.get_referents(part) for part in argument_parts if hasattr(type(part), "__length_hint__")
     )
@@ -207,12 +220,17 @@ def _in_several_items(argument_parts: list[Any], inputs: Args) -> set[int]:
 
 
 def _observed_generators(task_names: set[str], later: Later) -> set[int]:
-    """Return the ids of the generators that the script may draw from or send again."""
+    """Return the ids of the generators that the script may draw from or send again.
+
+    `task_names` are the names in the task's code. `later.values` pairs each value that the script
+    reads later with the ways in which it does so (see `ways.py`). `later.names` has the ways for
+    each name. It doesn't say on which object a method is called, so we assume any that has one of
+    that name.
+    """
     script_calls = {name for name, ways in later.names.items() if CALLED in ways}
     observed_ids: set[int] = set()
     for value, ways in later.values:
-        # `ways` says how the script uses the value (see `ways.py`). A later reseeding makes the
-        # task's draws irrelevant.
+        # If the script reseeds the value later, the task's draws don't matter.
         if METHOD in ways and any(hasattr(type(value), name) for name in script_calls & SEEDING):
             continue
         # An object draws for the script if the script calls a method that the task calls too.
@@ -222,16 +240,20 @@ def _observed_generators(task_names: set[str], later: Later) -> set[int]:
         if SENT in ways or draws:
             observed_ids |= _generators(holders_in(value))
         elif ways - {LENGTH}:
+            # Any other read but `len` reaches the value and its items, but not its attributes.
             observed_ids |= _generators(_holders(parts_of(value, attributes=False)))
     return observed_ids
 
 
 def _observed_gradients(candidates: _Holders, later: Later) -> set[int]:
     """Return the ids of the tensors whose gradients the script uses without supplying them."""
+    # A script that assigns `.grad` or calls `backward` supplies the gradients itself.
     if STORED in later.names.get(".grad", ()) or "backward" in later.names:
         return set()
+    # A script that reads `.grad` may see any tensor's gradient. Otherwise only an optimiser can.
     if "grad" not in later.names:
-        # A model is callable and uses only the weights. Any other holder is taken for an optimiser.
+        # We take any library object whose methods the script calls for an optimiser, except a model
+        # (which is callable) and a tensor, array or generator (which has a `Kind`).
         optimisers = [
             value
             for value, ways in later.values
