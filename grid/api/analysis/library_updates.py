@@ -77,6 +77,7 @@ def plan(
     the objects in the tasks' arguments.
     `read_later` returns what the script may read after the call (see `liveness.py`).
     """
+    # 1. Find the library objects that tasks can reach. Without any, we need not parse the script.
     objects_by_variable = {
         name: objects
         for name, value in values.items()
@@ -92,16 +93,23 @@ def plan(
         kind: Any = type(value)
         if is_from_library(kind):
             return ways - {SENT}
+        # `value` is a container, and `ways` doesn't tell what happens to its items. Unless the
+        # script only counts it or sends it to more tasks, it may use any of their members.
         return {MEMBER, METHOD} if ways - {SENT, LENGTH} else set()
 
+    # 2. Collect the script's reads by the `id` of each object, because the script and the tasks may
+    # know one object under different names.
     ways_by_object: dict[int, set[str]] = {}
     for value, ways in read_later().values:
         for thing in objects_in(value, attributes=False):
             ways_by_object.setdefault(id(thing), set()).update(of_objects(value, ways))
+    # 3. Build the three fields of `GuardPlan`. A variable is watched if the script reads either its
+    # name or one of its objects.
     variables = {}
     arguments = _Ways()
     for name, things in objects_by_variable.items():
-        # `Uses` appends apostrophes to tell apart attributes of the same name.
+        # `Uses` appends apostrophes to tell apart attributes of the same name. Under the key `x`,
+        # `ATTRIBUTE` and `CALLED` stand for `other.x` and `other.x()`, not for the variable `x`.
         ways = ways_by_name.get(name.rstrip("'"), set()) - {ATTRIBUTE, CALLED}
         ways = of_objects(values[name], ways)
         if ways := ways.union(*(ways_by_object.get(id(thing), ()) for thing in things)):
@@ -111,6 +119,8 @@ def plan(
         if ways := ways_by_object.get(id(thing), set()):
             name = type_name(type(thing))
             arguments[name] = sorted(ways.union(arguments.get(name, ())))
+    # The key `x` tells whether a member is read or called. The key `.x` adds the details, such as
+    # `COMMAND` and `WITH_ARGUMENTS`.
     members = {
         name: sorted(ways | ways_by_name.get(f".{name}", set()))
         for name, ways in sorted(ways_by_name.items())
@@ -132,6 +142,8 @@ def view_of(thing: Any, ways: list[str], members: _Ways, named: set[str]) -> Vie
 
     def used(way: str) -> set[str]:
         """Return the names of the members that the script may use in this way on `thing`."""
+        # `members` doesn't record whose members they are. They count for `thing` only if the script
+        # uses any of its members, or calls any of its methods.
         needed = MEMBER if way == ATTRIBUTE else METHOD
         return {name for name in members if way in members[name] and needed in ways}
 

@@ -20,13 +20,22 @@ that the script assigns first.
 Almost all reads are only *possible*. A read is *sure* if the calling function goes straight on to
 it: it is the next mention of its name, and no branch and none of the user's functions lies between.
 
-The analysis compares names. A read of a function's local variable `x` is listed as `x@`, so it
-doesn't count as a read of a global `x`. Each frame's locals are judged by that frame's own
-position, so the levels of a recursion are kept apart.
+The analysis compares names, which it writes in four forms:
+
+    x     a variable that is not local to the reading function: a global or an outer function's
+    x@    a local variable, which must not count as a read of a global `x`
+    .x    the attribute `x` of any object
+    [x    the key "x" of any object
+
+Each frame's locals are judged by that frame's own position, so the levels of a recursion are kept
+apart.
 
 Each read has an access path (see `access_paths.py`), because that limits which changes the script
-could notice. For example, `len(rows)` does not reveal a change inside one row. The reads of an
-attribute are also listed under `.name`, for whichever object has one.
+could notice. For example, `len(rows)` does not reveal a change inside one row.
+
+There is no control-flow graph. `_Scope` records the source positions of one function's reads,
+assignments, branches and loops, and answers questions by comparing them. `_names_read` combines the
+answers for the whole stack, and `Later` looks up the objects that the names refer to.
 """
 
 from __future__ import annotations
@@ -61,15 +70,15 @@ OPTIMIZED: Final = 1
 _SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 _COMPREHENSIONS: Final = ("<listcomp>", "<setcomp>", "<dictcomp>", "<genexpr>")
 _EVERY_NAME: Final = "*"
+"""A `return` is recorded as assigning this wildcard, since it too hides the reads after it."""
 _NOWHERE: Final = (0, 0), (0, 0)
+"""The span that contains no position."""
 
 Position: TypeAlias = tuple[int, int]
 """A line and a column in a source file."""
 Span: TypeAlias = tuple[Position, Position]
 Reads: TypeAlias = dict[str, set[Path]]
-"""The access paths of each name: `x` for a global, `x@` for a local, `.x` for an attribute, and
-`[x` for the key "x".
-"""
+"""The access paths of each name, in the four forms above."""
 _Key: TypeAlias = tuple[str, int, str]
 """The file, the first line and the name of a scope."""
 _Frame: TypeAlias = tuple[_Key, Position, types.FrameType, dict[str, Any]]
@@ -104,10 +113,13 @@ class Later:
         """The current values of those variables and attributes, each with its paths."""
         self.sure: list[tuple[str, Any, set[Path]]] = []
         """The name, the current value and the paths of each variable that is sure to be read."""
+        # Turn the names into objects, starting with the globals of each module on the stack.
         for namespace in {
             id(frame.f_globals): frame.f_globals for _, _, frame, _ in frames
         }.values():
             self._add(dict(namespace), all_reads)
+        # A local can be read only by the rest of its own frame, unless a closure shares it. Other
+        # functions then read it too, under its name without the @.
         for key, position, frame, namespace in frames:
             frame_reads = by_frame.get((key, position), {})
             closure_names = (*frame.f_code.co_cellvars, *frame.f_code.co_freevars)
@@ -231,13 +243,18 @@ def _names_read(
     changed.
     """
     scopes = [((file, each.line, each.name), each) for file, found in files for each in found]
+    # These are the functions that the second pass may enter, by name. It removes each name that it
+    # visits, so recursion in the script can't make it loop.
     unvisited_scopes: dict[str, list[_Scope]] = {scope.name: [] for _, scope in scopes}
     for key, scope in scopes:
         if key not in tasks and key not in dict(active):
             unvisited_scopes[scope.name].append(scope)
     found = _Found({}, {}, {}, {})
     pending = [*known]
+    # These attributes and keys are assigned before they are read, as in `model.loss = 0` after the
+    # call. A read through one of them can't see a task's change.
     overwritten = set()
+    # First pass: the rest of each active function.
     for key, position in active:
         for scope in (scope for other, scope in scopes if other == key and key not in tasks):
             # This is the innermost function, the only one that is known to continue next.
@@ -249,6 +266,7 @@ def _names_read(
                 if overwritten.isdisjoint((name, *path[:-1])) or path[-1] == STORED:
                     pending.append((name, path))
                     frame_reads.setdefault(name, set()).add(path)
+    # Second pass: record each read, and queue the reads of any function that has its name.
     while pending:
         name, path = pending.pop()
         found.paths.setdefault(name, set()).add(path)
@@ -292,13 +310,17 @@ class _Scope:
         evaluated only once, so its reads do not repeat.
         """
         self._bindings: list[tuple[str, Position, Position]] = []
-        """Each assigned variable, with the position at which that takes effect and the position of
-        its name. A `return` counts as binding `_EVERY_NAME`.
+        """Each assignment as (variable, where it takes effect, where its target is written).
+
+        The first position orders it among the reads: `x = f(x)` takes effect after its read of `x`.
+        The second tells which branches and loops it is in.
         """
         self._jumps: list[Position] = []
+        """The position of each `break` and `continue`."""
         self._branches: list[tuple[Span, Span]] = []
         """Each block that may not run, with the alternative that excludes it."""
         self.inner: list[ast.AST] = []
+        """The nested functions, which `_scopes` turns into scopes of their own."""
         reads = []
         local_names = set()
         outer_names = set()
@@ -332,7 +354,10 @@ class _Scope:
             (f"{name}@" if name in local_names else name, path, position)
             for name, path, position in in_order
         ]
-        """The name, the access path and the position of each read, in the order of the source."""
+        """The name, the access path and the position of each read, in the order of the source.
+
+        Assignments to attributes and keys are listed here too, with the path `(STORED,)`.
+        """
 
     def _bound(self, block: list[ast.stmt]) -> set[str]:
         """Return the names that are assigned within `block`."""
@@ -362,6 +387,7 @@ class _Scope:
     def read_after(self, place: Position) -> Iterator[tuple[str, Path]]:
         """Yield the name and the path of each read that may follow the call ending at `place`."""
         loops = sorted((loop for loop in self.loops if _within(place, loop[0])), reverse=True)
+        # If the call is in one arm of an `if`, only a loop's next round can reach the other arm.
         excluded = [block for block, other in self._branches if _within(place, other)]
         for name, path, position in self.reads:
             variable = name.strip("@")
@@ -371,7 +397,8 @@ class _Scope:
                 and not self._is_rebound(variable, place, position, place, position)
             ):
                 yield name, path
-            # The next round of a loop is taken to send another item to its task.
+            # Otherwise the read may still come in the next round of a loop around the call. The
+            # exception is `grid.submit(work, rows[i])`, which we assume sends another item then.
             elif path != (ANY, SENT):
                 for (start, end), iterable_span in loops:
                     repeats = start <= position <= end and not _within(position, iterable_span)
@@ -385,6 +412,8 @@ class _Scope:
         ends = [start for (start, _), _ in self._branches] + self._jumps
         ends += [position for name, _, position in self.reads if name.strip(".@") in functions]
         ends += [position for name, position, _ in self._bindings if name == _EVERY_NAME]
+        # Only a variable's first mention is sure, because that mention may change the value. Begin
+        # with its next assignment, which the loop below replaces with any earlier read.
         first_mention = {
             name: position
             for name, position, _ in sorted(self._bindings, reverse=True)
@@ -410,10 +439,18 @@ class _Scope:
     ) -> bool:
         """Return True if every path from the call at `place` to `read` binds `name` anew.
 
-        The path runs from `place` to `end`, and then from `start` to `read`. A binding on the first
-        part must be in a block that contains the call, and one on the second part in a block that
-        contains the read. Any other binding can be bypassed, as can one that follows a `break` or a
-        `continue`.
+        Execution has two legs: from `place` to `end`, and then from `start` to `read`. For a read
+        in a loop's next round, `end` and `start` are those of the loop. For a read further down,
+        both legs are the stretch from the call to the read.
+
+            for batch in batches:        # `start`
+                rows = load(batch)       # a binding on the second leg
+                print(rows)              # `read`, which never sees the old list
+                grid.map(work, rows)     # `place` and `end`
+
+        A binding counts only if it can't be bypassed. On the first leg, its block must contain the
+        call, and no `break` or `continue` may lie between them. On the second leg, its block must
+        contain the read.
         """
         end = min([end, *(jump for jump in self._jumps if jump > place)])
         return any(

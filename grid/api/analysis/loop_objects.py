@@ -117,7 +117,11 @@ class Walker:
         return [part for part, _ in self.walk(value, enters)]
 
     def _contents(self, part: Any) -> list[Any]:
-        """Return the objects that `part` holds directly. A large container gives a sample."""
+        """Return the objects that `part` holds directly. A large container gives a sample.
+
+        The list is flat, and includes lengths and names so that its checksum covers them:
+        `{"a": x}` gives `[1, "a", x]`, and an object with the attribute `a` gives `["a", x]`.
+        """
         kind: Any = type(part)
         if not (is_plain(kind) or is_library(kind)):
             return []
@@ -134,6 +138,7 @@ class Walker:
         if not is_own_function(function):
             return {"__wrapped__": vars(function).get("__wrapped__")}
         code = function.__code__
+        # The defaults belong to the last parameters, so they are paired from the end.
         parameters = reversed(code.co_varnames[: code.co_argcount])
         defaults = dict(zip(parameters, reversed(function.__defaults__ or ()), strict=False))
         closure = {
@@ -216,24 +221,34 @@ def is_among(part: Any, keys: set[int]) -> bool:
 class Watch:
     """Remembers a variable's value, apart from the parts whose `keys_of` are in `restored`.
 
+    `changed` makes up to three comparisons, each with a time budget of its own:
+
+    1. `_sampled` summarizes each part, but reads only a sample of a large one.
+    2. `Original` compares each library object through its public interface.
+    3. `_whole` checksums the large parts, and those that the walk left closed at `PARTS_MAX`.
+
     It keeps no `grid.Ref` or `grid.File` of plain data alive, because their stored data could then
     never be freed during the loop.
     """
 
     def __init__(self, value: Any, walker: Walker, restored: set[int]) -> None:
         self.is_lazy = type(value) is LazyImport
+        """True if the variable is a pending lazy import, whose first state we can't know."""
         self._walker = walker
         parts = walker.parts(value, lambda part: not is_among(part, restored))
         self._restored = {id(part): part for part in parts if is_among(part, restored)}
-        # A library's object may replace its caches at any time, so its parts can't be compared by
-        # position. Its generators and arrays are compared in place, which also lifts the limit
-        # that `Original` has on the object's size.
+        # Comparisons walk the value again and match its parts by their order. That fails inside a
+        # library's object, which may replace its caches at any time, so they walk only the *outer*
+        # parts, up to and including such objects. The generators and arrays further in are found
+        # once, here, and read through these references from then on.
         outer_parts = {id(part): part for part in walker.parts(value, self._enters)}
         self._inner = [
             part for part in parts if id(part) not in outer_parts and _holds_numbers(part)
         ]
         """The random generators, tensors and large arrays inside the objects of libraries."""
         libraries = [part for part in outer_parts.values() if is_library(type(part))]  # type: ignore[arg-type]
+        # `Original` ignores an object whose pickle is too large. With `_inner` left out, a model's
+        # weights don't count towards that limit.
         opaque = [*self._restored.values(), *self._inner]
         originals = [
             Original(part, View(values=True, additions=True), opaque)
@@ -257,6 +272,7 @@ class Watch:
         return id(part) not in self._restored and not is_library(type(part))  # type: ignore[arg-type]
 
     def _walk(self, value: Any) -> _Walked:
+        """Return the parts to compare: the present outer parts of `value`, and `_inner`."""
         parts = self._walker.walk(value, self._enters) + [(part, []) for part in self._inner]
         return [(part, contents) for part, contents in parts if id(part) not in self._restored]
 
@@ -314,6 +330,7 @@ def _summary(part: Any, contents: list[Any]) -> Any:
     # The classes of scripts and libraries may raise anything when they are hashed or pickled.
     with contextlib.suppress(Exception):
         if is_plain(kind):
+            # Each child gets its own summary, so the checksums here don't look into it.
             children = {id(each): each for each in contents if not _is_small_scalar(each)}.values()
             # An iterator or a `StringIO` has a state beyond the objects that it holds.
             hidden_state = _hides_contents(kind) and _checksum(part, children)
@@ -361,6 +378,8 @@ def _array_checksum(part: Any, whole: bool) -> Any:
         # one too, and is saved as a file.
         if not part.flags.writeable or hasattr(part, "filename"):
             return memory_of(part)
+        # Flatten the array without copying all of it. `reshape` can do that for C order, which a
+        # Fortran array has once it is transposed. `flat` copies only the slices that we take.
         flat = sys.modules["numpy"].asarray(part.T if part.flags.f_contiguous else part)
         flat = flat.reshape(-1) if flat.flags.c_contiguous else flat.flat
         return part.shape, [_checksum(flat[at]) for at in pieces]

@@ -56,7 +56,8 @@ class Program:
             match node:
                 case ast.FunctionDef(name) | ast.AsyncFunctionDef(name):
                     self.functions[name].append(node)
-                    # Training code often has a variable with the name `checkpoint`.
+                    # `checkpoint` counts only where it is called, because training code often has a
+                    # variable of that name.
                     self._mentions[name] |= words(node) - {"checkpoint"} | _callees(node)
                 # An alias, as in `save = grid.checkpoint`, counts as a function that calls it.
                 case ast.alias("checkpoint", str(name)) | ast.Assign(
@@ -121,11 +122,13 @@ def _find_loop(place: Position, is_stream: bool, *trees: ast.Module) -> LoopSour
         for node in ast.walk(trees[0])
         if isinstance(node, _FUNCTIONS) and start_of(node.body[0]) <= place < end_of(node)
     ]
-    # The search is breadth-first, and goes on in the functions that save checkpoints themselves.
-    # `pending` pairs each scope with the statements that lead from `place` to that scope's call.
+    # The loop may be in the scope that resumes, or in a function that it calls afterwards, as in
+    # `state = grid.resume(0); train(state)`. We search breadth-first through the functions that may
+    # save. `pending` pairs each scope with the statements from `place` up to its call.
     innermost = enclosing_functions[-1] if enclosing_functions else trees[0]
     pending: list[tuple[Any, list[ast.stmt]]] = [(innermost, [])]
     for scope, caller_statements in pending:
+        # The first scope is read from `place` on, and a called function from its start.
         statements = list(_statements_from(scope, (0, 0) if caller_statements else place, program))
         for index, statement in enumerate(statements[:1] if is_stream else statements):
             preamble = caller_statements + statements[:index]
@@ -188,6 +191,8 @@ def _uses(node: ast.AST) -> list[Use]:
         # `x += 1` reads `x` before it assigns it.
         case ast.AugAssign(target):
             return [*(Use(use.path) for use in uses(target)), *uses(*children)]
+        # An `if` that mentions `checkpoint` is read as if it always ran, because variables are
+        # compared only in the iterations that save.
         case ast.If() if "checkpoint" not in words(node):
             return _uses_in_branches(node)
         case ast.Lambda(arguments, body):
@@ -264,8 +269,12 @@ def _callees(*nodes: ast.AST) -> set[str]:
 
 def loading(source: LoopSource) -> list[Any]:
     """Return the call of `resume`, and the statements before the loop that use its result."""
+    # If no statement precedes the loop, `resume` is in its head, as in `for i in
+    # range(grid.resume(0), n)`. A `while` has no iterable, and gets a placeholder.
     loading_nodes: list[Any] = source.before[:1] or [getattr(source.loop, "iter", ast.Pass())]
     for statement in source.before[1:]:
+        # The result is followed through assignments: after `weights = saved[0]`, a statement that
+        # uses `weights` counts too. One that only prints or logs it restores nothing.
         resumed_names = {use.path[-1] for use in uses(*loading_nodes) if use.binds}
         is_message = isinstance(statement, ast.Expr) and _callees(statement) & {"info", "print"}
         if resumed_names & named(statement) and not is_message:
@@ -287,7 +296,8 @@ def saving(source: LoopSource) -> list[ast.AST]:
             case ast.Assign([ast.Subscript(target) | target], value) | ast.Expr(
                 ast.Call(ast.Attribute(target, "update")) as value
             ) if path := path_of(target):
-                # `w = w + velocity` advances the state, and does not put `velocity` into it.
+                # An assignment that reads its own target updates the state instead of assembling
+                # it: `w = w + velocity` does not save `velocity`.
                 advances = any(path[: len(use.path)] == use.path for use in uses(value))
                 if path[0] in words(*saving_nodes) and (
                     isinstance(statement, ast.Expr) or not advances

@@ -71,6 +71,7 @@ from grid.api.pickling.lazy_imports import LazyImport, peek
 from grid.api.pickling.module_origin import is_user_code
 
 _UNBOUND: Final = object()
+"""Stands for the value of a variable or attribute that doesn't exist at present."""
 
 
 class Forgotten(NamedTuple):
@@ -143,7 +144,8 @@ class LoopState:
         trace these few statements, and stop before the loop runs.
         """
         if not source.before or sys.gettrace() is not None:
-            # If a debugger has the trace function, what these statements use stays unchecked.
+            # Either the loop's own head resumes, so we are there already, or a debugger owns the
+            # trace function. In that case, the names in the statements between stay unchecked.
             self._begin(caller, source, resumed, unknown=words(*source.before[1:]))
             return
         lines = range(source.loop.lineno, (source.loop.end_lineno or 0) + 1)
@@ -180,9 +182,11 @@ class LoopState:
 
     def forgotten(self, state: object) -> list[Forgotten]:
         """Return the variables that would be wrong after a restart with `state`."""
+        # A reference that `resume` found is a problem only if its target is really being saved.
         saved_keys = keys_of(Walker(self._code).parts(state)) if self._stale else set()
         stale_names = [name for name, keys in self._stale.items() if keys & saved_keys]
         by_name = {name: Forgotten(name, object, refers_to_state=True) for name in stale_names}
+        # The checkpoint may come from a helper function, so search the stack for the loop's frame.
         frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
         if frame := next((frame for frame in frames if frame.f_code is self._code), None):
             local = locals_of(frame) if self._code.co_flags & OPTIMIZED else {}
@@ -196,7 +200,17 @@ class LoopState:
 
 
 class _Scope:
-    """The variables that a loop can reach at one moment, from the frame that runs it."""
+    """The variables that a loop can reach at one moment, from the frame that runs it.
+
+    An instance serves one check: `referring_to` during `resume`, or `watches` when the loop begins.
+    Both work by filling two collections, so the order of their calls matters:
+
+    - `_walker.skipped` has the exempt variables. `_skip` adds to it.
+    - `_found` has the candidates. `_find` adds those that some code reads, and follows them into
+      the user's functions and classes. It doesn't follow a variable that is already exempt.
+
+    `_reloaded` chooses among the candidates, so it runs after `_find`. It adds to both collections.
+    """
 
     def __init__(self, frame: FrameType, source: LoopSource, is_stream: bool) -> None:
         self._code = code = frame.f_code
@@ -222,10 +236,16 @@ class _Scope:
     def referring_to(self, state: Any) -> dict[str, set[int]]:
         """Return the variables that refer to a part of `state`, before `resume` has replaced it.
 
-        Only the state's own members count, and the parameters of a PyTorch model. A part deeper
-        inside is often a shared constant, such as a configuration, and counts only if it changes.
+        After a restart, such a variable would still hold the initial object and not the restored
+        copy, like `optimizer` in the module's example. Each name maps to the keys of those parts.
+
+        Only the state's *members* count: the mutable objects that it holds through containers and
+        dataclasses, and the parameters of a PyTorch model. A part deeper inside is often a shared
+        constant, such as a configuration, so it is reported only if `watches` sees it change.
         """
         walker = self._walker
+        # 1. Collect the members. A stream's dictionary is not one: it is refilled in place, so
+        # references to it stay valid.
         in_place = [state] if self._is_stream else []
         # `state` may be None, with a line such as `if saved: model = saved` after `resume`.
         replaced_values = [self._value(use.path) for use in uses(*self._loading) if use.binds]
@@ -235,18 +255,22 @@ class _Scope:
         ]
         if not members:
             return {}
+        # 2. Collect the variables that the loop and the statements before it use. Those that are
+        # assigned from `resume` on are exempt, because they drop their present values.
         rebound_keys = self._skip(self._rebound)
         self._find(self._iteration())
+        # So far, `_found` has only the variables of the loop itself.
         loop_places = set(self._found)
         self._find(uses(*self._source.before))
-        # A state dictionary shares memory with its model, which is loaded in place and not copied.
+        # 3. Drop the members that are loaded in place. For example, a model shares memory with its
+        # `state_dict()`, but `load_state_dict` keeps all references to that memory valid.
         reloaded = [
             each for each in self._values(self._reloaded()) if not is_among(each, rebound_keys)
         ]
         reloaded_keys = keys_of(walker.parts(reloaded)) - rebound_keys
         members = [part for part in members if not is_among(part, reloaded_keys)]
         members += filter(_is_parameter, walker.parts(members))
-        # Search each variable for members, without descending into the state itself. A variable
+        # 4. Search each variable for members, without descending into the state itself. A variable
         # that is itself a member counts only if the loop uses it.
         member_keys = keys_of(members)
         boundary_keys = keys_of(members + in_place)
@@ -269,14 +293,17 @@ class _Scope:
         self._skip([*((name,) for name in unknown), *self._positioned(), *self._deciding()])
         self._find(self._iteration())
         reloaded = self._reloaded()
-        # A restart restores some parts, so the loop may change those. In a variable from before
-        # `resume`, they are the parts that are loaded in place (`in_place_keys`). A variable that
-        # is assigned from `resume` on may also hold parts of the resumed state (`restored_keys`).
+        # The loop may change the parts that a restart restores. Which ones those are depends on the
+        # variable through which it reaches them.
         rebound_names = {".".join(path) for path in self._rebound}
         in_place = [variable for variable in reloaded if variable.name not in rebound_names]
         streams = [resumed] if self._is_stream else []
+        # These objects keep their identity when they are restored, as with `load_state_dict`, so
+        # they are right through any variable.
         in_place_keys = keys_of([*_global_generators(), *streams])
         in_place_keys |= keys_of(walker.parts(self._values(in_place), _restores_its_parts))
+        # The objects added here are replaced with copies. Only a variable that is assigned from
+        # `resume` on (`rebound_roots`) can lead to the copies.
         restored_keys = in_place_keys | keys_of(walker.parts(resumed))
         restored_keys |= keys_of(walker.parts(self._values(reloaded), _restores_its_parts))
         rebound_roots = {path[0] for path in self._rebound}
@@ -323,8 +350,9 @@ class _Scope:
     def _reloaded(self) -> list[_Variable]:
         """Return the variables that are both loaded after `resume` and saved, and skip them.
 
-        If that holds for only some attributes of one of the script's objects, then its other
-        attributes are added to `_found`.
+        One of the script's objects may be restored only in part. If the code loads and saves
+        `trainer.model` but not `trainer.history`, then `trainer` is replaced with its attributes:
+        `trainer.model` is returned, and `trainer.history` stays in `_found` to be checked.
         """
         loaded_and_saved = self.loaded & self._saved
         in_scope = [self._variable((name,)) for name in sorted(loaded_and_saved)]
@@ -354,9 +382,11 @@ class _Scope:
         loop = self._source.loop
         if isinstance(loop, ast.While):
             return uses(loop.test, *loop.body)
-        # The head of a loop may skip an iterator's finished items. That of a stream runs in tasks.
+        # The objects in the head of a `for` count too, such as a data loader. A stream's head is
+        # left out, because it runs in tasks.
         head = [] if self._is_stream else uses(loop.iter)
-        # The head is evaluated once, so it doesn't carry a number to the next iteration.
+        # Scalars in the head carry nothing over, because it is evaluated once. Iterators are exempt
+        # because the head may skip their finished items, as `islice(rows, first, None)` does.
         values = ((use, self._value(use.path)) for use in head)
         head = [
             use for use, value in values if type(value) not in SCALARS and not _is_iterator(value)
@@ -469,7 +499,10 @@ def _is_mutable(part: Any) -> bool:
 
 
 def _may_hold_state(value: Any) -> bool:
-    """Judge a value that the loop has imported lazily, so that its first state is unknown."""
+    """Return True if a value that the loop has imported lazily is of a kind that it may change.
+
+    There is no first state to compare it with. Scalars and the code of libraries count as constant.
+    """
     if isinstance(value, types.ModuleType):
         return is_user_code(value.__name__)
     if callable(value):
@@ -486,7 +519,9 @@ def _is_iterator(value: Any) -> bool:
 
 
 def _restores_its_parts(part: Any) -> bool:
-    """Return False for an object that only refers to others. Loading an optimiser doesn't restore
-    its model, and loading a scheduler doesn't restore its optimiser.
+    """Return True if loading `part` also restores what it holds: plain data, or a PyTorch model.
+
+    Other objects may only refer to their parts. Loading an optimiser doesn't restore its model, and
+    loading a scheduler doesn't restore its optimiser.
     """
     return is_plain(type(part)) or hasattr(type(part), "named_parameters")  # type: ignore[arg-type]

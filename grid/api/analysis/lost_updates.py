@@ -148,7 +148,9 @@ def watched(
     uses = uses or uses_of(function)
     with warning_on_failure():
         entries = _watched(function, given, may_refuse, expects_copies, uses)
+        # `LazyImport` is None before Python 3.15, which introduces lazy imports.
         return entries | {LOADED: sorted(MODULES.names())} if entries and LazyImport else entries
+    # We get here only if the analysis failed. Generators must be reseeded all the same.
     return {NAME: ((), _generators(uses))}
 
 
@@ -161,18 +163,27 @@ def _generators(uses: Uses) -> tuple[str, ...]:
 def _watched(
     function: Any, given: Args, may_refuse: bool, expects_copies: bool, uses: Uses
 ) -> dict[str, Any]:
-    """Build the entries for `watched`, which turns a failure of this analysis into a warning."""
+    """Build the entries for `watched`, which turns a failure of this analysis into a warning.
+
+    1. Return early if tasks get nothing that they could change.
+    2. Find the random generators. They are reseeded even if `SETTING` turns the checks off.
+    3. Plan the checks that only warn: those of hidden state and of library objects.
+    4. Find the plain data that the script may read later, and the reads that are sure.
+    """
     values = {
         name: value
         for name, get in uses.values.items()
         if not isinstance(value := get(), _CONSTANT)
     }
     argument_parts = parts_of(given)
-    # Most calls have only constants, and inputs that hold only scalars.
+    # Most calls have only constants, and inputs that hold only scalars. `parts_of` omits scalars,
+    # so `argument_parts` then has nothing but the containers of the inputs.
     container_ids = {
         id(source) for source in (given, *given) if type(source) in (list, range, tuple)
     }
     may_import = LazyImport and _may_import(uses)
+    # `uses.bound` has the names that tasks assign: `done += 1` is lost although a number is
+    # immutable. `uses.scalars` has the entries of `values` that are only scalar arguments.
     has_variables = may_import or uses.bound or not uses.scalars.issuperset(values)
     if not has_variables and container_ids.issuperset(map(id, argument_parts)):
         return {}
@@ -191,6 +202,8 @@ def _watched(
     # Finding the script's later reads means parsing its source, so that is done only on demand.
     later = functools.cache(partial(_later, uses))
     reseeded = {id(uses.variables[name]()) for name in generators}
+    # Marks identify objects with hidden state to the worker: tensors with gradients, arrays that
+    # write through to a file, and generators that are not reseeded.
     marks = hidden_state.marks(
         values.values(),
         given,
@@ -203,6 +216,7 @@ def _watched(
     if may_import:
         entries[LAZY_READS] = _lazy_reads(later())
     variables, arguments = _read_later(uses, () if expects_copies else given, later)
+    # The pseudo-variable `ARGUMENT` stands for all of a task's arguments.
     names = (*variables, ARGUMENT) if arguments else tuple(variables)
     sure_paths = _sure(uses, variables, later()) if variables and may_refuse else {}
     if names:
@@ -258,6 +272,8 @@ def _read_later(
     """Return the paths that the script may read of the variables that tasks can change, and those
     of the tasks' arguments, by their `sort_of`.
     """
+    # 1. Collect what tasks can change: variables that they assign or that are mutable, and their
+    # arguments. The first item of each input stands for all of its items.
     values = {name: get() for name, get in uses.values.items()}
     values = {
         name: value
@@ -271,11 +287,12 @@ def _read_later(
     # Changing a numpy view also changes the array that it is based on.
     bases = {id(item): item.base for item in items if type(item).__module__ == "numpy"}
     targets = [*values.values(), *items, *bases.values()]
-    # The script may reach an object under another name, so reads are also matched by identity.
+    # 2. Find the script's reads of those objects by identity, since it may use other names.
     paths_by_id: dict[int, set[Path]] = {id(each): set() for each in targets if _is_mutable(each)}
     for value, paths in later().roots:
         for path in paths:
             _follow(value, path, paths_by_id, DEPTH_MAX)
+    # 3. For each variable, add the reads of its name.
     paths_by_name = later().paths
     closure_names = {name for code in uses.codes for name in code.co_freevars}
     variables = {}
@@ -284,18 +301,22 @@ def _read_later(
         # `uses.py` appends ' to tell equal names apart, and `liveness.py` appends @ to locals.
         paths = paths_by_name.get(name.rstrip("'"), set()) | paths_by_id.get(id(value), set())
         paths |= paths_by_name.get(f"{name}@", set()) if name in closure_names else set()
-        # The attributes of the user's objects are watched one by one, unless all are read at once.
+        # Two kinds of value count only if they are read as a whole. One is a cache, where a lookup
+        # doesn't mind a lost entry. The other is an entry outside `uses.variables`, such as one of
+        # the user's objects, whose attributes are watched as variables of their own.
         if is_cache(name, value) or name not in uses.variables:
             paths = {path for path in paths if path[0] in (LENGTH, TEXT, WHOLE)}
         if not is_iterator(value):
             watched_paths = distinct(value, paths)
         else:
-            # An iterator from a `grid.setup` function is meant to be separate in each process.
+            # An iterator is watched even if the script never reads it, because tasks would repeat
+            # each other's items. But one from `grid.setup` is meant to be separate in each process.
             watched_paths = (
                 [] if id(value) in map(id, own_variables.values.values()) else [(VALUE,)]
             )
         if watched_paths:
             variables[name] = watched_paths
+    # 4. Merge the reads of the arguments by category, since an `id` means nothing to a worker.
     for item in items:
         paths = paths_by_id[id(item)] | paths_by_id.get(id(bases.get(id(item))), set())
         name = sort_of(item)
@@ -308,12 +329,17 @@ def _follow(value: Any, path: Path, reached: dict[int, set[Path]], depth: int) -
     """Follow a path through the script's objects. For each object in `reached` that it leads to,
     record the rest of the path there.
 
+    `reached` has an entry for the `id` of each watched object. For example, if tasks can change the
+    list `data["rows"]`, following `("[rows", LENGTH)` from `data` records `(LENGTH,)` for it.
+
     To bound the cost, only the first items of a collection are searched in turn.
     """
     if id(value) in reached:
         reached[id(value)].add(path)
     parts = parts_at(value, path[0]) if len(path) > 1 else None
     rest = path[1:]
+    # The path ends here or can't be followed, so any item may be read, as in `print(data)`.
+    # Replacing or counting the value reads no item. Only these guessed steps use up `depth`.
     if parts is None and depth and path[-1] != STORED and path[0] != LENGTH:
         parts = parts_at(value, ANY)
         rest = (VALUE,) if rest else path

@@ -52,10 +52,17 @@ def snapshot(
     """Return a snapshot of a value. Of functions, classes, most library objects and the objects in
     `opaque`, it holds only the address. `visible` selects the attributes of records.
     """
+    # The value is pickled in two passes. During the first, `reduce` sets aside here what belongs in
+    # `Snapshot.frames`. The second pickles this list.
     frame_contents: list[Any] = []
     opaque = list(opaque)
 
     def reduce(obj: Any) -> Any:
+        """Choose what is pickled in place of `obj`, in the format of `__reduce__`.
+
+        `dict, (), None, None, items` writes a dictionary of `items`, `tuple, ()` writes an empty
+        placeholder, and `NotImplemented` pickles the object as usual.
+        """
         kind: Any = type(obj)
         # Merely reading a missing key adds an empty entry, so only `Snapshot.frames` counts those.
         if kind is defaultdict and (factory := obj.default_factory) in (
@@ -131,6 +138,8 @@ def parts_at(value: Any, step: Any) -> Collection[Any] | None:
     """
     kind: Any = type(value)
     prefix, name = (step[0], step[1:]) if type(step) is str else ("", step)
+    # Handle in turn: an array's layout or a named tuple's field, a key or column, other uses of a
+    # dictionary, a sequence's items, and a record's attribute.
     is_layout = hasattr(kind, "ndim") and name in ("dtype", "ndim", "shape", "size")
     if prefix == "." and (is_layout or name in getattr(kind, "_fields", ())):
         return [getattr(value, name)]
@@ -145,6 +154,7 @@ def parts_at(value: Any, step: Any) -> Collection[Any] | None:
         return value.values() if prefix != "." else None
     if issubclass(kind, list | tuple | deque) and prefix != ".":
         if not prefix:
+            # The step is an integer. Slicing avoids an IndexError.
             return [*value][step:][:1]
         return value if step in (ITEMS, ANY) else None
     if prefix == "." and is_record(kind) and name in (attributes := attributes_of(value)):
@@ -182,6 +192,7 @@ class View:
 
     def _parts(self, value: Any) -> dict[str, list[Any]]:
         """Return the parts that the paths read, by the way in which they do."""
+        # `_visible` tells apart only these three ways, so the others are filed under `VALUE`.
         parts_by_way: dict[str, list[Any]] = {VALUE: [], TEXT: [], WHOLE: []}
         for *steps, way in self._paths:
             parts: list[Any] = [value]
@@ -207,6 +218,7 @@ class View:
     def _visible(self, way: str, record: Any) -> Namespace:
         """Return the attributes that the script sees if it reads a record in this way."""
         kind = type(record)
+        # The default text of a dataclass or a library's namespace lists all of its attributes.
         prints_all = hasattr(kind, "__dataclass_fields__") or not is_own(kind)
         sees_all = way == WHOLE or (way == TEXT and prints_all)
         return {
