@@ -103,6 +103,7 @@ def resume(state: T) -> T:
     loop = Loop(state) if attempt is None else _LoopInTask(attempt, sys._getframe(1), state)
     loop.variables = LoopState(sys._getframe(1), state, loop.state)
     state = loop.state
+    # The session keeps the loop, which must not keep the first state and its blobs alive.
     loop.state = None
     return state
 
@@ -160,12 +161,16 @@ class Loop:
         self._first = session.loop is None
         """True for the script's first loop, which can't be nested in another."""
         self._caller: tuple[CodeType, int] | None = None
+        """The code and the line that first called `grid.checkpoint` in this loop."""
         self._files: SavedFiles | None = None
         self._setups = SETUPS.keys()
+        """The `grid.setup` functions from before the loop. The loop must not add any."""
         session.loop = self
         if session.in_process is not None:
             return
         self._finish_calls()
+        # `caller.calls` counts only calls to actors. Each checkpoint names the range of those that
+        # the loop has made, and a resumed script goes on counting from its end.
         self._first_call = session.caller.loop_start = session.caller.calls
         # `_inside` maps a blob's hash to the Refs and Files that the stored object contains. Blobs
         # from before the loop are never deleted, and neither are the blobs that they refer to. We
@@ -202,11 +207,13 @@ class Loop:
         self._finish_calls()
         if not self._may_save(state):
             return
+        # 1. Pickle the checkpoint, and list its blobs. `chunks` are those of the working folder.
         files, chunks = self._files.save() if self._files is not None else (None, [])
         calls = session.caller.calls
         parts, size, state_blobs = self._pickle(state, files, calls)
         needed_blobs, live_blobs = self._blobs(state_blobs)
         needed_blobs += chunks
+        # 2. Choose the message's body: nothing, the name of a blob with the data, or the data.
         if not self._saves:
             parts = []
         elif size > INLINE_BYTES_MAX:
@@ -220,8 +227,10 @@ class Loop:
                 "combine them, or call grid.discard on those that it no longer needs"
             )
             return
+        # 3. Drop our notes about what the checkpoint deletes, and send it. `spent` lists stored
+        # results that are waiting to be discarded, and previews are results that a replay has
+        # prefetched from the log.
         spent.forget()
-        # The checkpoint replaces the record from which a replay took its previews.
         session.stages.previews.clear()
         call_range = self._first_call, calls
         session.requests.ask(
@@ -245,12 +254,14 @@ class Loop:
 
         `in_state` lists the blobs that the checkpoint names. Their objects may name further ones.
         """
+        # Cached objects that the script has dropped may hold Refs, which would seem to be in use.
         unload_unused()
         live_refs = self._reachable(_alive())
         self._inside = {
             name: inner_refs for name, inner_refs in self._inside.items() if name in live_refs
         }
         nested_refs = self._reachable(live_refs[name] for name in in_state if name in live_refs)
+        # The running script's next calls also need the blobs that carry its files to workers.
         layers = folder.current.layer_builder.blobs() if folder.current is not None else []
         return [*in_state, *nested_refs], [*live_refs, *layers]
 
@@ -340,7 +351,8 @@ class Loop:
         """Return the Refs and Files inside the object that `ref` stands for.
 
         Refs and stored Files add themselves to `values.holders` when they are created. We therefore
-        unpickle the object and see which entries appear there.
+        unpickle the object and see which entries appear there. We remove those entries again,
+        because our copies must not count as objects that the script can reach.
         """
         if ref.name not in self._inside:
             self._inside[ref.name] = ()
@@ -381,6 +393,7 @@ class _LoopInTask(Loop):
         return super()._obstacle() or self._attempt.obstacle()
 
     def _finish_calls(self) -> None:
+        # `nested` is true only if the task has made calls of its own.
         if self._session.nested:
             super()._finish_calls()
 
@@ -408,6 +421,7 @@ def _attempt() -> Attempt | None:
 
 def _script_session() -> Session:
     session = current()
+    # `task[0]` is the stage of the running task, or -1 outside a task.
     if session.worker or session.task[0] >= 0:
         raise RuntimeError(
             "only the script can loop over a stream, and not a task; grid.resume and "

@@ -90,6 +90,7 @@ class LimitedFuture(GridFuture):
     def __init__(self, session: Session) -> None:
         super().__init__(session)
         self.number = next(_calls)
+        """The order of submission. It is also the hash, since a queued call has no stage yet."""
 
     def __hash__(self) -> int:
         return self.number
@@ -190,6 +191,8 @@ class Executor(concurrent.futures.Executor):
             limit = self._limit_number, int(min(max_workers, 1 << 30))
         base_options = (options or call_options or DEFAULT)._options
         key = os.getpid(), next(_executors)
+        # `limit` tells the leader (executor's number, most calls at once). `pool` stays in this
+        # process, where it keeps the calls of different executors in separate stages.
         self._calls = Options(msgspec.structs.replace(base_options, limit=limit, pool=key))
         self._initializer = initializer
         self._initargs = initargs
@@ -201,7 +204,9 @@ class Executor(concurrent.futures.Executor):
         this lock, so no code may block while holding it.
         """
         self._room = threading.Condition(self._lock)
+        """Notified when `_running` falls, and when the backlog has been sent."""
         self._idle = threading.Condition(self._lock)
+        """Notified when `_futures` becomes empty."""
         self._session: Session | None = None
         self._closed = False
         self._broken = ""
@@ -358,7 +363,8 @@ class Executor(concurrent.futures.Executor):
         with self._lock:
             self._closed = True
             futures = list(self._futures.values())
-        # The backlog goes first, so that none of it takes the place of a cancelled call.
+        # Cancel the newest first, so that no call of the backlog takes a freed place.
+        # `GridFuture.cancel` also stops a running call, which `LimitedFuture.cancel` refuses.
         count = sum(map(GridFuture.cancel, reversed(futures)))
         self.shutdown(wait, cancel_futures=wait)
         return count
@@ -433,6 +439,7 @@ class Executor(concurrent.futures.Executor):
             session.start_threads()
             session.callbacks.begin_backlog()
             feed = partial(contextvars.copy_context().run, partial(self._feed, session))
+            # Python may refuse new threads while it shuts down.
             if session.start_thread("grid-executor", feed) is None:
                 feed()
 
@@ -453,8 +460,9 @@ class Executor(concurrent.futures.Executor):
         setup = session.setup
         function = None
         assert limit is not None
-        # A single worker promises the order of the calls even if one is retried. In a replay, calls
-        # that have been answered quickly say nothing about the next ones.
+        # Sending ahead needs a leader that enforces the limit (`limits_calls`). It is off for
+        # `max_workers=1`, which promises the order of the calls even if one is retried. It is also
+        # off in a replay, where quick answers from the log say nothing about the next calls.
         may_send_ahead = setup.limits_calls and limit > 1 and not (session.worker or setup.replay)
         is_uniform = False
         first_call = 0
@@ -481,11 +489,13 @@ class Executor(concurrent.futures.Executor):
                         self._feeding = False
                         self._room.notify_all()
                         break
+                    # Another function may be slow, so it must earn a streak of its own.
                     if self._backlog[0].function is not function:
                         function = self._backlog[0].function
                         is_uniform = False
                         self._streak = 0
                         first_call = self._backlog[0].future.number
+                    # The earlier functions are done once the oldest unfinished call has this one.
                     if not is_uniform and self._streak >= STREAK_MIN:
                         oldest: Any = next(iter(self._futures.values()))
                         is_uniform = oldest.number >= first_call
@@ -493,8 +503,10 @@ class Executor(concurrent.futures.Executor):
                         continue
                     call = self._backlog.popleft()
                     self._running += 1
+                # Let the call be buffered. `flush_all` sends the batch before we wait or return.
                 call.future.more_follow = True
                 self._send(session, call)
+                # Don't keep the arguments alive during the next wait.
                 del call
             flush_all(session)
         finally:
@@ -593,11 +605,18 @@ def _each(function: Callable[..., T], rows: list[Args]) -> list[T]:
 class _Prepared:
     """Wraps a function so that an executor's initializer runs before its first call in a
     process.
+
+    Workers run other tasks in between, so each call is in one of three cases:
+
+    - The initializer has not run for this executor, or has since run for another one, perhaps with
+      other arguments. It runs now.
+    - It has failed here before. The call raises that error again.
+    - It has succeeded. Only its changes to the process's settings are made again.
     """
 
     _done: dict[_InitializerKey, str | Callable[[], None]] | None = None
-    """In a worker, the initializers that have run with the same globals. Each has its error, or the
-    result of `initializers.run`.
+    """In a worker, the initializers that have run with the same globals. Each has its error
+    message, or a function that repeats its changes to the settings.
     """
 
     def __init__(

@@ -9,6 +9,9 @@ content may be in a blob, and is then fetched on demand. There are two classes:
 - `StoredFile` has content but no path of its own. It is the result of `grid.store` or `File.part`,
   or a file in `grid://`, the grid's shared filesystem.
 
+Inputs smaller than `PACK_BYTES` are packed together into shared blobs, so they are opened by their
+name in the manifest. A larger input has a blob to itself, and can be read by byte ranges.
+
 Patterns are relative to the script's folder. The resulting paths are relative to the working
 folder, both with `python job.py` and with `grid submit`. A file that was named by an absolute path
 keeps that path. A file of Python's standard library has a path like "{stdlib}/os.py" on every
@@ -186,6 +189,7 @@ class File(pathlib.PosixPath):
             and _only_reads(mode)
             and not os.path.exists(str(self))
         ):
+            # A part that covers the whole file fetches only the ranges that are read.
             return self.part().open(mode, *args, **kwargs)
         return super().open(mode, *args, **kwargs)
 
@@ -203,8 +207,11 @@ class File(pathlib.PosixPath):
 
     def __fspath__(self) -> str:
         text = str(self)
+        # A file without a blob may know its location, as after `grid.connect`.
         if self._name and not self._blob:
             return self._name
+        # An input that this process's folder lacks is taken from the machine's folder of inputs. If
+        # it isn't there either, the peer fetches it.
         if self._blob and not os.path.exists(text):
             name = self._name or manifest_name(text)
             local_path = os.path.join(current().setup.inputs, name)
@@ -222,6 +229,7 @@ class File(pathlib.PosixPath):
     def __reduce__(self) -> Reduced:
         if not self._blob:
             return File, (str(self), self.size, *(("", self._name) if self._name else ()))
+        # Record the blob with the pickle, so that it is fetched before the task starts.
         note_read(self._blob, self.size)
         return File, (str(self), self.size, self._blob, *((self._name,) if self._name else ()))
 
@@ -262,6 +270,7 @@ class StoredFile(_ByContent, File):
         # This holds the last task that asked for a path, and the path that it got.
         self._local: tuple[Any, str] = (None, "")
         self._set(sum(extent.length for extent in self._extents), "", name)
+        # Checkpoints keep the blobs of the objects in this weak table.
         values.holders[id(self)] = self
 
     def __getattr__(self, name: str) -> Any:
@@ -402,6 +411,7 @@ def _near(blob: str, holders: Holders) -> Holders:
     """Return the ids of the machines that hold `blob`. Tasks that read the blob should preferably
     run on those machines.
     """
+    # A file of `grid://` has the marker `IN_CATALOGUE` in place of a list of machines.
     return _holders.get(blob, ()) if holders == IN_CATALOGUE else holders
 
 

@@ -85,13 +85,19 @@ class Scan:
     def reduce(self, part: Any) -> Any:
         """Return what is pickled for one object, and record it in `code` if it belongs there.
 
+        The pickle is only hashed and never loaded. Code is therefore replaced with a list of what
+        identifies it in every process, such as its name. Results have the format of `__reduce__`,
+        and `NotImplemented` pickles the object as usual.
+
         Raises StaysLocal for an object that local processes share, such as an open text file, a
         `multiprocessing.Queue` or an array in shared memory.
         """
         kind = type(part)
+        # Every replacement below names `list`, so replacing that too would recurse for ever.
         if part is list:
             return NotImplemented
-        # Code is written as a list, which pickle can handle even if it contains itself.
+        # A closure may contain its own function. Pickle handles that cycle only if it gets the
+        # list's items as an iterator, because it then creates the list first.
         if kind is types.FunctionType:
             self.code.setdefault((id(part.__code__), part.__qualname__), part)
             captures = (part.__closure__, part.__defaults__) if _is_own(part) else ()
@@ -106,7 +112,8 @@ class Scan:
             return list, ([part.func],)
         if kind.__name__ == "_lru_cache_wrapper":
             return list, ([part.__wrapped__],)
-        # A context is only the owner of functions such as `multiprocessing.cpu_count`.
+        # These are harmless, but the checks below would refuse them. The last is a context of
+        # multiprocessing, which comes along with functions such as `multiprocessing.cpu_count`.
         if part is sys.stdout or part is sys.stderr or hasattr(kind, "get_start_method"):
             return list, ()
         # cloudpickle would read such a file, and move the position that forked processes share.
@@ -142,6 +149,7 @@ def checksums(code: Iterable[Any], loaded: Container[str] = sys.modules) -> Chec
     Raises StaysLocal, and whatever pickling one of the user's variables raises.
     """
     settings = os.getcwd(), sorted(os.environ.items())
+    # The settings pose as a variable of the script. Its name is shown to the user if they differ.
     by_variable = {("__main__", "os.environ or the working folder"): repr(settings).encode()}
     queue = list(code)
     queued_ids = set(map(id, queue))
@@ -150,12 +158,15 @@ def checksums(code: Iterable[Any], loaded: Container[str] = sys.modules) -> Chec
         for module, name, value in _variables(definition, loaded):
             if (module, name) in by_variable or type(value) is LazyImport:
                 continue
+            # All of the user's variables are compared. In a library, functions are only followed,
+            # and data is compared unless it is a cache or is still empty.
             if is_user_code(module):
                 by_variable[module, name] = scan.checksum(value)
             elif type(value) is types.FunctionType:
                 scan.collect(value)
             elif not is_cache_name(name) and (checksum := _of_library(value)):
                 by_variable[module, name] = checksum
+        # Go on with the code found in those variables, but don't leave a library's module.
         for dependency in scan.code.values():
             if id(dependency) not in queued_ids and (
                 _is_own(definition) or dependency.__module__ == definition.__module__
@@ -183,7 +194,7 @@ def _of_library(value: Any) -> bytes:
         return Scan().checksum(sorted(map(repr, value)) if type(value) is set else value)
     except StaysLocal:
         raise
-    # Such a value, like a thread's lock, is equal enough if the library has made one too.
+    # A value that can't be pickled, such as a thread's lock, is compared by its type alone.
     except Exception:
         return type(value).__name__.encode()
 

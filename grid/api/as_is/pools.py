@@ -65,6 +65,9 @@ def _attach_router(pool: Any, context: Any, processes: int, calls_max: int | Non
     forks = context.get_start_method() == "fork"
     uses_dill = type(context).__module__.startswith("multiprocess.")
     try:
+        # `size` is what the program asked for, and `processes` is what the pool really has. Without
+        # a fork, the router must compare the random generators of two processes. The barrier below
+        # ensures that two different ones answer (see `Router._initial_states`).
         if size == 1 or (processes == 1 and not forks):
             raise StaysLocal("it has only one process")
         if calls_max is not None:
@@ -78,6 +81,7 @@ def _attach_router(pool: Any, context: Any, processes: int, calls_max: int | Non
     except Exception as error:
         say_local(error)
         return None
+    # The local processes may never get a call, so each delays the user's initializer until it does.
     pool._initargs = pool._initializer, pool._initargs, barrier
     pool._initializer = in_workers.postpone
     setattr(pool, _ROUTER, router)
@@ -95,6 +99,7 @@ def _is_redirected(stream: Any) -> bool:
 def _divert(module: Any, call: patches.Call) -> None:
     """Redirect a new `Pool`'s calls to a router, just before the pool starts its processes."""
     pool = call.args[0]
+    # `_pool` lists the pool's processes, so it is empty only before they start.
     if not as_is.is_active() or isinstance(pool, module.ThreadPool) or pool._pool:
         return
     if type(pool)._setup_queues is not module.Pool._setup_queues:
@@ -164,6 +169,8 @@ class _Sender:
 
     def _ask(self, function: Function, argument: Any) -> Callable[[], Any]:
         """Start a call in the pool's own processes. Return a function that awaits its result."""
+        # `ApplyResult` takes a new job number and registers itself in its pool's `_cache`. It needs
+        # no more of the pool than that. `_set` takes an index and (success, value).
         result = self._module.ApplyResult(SimpleNamespace(_cache=self._waiting), None, None)
         try:
             self._start_locally(result._job, 0, function, argument)
@@ -196,14 +203,17 @@ def _submit(standard: Function, pool: Any, function: Any, /, *args: Any, **kwarg
     with pool._shutdown_lock:
         # An executor starts its processes at its first call.
         if not hasattr(pool, _ROUTER) and as_is.is_active():
+            # If the pool must stay local, this None remains and prevents another attempt.
             setattr(pool, _ROUTER, None)
             _attach_router(pool, pool._mp_context, pool._max_workers, pool._max_tasks_per_child)
     router = getattr(pool, _ROUTER, None)
+    # `_shutdown_thread` is a flag. A closed or broken executor raises its standard error.
     if router is None or pool._shutdown_thread or pool._broken:
         return standard(pool, function, *args, **kwargs)
     start = partial(standard, pool)
     is_first = pool._executor_manager_thread is None
     future = router.submit((function, args, kwargs), start, lambda *call: start(*call).result)
+    # If the call went to the grid, make its future behave like the standard executor's.
     if isinstance(future, GridFuture):
         vars(future).update(executor=router.executor, size=pool._max_workers)
         future.__class__ = _ExecutorFuture
@@ -215,6 +225,7 @@ def _submit(standard: Function, pool: Any, function: Any, /, *args: Any, **kwarg
 
 def _end_if_broken(manager: threading.Thread, pool: Callable[[], Any], router: Router) -> None:
     """Cancel an executor's calls if the script kills its processes, to end a stuck call."""
+    # The executor's manager thread ends at shutdown, or when one of the processes dies.
     manager.join()
     if getattr(pool(), "_broken", False):
         router.terminate()

@@ -97,6 +97,8 @@ class Router:
         self._initial_code = [*scan.code.values()]
         # This is called only to raise early if the initializer's variables can't be sent.
         inherited.checksums(self._initial_code)
+        # `random.seed` is a bound method, so its pickle would seed a copy of the generator. Send a
+        # function that seeds the worker's own. The default is `...` as `initializer` may be None.
         for module in in_workers.GENERATORS if forks else ():
             if initializer is getattr(sys.modules.get(module), "seed", ...):
                 initializer = partial(in_workers.seed, module)
@@ -137,12 +139,15 @@ class Router:
             try:
                 scan = Scan()
                 portable_call = call
+                # Pickling can change an object, so a call is pickled once, and those bytes serve
+                # everywhere. That doesn't work for `multiprocess`, which pickles with dill.
                 if self._uses_dill:
                     scan.collect_call(call)
                 else:
                     pickler = CallPickler()
                     call = pickler.pickled(call)
                     scan.collect(pickler.code_to_send())
+                    # Each worker has the job's folder at another path.
                     portable_call = PickledCall(paths.relocatable(call.data))
                 function = self._function_for(scan, call, ask_pool)
                 return self.executor._start(function, (portable_call,), {}, on_done, may_raise=True)
@@ -185,6 +190,7 @@ class Router:
         Raises LostStateError if the call reads a variable that only earlier calls on the grid
         assign, since just some of the workers would have that value.
         """
+        # 1. Look for a cached wrapper, under the name of the function that the user passed.
         candidates = (
             definition
             for definition in scan.code.values()
@@ -196,9 +202,11 @@ class Router:
             return function
         code = code | scan.code
         definitions = [*code.values()]
+        # 2. Ask the pool's own processes what the call would have found there.
         if self._states is None:
             self._states = self._initial_states(call, ask_pool)
         expected = expected | ask_pool(partial(in_workers.describe, set(sys.modules)), call)()
+        # 3. Make the checks. `bound` has the names that a function assigns.
         assigned = {
             variable for definition in definitions for variable in uses_of(definition).bound
         }
@@ -209,6 +217,8 @@ class Router:
             )
         self._assigned |= assigned
         self._check_libraries(expected)
+        # 4. Build the wrapper, a partial whose arguments `run_on_grid` describes. It carries the
+        # check of the user's variables, to be run when it is pickled.
         prepared = self.executor._prepare(operator.call)
         script_definitions = [
             definition for definition in definitions if definition.__module__ == "__main__"
@@ -229,6 +239,7 @@ class Router:
         """Raise StaysLocal unless the user's variables here are those of the pool's processes."""
         script_checksums = inherited.checksums([*self._initial_code, *code])
         for module, name in script_checksums | expected:
+            # The pool's processes have postponed the initializer, so they lack what it creates.
             is_set_later = name in self._initialized and (module, name) not in expected
             differs = script_checksums.get((module, name)) != expected.get((module, name))
             if differs and is_user_code(module) and not is_set_later:

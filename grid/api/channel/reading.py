@@ -182,6 +182,8 @@ class Reading:
         """
         if ready():
             return True
+        # The reader itself wants to wait. That is allowed only for a download while it stores a
+        # message, which is when `_backlog` is not empty.
         if self._reader == threading.get_ident():
             if for_peer and self._backlog:
                 return self._await_reply(ready)
@@ -190,11 +192,14 @@ class Reading:
                 "make this call in ordinary code"
             )
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        # Only a worker has a slot. Its other threads rely on a dedicated reader. Its main thread
+        # gives up the slot and calls this method again, with `for_peer` to skip that branch.
         if self._slot is not None and threading.current_thread() is not self._main:
             self.start()
         elif self._slot is not None and not for_peer:
             with self._slot.free():
                 return self.wait(condition, ready, timeout_s, for_peer=True)
+        # `pump` gives up if a reader thread starts meanwhile, and we then sleep on the condition.
         if self.thread is None and self.pump(ready, math.inf if deadline is None else deadline):
             return True
         with condition:
@@ -223,6 +228,7 @@ class Reading:
             return False
         try:
             self._reader = threading.get_ident()
+            # The previous holder of the lock may have stored the message that we are waiting for.
             return not until() and (may_block or self._channel.ready(wait_s)) and self._take_one()
         finally:
             self._reader = 0

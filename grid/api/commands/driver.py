@@ -54,12 +54,16 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
     # `arrivals` merges the files that come with tasks' results into this process's folder.
     arrivals = folder.current.copy.arrivals
     own_files = OwnFiles(lines, arrivals.root)
+    # A command's *own files* are the inputs that only it gets, so this folder lacks them.
     arrivals.conflicts, arrivals.inputs = conflicts, own_files.names
+    # The first hook warns if a command looked for another's own file. The second recognizes Slurm's
+    # output files, which the grid has written and not the command.
     arrivals.check_miss, arrivals.siblings.is_log = own_files.check_miss, own_files.is_log
     # With `--reuse`, the judge decides which earlier results to keep. It gets two functions: one
     # returns a command's item, and the other says whether a result is a failure.
     if (judge := current().judge) is not None:
         judge.commands = partial(_item, judge.book), lambda result: result.ended.status != 0
+    # A task's argument is a line of the plan, so the scheduler needs help to find its input paths.
     input_reads.paths_in = _own_files
     stage = CommandStage(settings, pace, lines)
     failures: list[str] = []
@@ -67,6 +71,7 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
     unfinished = len(lines)
     for position, result in stage.outcomes():
         unfinished -= 1
+        # A failed command is an ordinary result. An exception means that its task failed instead.
         if isinstance(result, Exception):
             status = process.TIMED_OUT if isinstance(result, TaskTimeout) else GRID_FAILED
             result = task.Result(process.Ended(status, str(result).partition("\n")[0]))
@@ -78,6 +83,7 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
         removed += result.removed
         if status:
             own_files.check_errors(position, err)
+        # Taking this result has merged its files, so any new conflicts are this command's.
         if conflicts and not status:
             stage.add_failures(1)
             status = FAILED

@@ -205,9 +205,10 @@ def execute(
     """
     processes.adopt_orphans()
     # Scripts often stop their children with `kill 0`, which signals the worker too. A handler is
-    # used because the command would inherit SIG_IGN. The worker runs only commands, so it is spared
-    # the work of restoring its handlers after each.
+    # used because the command would inherit SIG_IGN. We bypass the grid's patch of `signal`, which
+    # would have the handlers restored after each task: this worker runs only commands.
     patches.original("_signal.signal")(signal.SIGTERM, lambda *_: None)
+    # Workers share /tmp, so record that the absolute paths in the command belong to this task.
     tmp_hooks.hold_paths_in(argv)
     with contextlib.ExitStack() as stack:
         stdin_file = stack.enter_context(FileIO(stdin))
@@ -233,7 +234,16 @@ def execute(
 
 
 def _read(process: _Child, pipes: Pipes, captures: list[_Capture], limit: _Limit) -> None:
-    """Read from the pipes until the command has ended, or has used up its time after SIGTERM."""
+    """Read from the pipes until the command has ended, or has used up its time after SIGTERM.
+
+    The command's exit and the closing of its pipes are separate events, so there are three cases:
+
+    - It has had SIGTERM. It and its descendants get `KILL_AFTER_S` to end.
+    - It has exited in time. Descendants that hold the pipes get `LINGER_S` to close them.
+    - It has closed the pipes but still runs. We wait for its exit instead of for output.
+
+    The caller kills whatever is left.
+    """
     began_s = time.monotonic()
     age_limit_s = math.inf
     while (age_s := time.monotonic() - began_s) < age_limit_s:
@@ -253,6 +263,7 @@ def _read(process: _Child, pipes: Pipes, captures: list[_Capture], limit: _Limit
                 return
             age_limit_s = min(age_limit_s, age_s + LINGER_S)
         elif not pipes.open:
+            # False means that this system can't wait with a timeout, so we poll.
             if not processes.wait_for_exit(process.pid, LOOK_S):
                 time.sleep(min(age_s, LOOK_S) / 2)
             continue

@@ -51,6 +51,7 @@ class CommandStage(MapStage):
     def __init__(self, settings: plan.Settings, pace: plan.Pace, lines: list[str]) -> None:
         self._fails_fast = pace.fails_fast
         self._total = len(lines)
+        # `returned` counts the commands whose task has given a result, whatever its exit status.
         self._failures = self.returned = 0
         self._is_stopped = False
         self._permits = threading.Semaphore(pace.limit)
@@ -65,6 +66,7 @@ class CommandStage(MapStage):
         options = wire.Options(task_timeout_s=timeout_s, pure=False)
         run = partial(task.run, settings)
         is_ordered = not pace.fails_fast
+        # With `--in-place`, a command must not run twice, so `records.run` skips finished ones.
         if current().setup.keeps_records:
             run = partial(records.run, settings, pace.limit == 1)
         self._report()
@@ -92,21 +94,29 @@ class CommandStage(MapStage):
         if self._fails_fast:
             self._is_stopped = True
             self.cancel("a command has failed")
+            # `cancel` has stored a CancelledError here, which would follow the last result.
             self.input_error = None
         self._report()
 
     def on_cancelled(self, lo: int, hi: int) -> None:
-        # An earlier leader has stopped these commands. The replay must still get to the failure.
+        # In a replay, an earlier leader may have stopped these commands already. Give them an empty
+        # entry, which `_take` skips, so that we still reach the failure that stopped them.
         self._arrive(Arrived(lo, hi - lo))
 
     def _report(self) -> None:
-        """Send the leader the counts to display. By itself, it would count no result as failed."""
+        """Send the leader the counts to display. By itself, it would count no result as failed.
+
+        `done_max` caps the number of successes, since results that arrive after a stop are ignored.
+        """
         done_max = (self.returned if self._is_stopped else self._total) - self._failures
         if current().setup.counts_commands:
             current().send(wire.CommandCounts(self._total, self._failures, done_max))
 
     def _take(self, deadline: Deadline) -> Arrived | None:
-        """Return the next result in the order of the items, and hold those that arrive early."""
+        """Return the next result in the order of the items, and hold those that arrive early.
+
+        An `Arrived` is a batch: the results of `tasks` commands, from the position `lo` on.
+        """
         while self._next not in self._held and not self._is_stopped:
             if (arrived := super()._take(deadline)) is None:
                 break
@@ -126,7 +136,7 @@ class CommandStage(MapStage):
     def _hold(self, arrived: Arrived) -> None:
         """Count the failures among these results, and keep the results until their turn."""
         if arrived.error is not None:
-            # The leader has counted this failure itself.
+            # The leader has counted this failure itself, but `--fail-fast` must still stop the job.
             self.add_failures(0)
         else:
             self.returned += arrived.tasks

@@ -417,6 +417,7 @@ def make(root: str, change: Change | FileChange) -> None:
     """Apply one change to the folder `root`. Raises GridError or OSError."""
     path = path_of(root, change.name)
     if change.kind == REMOVED:
+        # A SQLite log that a connection may have open is truncated instead of removed.
         if not sqlite_wal.empty(path):
             remove(path)
         return
@@ -435,6 +436,7 @@ def make(root: str, change: Change | FileChange) -> None:
         remove(path)
         os.symlink(change.data, path)
     elif isinstance(change.data, tuple) and can_defer(path):
+        # A tuple names a blob. It becomes a stub here, or is downloaded in the next branch.
         assert large_files.table is not None
         remove(path)
         blob, size = change.data
@@ -454,6 +456,7 @@ def make(root: str, change: Change | FileChange) -> None:
             if stat.S_IMODE(os.fstat(file.fileno()).st_mode) != permissions:
                 os.fchmod(file.fileno(), permissions)
         _keep_order(path, change.time_ns)
+        # If this was a SQLite database or its log, the index of that log is out of date.
         sqlite_wal.arrived(path)
 
 

@@ -104,6 +104,16 @@ class Folder:
     """Prepares this process's copy of the job's folder for tasks, and collects their changes.
 
     In this class, a name is a path relative to the root of the copy.
+
+    Two sources tell what a task has done:
+
+    - `Events` map each name to a mask of inotify's events. `copy.since_task` collects them whenever
+      `copy.poll` is called. Comparing those names with `_base` gives the real changes.
+    - The module `opens` knows what inotify doesn't, such as whether a file was opened to append. It
+      uses absolute paths, which `path[root_length:]` turns into names.
+
+    This class also reports to `touches`, which records the files that the worker's results depend
+    on. A restarted script uses that to decide which results are still valid.
     """
 
     def __init__(self, root: str, base_snapshot: str, worker: bool, room_bytes: int = 0) -> None:
@@ -199,6 +209,7 @@ class Folder:
         3. Files, by modification time.
         4. Folder permissions that deny access to the folder's owner.
         """
+        # Collect the evidence first, because our own reads and writes below cause events too.
         self.copy.poll()
         events = self.copy.since_task
         self.copy.since_task = {}
@@ -209,7 +220,8 @@ class Folder:
         opens.complete()
         reads = self._review(events)
         damaged = self._damaged(events, changed)
-        # Without inotify, only the kernel's log shows which stubs may have been filled.
+        # `_empty_stubs` needs the names that the task has used. Without inotify, `events` lacks the
+        # reads, so they are added from `opens`, with an empty mask.
         root_length = len(self.copy.root) + 1
         accessed_names = {
             path[root_length:]: 0 for kind, path in opens.seen if kind == open_log.READ
@@ -220,15 +232,17 @@ class Folder:
             opens.forget()
             return TaskEffects([*damaged.values()], reads)
         changed, restrictive_modes = self._open_denied_folders(events, changed)
-        # Describe each change. A file that the task is not known to have read or opened may only
-        # seem edited in place, which `kinds.compared` decides below.
+        # Describe each change while the task's version is still on disk.
         writing_inodes = open_inodes(self.copy.root)
         read_names = self._read_first(events, changed)
+        # We saw the task read or open these files, so an `EDIT` of one is certain. Any other `EDIT`
+        # is a guess, which `kinds.compared` may turn into an append or a rewrite below.
         observed_names = {
             name for name in changed if name in read_names or self.copy.path(name) in opens.opened
         }
         still_open: States = {}
         file_changes: list[FileChange] = []
+        # Only closed regular files get an entry, so all other changes sort before them.
         closed_mtimes: dict[str, int] = {}
         for name, state in changed.items():
             old = self._base.get(name)
@@ -253,6 +267,8 @@ class Folder:
             else:
                 is_moved = bool(events.get(name, 0) & MOVED)
                 whole = FileChange(name, WHOLE, state.mode)
+                # The files of a `dbm.dumb` database belong together, so none counts as an append or
+                # a rewrite, however it was written.
                 if kinds.is_dumb_database(name, changed):
                     change = whole._replace(kind=EDIT)
                 else:
@@ -353,6 +369,7 @@ class Folder:
         Return True if any file was evicted. The files in `events` stay, because the next task may
         well read the same ones.
         """
+        # Inserting a name again moves it to the end, as the most recently read.
         for name in filter(self._is_filled, events):
             self._filled.pop(name, None)
             self._filled[name] = self._base[name].size
@@ -377,6 +394,7 @@ class Folder:
         )
 
     def _is_in_blob(self, name: str) -> bool:
+        # The comparison matches `DEFERRED` and `_SHARED`.
         return name in self._layered and self._layered[name][-1].kind >= DEFERRED
 
     def _open_denied_folders(
@@ -396,6 +414,7 @@ class Folder:
             for name, folder in denied.items():
                 os.chmod(self.copy.path(name), folder.mode | stat.S_IRWXU)
                 restrictive_modes[name] = FileChange(name, FOLDER, folder.mode)
+            # The key `watcher.FOLDERS` asks for a scan of the whole copy.
             changed = self.copy.changed({**events, watcher.FOLDERS: 0}, self._base)
         return changed, [*restrictive_modes.values()]
 
@@ -421,6 +440,8 @@ class Folder:
             return FileChange(
                 name, APPENDED, state.mode, data if old is None else changes.read(path, old.size)
             )
+        # An `EDIT` carries the digest of the version that it started from, by which the caller
+        # detects conflicts. The file is not reset, so the next task starts from this version.
         old_digest = self._digests.get(name, b"")
         if old is not None and not old_digest:
             old_digest = changes.digest(os.path.join(self.copy.base_snapshot, name))
@@ -429,6 +450,7 @@ class Folder:
 
     def _restore(self, names: Iterable[str]) -> None:
         """Reset the files and folders with these names to their state at the start of a task."""
+        # Sorting puts each folder before its contents, so we remove backwards and create forwards.
         names = sorted(names)
         for name in reversed(names):
             is_folder = name in self._base and self._base[name].is_folder
@@ -501,14 +523,17 @@ class Folder:
         """
         if layers == self._layers:
             return
+        # 1. Account for what has happened since the last task.
         self.copy.poll()
         touches.current.add_events(self.copy.since_task, self._layered)
         # A module may have written files while it was imported, after the last task. The module
         # won't be imported again to recreate those files, so keep them for later tasks.
         for name in self.copy.changed(self.copy.since_task, self._base):
             self._adopt(name)
+        # Note the path of each open descriptor now, before a layer replaces its file.
         open_paths = writers(f"{self.copy.root}/") if self._left_open else {}
-        # Count the leading layers that stay. `[:2]` is a layer's blob, without the fingerprint.
+        # 2. Undo the layers after the common prefix. To go from (A, B, C) to (A, D), we undo B and
+        # C, and apply D. `[:2]` is a layer's blob, without the fingerprint.
         common_count = 0
         while (
             common_count < min(len(layers), len(self._layers))
@@ -521,6 +546,7 @@ class Folder:
             for name in layer_names
         }
         self._undo_layers(common_count)
+        # 3. Apply the new layers. `_layers` grows with each, so it stays true if one fails.
         new_layers = [Ref[list[Change]](*layer[:2]).get() for layer in layers[common_count:]]
         for layer, layer_changes, outdated in zip(
             layers[common_count:], new_layers, _outdated(new_layers), strict=True
@@ -528,6 +554,7 @@ class Folder:
             self._apply_layer(layer_changes, outdated)
             self._layers = *self._layers, layer
         self._layers = layers
+        # 4. Update what depends on the replaced files.
         touches.current.note_changed(self._changed_since(undone_changes, common_count))
         large_files.drop_unused(self.copy.root)
         for fd, path in open_paths.items():
@@ -633,6 +660,8 @@ class Folder:
 
     def _settle(self) -> None:
         """Treat the current contents of the copy as the starting point for the next task."""
+        # The locks pose as one more connection to each SQLite database. Otherwise a task that only
+        # reads one would change it, since closing the last connection moves the log into the file.
         self._locks.close()
         sqlite_wal.lock(self._logs, self._locks)
         self.copy.adapt(self._base)
@@ -710,6 +739,8 @@ def enter_inherited(layers: Layers) -> None:
     """Make the worker's copy consist of the caller's `layers` and the layers in `inherited`."""
     assert current is not None
     if inherited:
+        # Each layer needs a fingerprint of the folder so far (see `Layers`). For these, we mix the
+        # first 128 bits of the blob's hash into the caller's.
         fingerprint = written(layers)
         extra_layers = []
         for blob, size in inherited:

@@ -178,8 +178,10 @@ def copy_submitted(source: str, root: str, name: str, shares: bool) -> None:
     """
     path = os.path.join(root, name)
     if table is not None and content_of(source) is not None and not can_fetch:
+        # A stub stays a stub. A worker without a filter replaces it later, once it `can_fetch`.
         table.copy(source, path)
     elif shares and os.path.islink(source):
+        # The symbolic link points to the machine's single copy of the input.
         _link(os.readlink(source), path, os.lstat(source).st_mtime_ns)
     elif shares:
         share_blob(source, root, name, os.stat(source).st_mode, 0)
@@ -198,7 +200,8 @@ def _copy(source: str, path: str) -> None:
     if table is None or not is_unpaused:
         shutil.copy2(source, path)
         return
-    # The descriptor is checked and not the path, at which the peer may put another file.
+    # This worker would read zeros from a stub, so it copies a stub's bytes from the blob. It tests
+    # the descriptor and not the path, because the peer may replace the file with a stub meanwhile.
     with FileIO(source) as file, FileIO(path, "w") as target, contextlib.ExitStack() as stack:
         offset, size, origin = 0, os.fstat(file.fileno()).st_size, file
         if content := table.content_of(file.fileno()):

@@ -80,7 +80,11 @@ same in every run.
 
 
 _Fingerprints: TypeAlias = dict[str, int]
-"""The result of `_fingerprint` for each name's last change."""
+"""The result of `_fingerprint` for each name's last change.
+
+The fingerprint of many files is the XOR of theirs. It doesn't depend on their order, and
+`total ^= old ^ new` updates it for one file without visiting the others.
+"""
 
 
 @dataclass
@@ -133,6 +137,7 @@ class LayerBuilder:
         self.contents: tuple[Layers, int, int] = layers, 0, 0
         """The current layers, and the XORs of the fingerprints of their files and of their folders.
         Unlike the layers' hashes, these don't depend on the order in which files were written.
+        The keys of `--reuse` are built from them.
         """
         self._written = written(layers)
         """The XOR of the fingerprints in `_own` and the fingerprint of the inherited layers."""
@@ -206,16 +211,18 @@ class LayerBuilder:
     def _take_layer(self) -> list[Change]:
         """Return the changes for the next layer, including those of any layers that it replaces.
 
-        This finds the changed files, skips those that are open in write-only mode, merges the
-        newest layers if there are `LAYERS_MAX`, and updates the fingerprints.
+        `_states` describes the folder as the existing layers leave it. The new layer is the
+        difference between that and the disk, and `_states` is advanced to include it.
         """
-        # Searching the open files would take a tenth of a small map's time. A file that was not
-        # open for reading and writing at the last search can't change without an event.
+        # Return early if there are no events, because searching the open files would take a tenth
+        # of a small map's time. Only the files in `_shared` can change without an event.
         if (
             not (self._copy.opened() or self._shared or self._copy.since_call)
             and self._copy.quiet()
         ):
             return []
+        # 1. Find the changes. Files that are open for reading and writing are examined even without
+        # an event. Those that are open only for writing are unfinished, and are left out.
         self._copy.poll()
         writing_inodes = open_inodes(self._copy.root)
         read_write_inodes = open_inodes(self._copy.root, os.O_RDWR) if writing_inodes else {}
@@ -234,12 +241,14 @@ class LayerBuilder:
             if state is None or state.inode not in writing_inodes
         }
         task_file_states = self._copy.arrivals.made
-        # A change is this process's own unless the file is exactly as a task's result left it.
+        # A change is this process's own unless the file is exactly as a task's result left it. The
+        # default is () because a state of None stands for a removal.
         own_names = {
             name: None for name, state in changed.items() if task_file_states.get(name, ()) != state
         }
         if not changed:
             return []
+        # 2. Advance `_states`, and keep the previous states in `old_states`.
         if not self._owns_states:
             self._states = dict(self._states)
             self._owns_states = True
@@ -251,7 +260,10 @@ class LayerBuilder:
             else:
                 self._states[name] = state
         if not self._copy.is_worker:
+            # If inotify has run out of watches, this switches to comparing ctimes.
             self._copy.adapt(self._states)
+        # 3. If there are too many layers, drop the newest and send their files again in this one.
+        # `changed` then has their names too, whereas `newly_changed` doesn't.
         if len(self._records) >= LAYERS_MAX and not self._unsent:
             old_states = self._drop_newest_layers(old_states)
             # A name that was both created and removed within the merged layers needs no change.
@@ -260,7 +272,10 @@ class LayerBuilder:
                 for name in sorted(old_states)
                 if old_states[name] or name in self._states
             }
+        # 4. Build the layer: first the removals, then the rest by modification time. Folders have
+        # the time 0, so they precede their files.
         old_existing = {name: state for name, state in old_states.items() if state is not None}
+        # `_next` has entries already if storing the last layer failed. Those older states win.
         self._next.before = {name: old_states[name] for name in changed} | self._next.before
         layer = removals(changed, old_existing)
         existing = [(name, state) for name, state in changed.items() if state is not None]
@@ -268,6 +283,7 @@ class LayerBuilder:
             self._describe(name, state, name in own_names)
             for name, state in sorted(existing, key=lambda each: each[1].changed_ns)
         ]
+        # 5. Update the fingerprints. Files that a merge only repeats keep theirs.
         by_name = {change.name: change for change in layer}
         for name in newly_changed:
             self._count(by_name.get(name) or Change(name, changes.REMOVED), name in own_names)
@@ -309,6 +325,7 @@ class LayerBuilder:
         dropped = self._records[first:]
         self._records = self._records[:first]
         self._layers = self._layers[: -len(dropped)]
+        # Go from new to old, so that each name ends up with its oldest state.
         for record in reversed(dropped):
             old_states |= record.before
             self._bytes -= record.eager_bytes

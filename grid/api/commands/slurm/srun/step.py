@@ -77,13 +77,15 @@ def _run(folder: str, values: dict[str, str], argv: list[str]) -> int:
     cpus = task_count * options.count("cpus-per-task", values.get("cpus-per-task", "1"))
     if not (time_match := formats.TIME.fullmatch(values.get("time", "0"))):
         raise ValueError(f"--time={values['time']} is not valid: write it as in 30 or 2:30:00")
-    # A step within a step would wait for the processors that its own parent holds, and the second
-    # step in `srun A | srun B` for those of a step that can't end without it.
+    # 1. Wait for processors, unless that could deadlock. A step within a step, which inherits
+    # SLURM_STEP_ID, would wait for those of its own parent. In `srun A | srun B`, B would wait for
+    # those of A, which can't end until B reads its output.
     is_piped = stat.S_ISFIFO(os.fstat(0).st_mode) and not {"exclusive", "exact"} & values.keys()
     if "overlap" not in values and "SLURM_STEP_ID" not in os.environ and not is_piped:
         total = int(os.environ.get("SLURM_CPUS_ON_NODE", "1"))
         _wait_for_cpus(folder, total if "whole" in values else min(cpus, total), total)
 
+    # 2. Give each task its variables, and its descriptors for stdin, stdout and stderr.
     step_env = _variables(folder, values, task_count)
     task_envs = [
         step_env | {"SLURM_PROCID": str(n), "SLURM_LOCALID": str(n)} for n in range(task_count)
@@ -97,8 +99,11 @@ def _run(folder: str, values: dict[str, str], argv: list[str]) -> int:
         for task_env in task_envs
     ]
     os.chdir(values.get("chdir", "."))
+    # Descriptor 0 is srun's own stdin. If several tasks read it, each needs a copy through a pipe.
     shares_stdin = sum(fds[0] == 0 for fds in task_fds) > 1
 
+    # 3. Start the tasks and wait for them. With `--label`, their output goes through threads
+    # (`labellers`) that put the task's rank before each line.
     with _process_group(folder) as (group, signals):
         tasks = []
         labellers = []
@@ -123,12 +128,14 @@ def _run(folder: str, values: dict[str, str], argv: list[str]) -> int:
         _watch(
             tasks, labellers, group, signals, formats.seconds(time_match), kills_on_failure=kills
         )
+    # As in a shell, a task that was killed by signal N has the status 128 + N.
     return max(128 - task.returncode if task.returncode < 0 else task.returncode for task in tasks)
 
 
 def _wait_for_cpus(folder: str, needed: int, total: int) -> None:
     """Take `needed` of the job's `total` processors, and hold them until this process ends."""
     fd = os.open(f"{folder}/cpus", os.O_WRONLY | os.O_CREAT, 0o600)
+    # `lockf` takes a length and then an offset, so this locks byte 0, the mutex.
     fcntl.lockf(fd, fcntl.LOCK_EX, 1)
     locked_cpus: set[int] = set()
     note_s = time.monotonic() + NOTE_AFTER_S
@@ -152,6 +159,7 @@ def _variables(folder: str, values: dict[str, str], count: int) -> dict[str, str
         steps.write(b".")
         number = steps.tell() - 1
     export = values.get("export", "ALL")
+    # The empty prefix matches every variable.
     exported_prefixes = "" if formats.has_all(export) else ("SLURM", "TMPDIR")
     env = {name: value for name, value in os.environ.items() if name.startswith(exported_prefixes)}
     env |= formats.exported(export)
@@ -204,6 +212,7 @@ def _start(argv: list[str], env: dict[str, str], **more: Any) -> subprocess.Pope
     except OSError as error:
         if error.errno != errno.ENOEXEC:
             raise
+        # As a shell would, treat an executable file without a `#!` line as a shell script.
         return subprocess.Popen(["/bin/sh", path, *argv[1:]], **more)
 
 
