@@ -7,10 +7,19 @@ a temporary folder, with one copy for each file and sandbox. When the script end
 the files in the script's own sandbox are placed in `grid-outside/` in the working folder. For
 example, /tmp/a.csv becomes `grid-outside/tmp/a.csv`.
 
-Results arrive in any order, and a file that grows arrives in pieces. Each result states which range
-of bytes its task may have written, and normally includes those bytes. If the bytes of a stated
-range never arrive, the file is reported as lost. Some bytes may lie outside all stated ranges. Such
-bytes were written by a task whose result was discarded, and are cut out of the file.
+Results arrive in any order, and a file that grows arrives in pieces. Each result *names* the range
+of bytes that its task may have written. It also includes those bytes, unless they exceed the
+sandbox's allowance. Suppose that a file has 30 kB, and that 0-10 kB and 20-30 kB have arrived:
+
+- If a result has named 10-20 kB, a finished task's output may be missing. The file is reported as
+  lost.
+- Otherwise, those bytes came from a task whose result was discarded. The gap is cut out, and the
+  other 20 kB are delivered with a warning.
+
+The workers of a sandbox share its /tmp, so a result may also include the scratch file of another
+task that is still running. A file is *held* if the task that reports it has itself opened it for
+writing, or passed it to a program. That task has finished and left the file behind, so a held file
+is real output. Any other file may be scratch, which stays behind if its task is interrupted.
 
 Further rules:
 
@@ -18,11 +27,11 @@ Further rules:
   becomes `_.config`.
 - If machines have different files of the same name, all are kept, as NAME, NAME.~1~ and so on. If
   one of these files is only a prefix of another, the shorter file is probably from an interrupted
-  task. It is dropped, unless a finished task is known to have written it.
+  task. It is dropped, unless it is held.
 - A file that the script removes counts as removed on all machines.
-- A file that a task removes also counts as removed on all machines. A copy is still kept if a
-  finished task is known to have written it, or if it changed during a later call to the grid, such
-  as a later `grid.map`.
+- A file that a task removes also counts as removed on all machines, because an interrupted run of
+  that task may have left it elsewhere. A copy is still kept if it is held, or if it changed during
+  a later call to the grid, such as a later `grid.map`.
 """
 
 from __future__ import annotations
@@ -81,7 +90,7 @@ class _Copy:
     """
 
     version: Version
-    """The latest version that a result has reported."""
+    """The latest version that a result has reported. Its size is -1 if the file is gone."""
     path: str
     """The temporary file that holds the received bytes, each at its original offset."""
     call: int
@@ -89,12 +98,13 @@ class _Copy:
     such as `grid.map`, are numbered in order.
     """
     named: Ranges = ()
-    """The byte ranges that results have stated, with or without their data."""
+    """The byte ranges that results have named, with or without their data."""
     arrived: Ranges = ()
     """The byte ranges whose data has been received."""
     held: bool = False
     """True if a finished task is known to have written the file."""
     removed: bool = False
+    """True if the script or a task has removed this name, possibly in another sandbox."""
 
     def begins(self, path: str) -> bool:
         """Return True if this file's contents are a prefix of the file at `path`."""
@@ -131,6 +141,7 @@ class Leftovers:
         self._own: dict[str, tuple[int, bool]] = {}
         """The equivalents of `_Copy.call` and `_Copy.held` for this sandbox's files."""
         self._count = 0
+        """The number of the latest path in `_store`. The copies there are named 1, 2 and so on."""
         self._warned = False
         # Several threads may read results. The lock is reentrant because a finalizer may remove a
         # file while the lock is held.
@@ -141,7 +152,9 @@ class Leftovers:
             before=lock.acquire, after_in_parent=lock.release, after_in_child=lock.release
         )
         self._store = ""
+        """The temporary folder with the copies, or "" until the first copy arrives."""
         self._previewed: dict[str, Version] = {}
+        """The version of each name that `preview` has last written."""
 
     def arrive(self, change: Leftover, own_sandbox: str, call: int = 0) -> None:
         """Record one change from a result of the call numbered `call`. Any order is allowed.
@@ -164,15 +177,20 @@ class Leftovers:
             if version.base > copy.version.base:
                 copy.named = copy.arrived = ()
                 changes.remove(copy.path)
+            # Only the newest version describes the file. An older one may still add bytes below.
             if version.number >= copy.version.number:
                 is_modified = (
                     version.changed_ns != copy.version.changed_ns
                     or version.checksum != copy.version.checksum
                 )
+                # The file was written again, so a removal in an earlier call no longer applies.
+                # `held` shows such a write even if the time and the contents are the same.
                 if version.held or is_modified:
                     copy.call = call
                     copy.removed = False
                 copy.version = version
+            # Store the bytes, unless they predate the last rewrite or the file is gone (size -1).
+            # `change.data` is the end of the file, and may cover less than the named range.
             if version.base == copy.version.base and version.size >= 0:
                 copy.named = tuple(RangeSet([*copy.named, (version.start, version.size)]))
                 mode = version.mode & 0o777 | 0o600
@@ -220,6 +238,7 @@ class Leftovers:
 
     def _note_removal(self, name: str, call: int) -> None:
         with self._lock:
+            # Popping moves the name to the end, which keeps the oldest removals first.
             self._removals[name] = max(
                 (call, changes.now_ns()), self._removals.pop(name, (call, 0))
             )
@@ -232,7 +251,7 @@ class Leftovers:
         """Mark a copy as removed if a task has removed its file, and return the unmarked copies.
 
         If `below` is given, only the file of that name, or the files in that folder, are
-        considered.
+        considered. Files that are gone from their own sandbox (size -1) are left out.
         """
         with self._lock:
             start = f"{below}/" if below else ""
@@ -349,6 +368,7 @@ class Leftovers:
 
     def _deliver(self, own: dict[str, str], workdir: str) -> None:
         """Choose the copies of each file to keep, write them, and report what is incomplete."""
+        # The files to deliver under each name. The script's own is first, so it gets no suffix.
         paths_by_name = {name: [path] for name, path in own.items() if exists(path)}
         duplicate_names = set[str]()
         incomplete_names = set[str]()
@@ -362,11 +382,13 @@ class Leftovers:
             paths = paths_by_name.get(name, [])
             if paths:
                 duplicate_names.add(name)
+            # Drop a copy that is a prefix of a chosen file, as the partial output of an interrupted
+            # run. A held copy is finished output, and goes only if a chosen file has its size too.
             may_be_redundant = not copy.held or copy.version.size in map(os.path.getsize, paths)
             if may_be_redundant and any(map(copy.begins, paths)):
-                # The copy is a duplicate, or the partial output of an interrupted run.
                 continue
             if copy.named == copy.arrived:
+                # All bytes that results have named are here. Gaps are from discarded results.
                 paths_by_name[name] = [*paths, copy.path]
                 if copy.close_gaps():
                     incomplete_names.add(name)
@@ -422,6 +444,7 @@ def _copy_out(found: dict[str, list[str]], workdir: str) -> None:
     sources_by_target = {
         re.sub(r"/(?=_*\.)", "/_", f"{FOLDER}/{name}"): paths for name, paths in found.items()
     }
+    # Reserve the names of all parent folders first. One machine's file may be another's folder.
     used_names = {
         name[: slash.start()] for name in sources_by_target for slash in re.finditer("/", name)
     }
@@ -456,6 +479,8 @@ def _close(paths: Iterable[str]) -> None:
             is_stream = issubclass(type(thing), io.IOBase)
             if is_stream and thing.fileno() > 2 and path_of(thing.fileno()) in wanted:
                 streams.append(thing)
+    # Closing a layer flushes it into the next one, which must still be open. Any other class gets
+    # rank 1, because a wrapper such as `GzipFile` sits between the text layer and the buffer.
     closing_order: dict[type, int] = {
         io.TextIOWrapper: 0,
         io.BufferedWriter: 2,

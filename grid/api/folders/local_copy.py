@@ -13,6 +13,14 @@ scanned only if events were missed, which the key `watcher.FOLDERS` among the ev
 A large file may be a *stub*, a placeholder that is filled when it is first opened, or a *shared*
 file, a hard link to the machine's single copy. A process makes a shared file *private*, by copying
 it, before writing to it (see `large_files.py`). Neither filling nor copying counts as a change.
+
+Changes are found in three steps:
+
+1. `poll` adds the kernel's events to `since_task` and `since_call`. A worker needs both tables,
+   because its task may itself submit tasks.
+2. `changed` takes one of those tables, and compares each name's `State` (mode, size, mtime and
+   inode) with an earlier state that the caller has kept.
+3. `settle` discards the events, and so starts the next period.
 """
 
 from __future__ import annotations
@@ -62,6 +70,7 @@ class LocalCopy:
         """The events since changes were last collected for a call that submits tasks."""
         self.is_worker = worker
         self._arrived = 0
+        """The number of files that results have added since `arrived` last drained the queue."""
         self.quiet = self.watch.quiet
         self.opened: Callable[[], bool] = (lambda: True) if worker else self.watch.opened
         """Returns False if no file was opened since the previous call. Workers don't watch for
@@ -74,7 +83,8 @@ class LocalCopy:
     def _copy_all(self, room_bytes: int) -> States:
         """Copy the base snapshot, and return the states of the copies."""
         submitted = changes.scan(self.base_snapshot)
-        # Without inotify, the script's edit of a shared file can't keep the file's time.
+        # Without inotify, use all the room for copies. An edit to a shared file that preserves its
+        # mtime would then be hard to detect (see `large_files.reveal_edits`).
         if self.watch.active:
             room_bytes = min(room_bytes, large_files.SCRIPT_COPY_BYTES_MAX)
         self._shared = self._too_large(submitted, room_bytes)
@@ -109,6 +119,8 @@ class LocalCopy:
 
     def _too_large(self, submitted: States, room_bytes: int) -> set[str]:
         """Return the inputs to hard-link. The others, smallest first, fit into `room_bytes`."""
+        # Only inputs can be shared. In the snapshot, they are symbolic links or stubs. A stub needs
+        # no room, unless it is "unguarded": this process has no seccomp filter that would fill it.
         sizes = {}
         for name, state in submitted.items():
             source = os.path.join(self.base_snapshot, name)
@@ -136,11 +148,15 @@ class LocalCopy:
     def relink(self, path: str, inode: int) -> list[str]:
         """Make all names of the shared file `inode` lead to the file at `path`, and return them.
 
-        The job may have made hard links to the shared file, and a write must reach those too.
+        `large_files.make_private` has just replaced `path` with a private copy, for a write. If the
+        job has run `ln big.bin alias`, then `alias` still leads to the shared file, and would miss
+        that write.
         """
         self.poll()
         events = self.since_task if self.is_worker else self.since_call
-        # A task may make thousands of files private, and each of those is renamed into its place.
+        # To avoid a full scan, look only where a link can be: at the names that were created or
+        # renamed, and at the name under which the shared file was first placed. Private copies are
+        # skipped. Each was renamed into place, and a task may make thousands of them.
         self._private.add(private_name := os.path.relpath(path, self.root))
         new_names = (
             name for name in events.keys() - self._private if events[name] & (CREATE | MOVED)
@@ -182,7 +198,9 @@ class LocalCopy:
         if self.is_worker:
             _add(self.since_task, events)
             return
-        # No patch sees Python rename a finished file into its place, which replaces any old one.
+        # The script's log tells the peer which output files don't build on an earlier version.
+        # That includes a file that Python renames into place, but only inotify sees the rename.
+        # If the script has run other programs, the rename may be theirs, so nothing is logged.
         renamed = [name for name, mask in events.items() if mask & MOVED]
         for name in renamed if renamed and not observer.has_run_programs() else ():
             opens.record(open_log.REPLACED, self.path(name))
@@ -216,6 +234,7 @@ class LocalCopy:
         else:
             current_states = self._examine(events)
             names = {*events, *current_states, *_in_moved_folders(events, before)}
+        # On a machine that uses stubs, a state can change without any write by the job.
         if large_files.table is not None:
             for name, state in current_states.items():
                 if before.get(name, state) != state:
@@ -232,18 +251,25 @@ class LocalCopy:
         return self._with_other_names(differences, before)
 
     def _updated(self, name: str, old: State, state: State) -> State:
-        """Return a file's `old` state, without the differences that the job has not caused.
+        """Return the state with which to compare a file's current `state`, in place of `old`.
 
-        A file that an overlay has copied up gets a new inode number when it leaves the kernel's
-        cache. Copying up and filling a stub also set the change time, so the content must decide.
+        Two fields can change although the job has not changed the file:
+
+        - The inode. An overlay *copies up* a file from the snapshot, its lower layer, when the file
+          is opened for writing. The file gets a new number once it leaves the kernel's cache.
+        - The ctime, which is set by copying up and by filling a stub. An edit that preserves the
+          size and the mtime looks the same, so the contents must be compared.
         """
         path = self.path(name)
         first = self.first.get(name)
+        # If this is true, the old contents are still available in the base snapshot.
         is_lower = large_files.overlays is not None and old == first
         if large_files.overlays and large_files.overlays.is_original(os.path.realpath(path)):
             old = old._replace(inode=state.inode)
         if old == state or not _looks_same(old, state):
             return old
+        # Only the ctime or `content` differs. `content` is set for a stub, and locates its data.
+        # The file is either still a stub, or a stub that has been filled, or an ordinary file.
         if state.content:
             is_same = state.content == old.content
         elif old.content:
@@ -258,9 +284,12 @@ class LocalCopy:
         The inode's number doesn't reveal every replacement. A file system may hand a freed number
         out again, so a file that is replaced twice can end with the number that it began with.
         """
+        # CLOSE_WRITE only shows that the file was open for writing. MODIFY confirms a write, but
+        # only workers subscribe to it.
         write_mask = CLOSE_WRITE | (MODIFY if self.is_worker else 0)
         if mask & write_mask == write_mask:
             return True
+        # The rename that puts a private copy in place is the grid's own, and doesn't count.
         is_replaced = bool(mask & (CREATE | MOVED)) and name not in self._private
         return is_replaced and stat.S_ISREG(state.mode)
 
@@ -338,8 +367,9 @@ def _looks_same(old: State, state: State) -> bool:
 def _may_hide_link(events: Events) -> bool:
     """Return True if a file may have been written through a hard link that is gone again.
 
-    inotify names only the link. Python's own writes are noticed, and so are the links of other
-    programs if the kernel reports their calls.
+    After `ln a b; echo x >> b; rm b`, inotify has named only `b`, so it takes a full scan to find
+    the change to `a`. This concerns only other programs whose calls the kernel doesn't report.
+    When Python writes to a file with several links, `opens.py` asks for the scan.
     """
     if opens.sees_programs:
         return False

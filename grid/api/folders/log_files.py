@@ -50,7 +50,10 @@ def _writes_below(handler: Any, root: str) -> bool:
 
 
 def unnamed(root: str) -> Any:
-    """Return the logging configuration, but without the names that `find` returns."""
+    """Return the logging configuration, but without the names that `find` returns.
+
+    A restarted script's calls are matched by a hash of this, which a log's name must not affect.
+    """
     from grid.api.settings.loggers import read_logging
 
     def without_name(handler: Any) -> Any:

@@ -92,7 +92,10 @@ _handlers: dict[Action, tuple[list[Handler], list[Handler]]] = {}
 """For each action, the handlers that run before the call and those that run after it."""
 _watch: Watch | None = None
 _reaped = 0
-"""The number from `processes.children_state` at the last `forget`."""
+"""The number from `processes.children_state` at the last `forget`.
+
+That number grows whenever a child is reaped, so a different value shows that a program has run.
+"""
 
 
 # ---- Python's calls ----
@@ -221,6 +224,7 @@ def excuse_probe(event: Event) -> None:
     """
     if event.module not in _PROBES or has_run_programs():
         return
+    # The patched function is `Popen._execute_child`, so its first argument is the `Popen`.
     child = event.call.args[0]
     wait = child.wait
 

@@ -121,6 +121,7 @@ def watch(setup: wire.Setup) -> int:
     files that the process may copy into its own folder. Raises OSError.
     """
     global sees_programs, _root, _log
+    # 1. Decide how many bytes of input this process may copy instead of sharing them.
     copy_bytes_max = large_files.share_bytes = setup.script_copy_bytes
     if setup.role == "worker":
         copy_bytes_max = min(setup.worker_copy_bytes, large_files.COPY_BYTES_MAX)
@@ -129,6 +130,9 @@ def watch(setup: wire.Setup) -> int:
         raise OSError("the peer runs an earlier release than is installed: restart the peer")
     if setup.base_snapshot:
         _root, _log = setup.code, open_log.path_for(setup.code)
+    # 2. Install the filter that reports opens for writing. A signal can interrupt a system call
+    # that the filter has paused. A worker to which that happened leaves a file (`pass_on_appends`),
+    # and later workers then do without the filter, unless their folder is an overlay.
     is_overlay = os.path.ismount(_root)
     may_skip_filter = bool(_root) and setup.role == "worker" and not is_overlay
     skips_filter = may_skip_filter and exists(open_log.interrupted_path(_root))
@@ -146,7 +150,9 @@ def watch(setup: wire.Setup) -> int:
             is_overlay=is_overlay,
         )
         sees_programs = open_filter.start(watched)
-    # A placeholder, or stub, stands in for a large input file until that is first opened.
+    # 3. Set up stubs, or placeholders, which stand in for large files until they are first opened.
+    # `setup.placeholders` locates their table, and `defers_inputs` means that inputs are stubs.
+    # A read must fill a stub too, so `widen` extends the filter to opens for reading.
     if setup.placeholders:
         large_files.table = Table(setup.placeholders)
         large_files.overlays = large_files.table.overlays if is_overlay else None
@@ -216,7 +222,8 @@ def _after_open(event: Event) -> None:
     if event.is_missing:
         record(open_log.UNREAD, event.path)
     elif event.flags & os.O_EXCL and event.call.error is None:
-        # The mode "x" would have refused an existing file.
+        # The mode "x" would have refused an existing file. It therefore counts as looking for the
+        # file, and as an open that would not have overwritten it.
         record(open_log.SOUGHT, event.path)
         record(open_log.KEPT, event.path)
 
@@ -236,7 +243,8 @@ def _before_write(path: str, flags: int) -> None:
         # inotify would report the write under only one of the file's hard links.
         if stat.S_ISREG(status.st_mode) and status.st_nlink > 1:
             open_log.ask_for_scan(_root)
-    # The kernel's reports are in order with those of other programs' appends.
+    # If the kernel reports opens, it reports this one too, in order with those of other programs.
+    # `seen` keeps only the first entry, so recording it here could hide a program's earlier append.
     for kind in () if sees_programs else open_log.kinds_of_open(flags, size):
         record(kind, path, size)
     if is_replaced and _script_log is not None:
@@ -298,6 +306,7 @@ def _take(entry: Entry) -> None:
 
 def is_by_program(path: str) -> bool:
     """Return True if another program may have written a file that Python did not open first."""
+    # A path that is not in `opened` has no recorded open by Python, hence the default.
     return has_run_programs and bool(opened.get(path, (NOT_BY_PYTHON,))[0] & NOT_BY_PYTHON)
 
 

@@ -294,11 +294,14 @@ class Journal:
         """
         for path, is_folder in list(self._watch.elsewhere.items()):
             if not is_folder and not self._is_mine(path):
+                # The path may be a new folder, which must be watched even if its event is dropped.
                 list(self._private.files(path, self._watch.follow_outside))
                 del self._watch.elsewhere[path]
 
     def take(self) -> list[Leftover]:
         """Return the changes to attach to the finished task's result, and release its holds."""
+        # These are the private paths with inotify events, from any process in the sandbox. A value
+        # of True means that anything below the path may have changed too.
         touched = self._watch.elsewhere
         self._watch.elsewhere = {}
         if not touched and not self._held:
@@ -327,6 +330,7 @@ class Journal:
             self._opened.update(path for path in self._held if exists(path))
             for task_paths in (self._held, self._used, self._removed):
                 task_paths.clear()
+            # Unlocking the whole file releases byte 0 and all holds at once.
             fcntl.lockf(self._fd, fcntl.LOCK_UN)
 
     def _removals(self, touched: dict[str, bool]) -> list[Leftover]:
@@ -348,7 +352,9 @@ class Journal:
         if self._is_mine(path):
             return True
         lock_path = path
-        # An exclusive lock can be taken only if no other worker holds the path.
+        # Probe the file and then each parent: "/tmp/a/b.csv", "/tmp/a/". Holds are shared locks, so
+        # an exclusive lock fails if another worker has one. The walk succeeds at the top, or at a
+        # folder that this task uses. Probing one of our own holds would release it.
         while self._try_lock(lock_path, fcntl.LOCK_EX | fcntl.LOCK_NB) and self._try_lock(
             lock_path, fcntl.LOCK_UN
         ):
@@ -376,12 +382,20 @@ class Journal:
             self._repeat_bytes -= repeated_bytes
 
     def _report(self, path: str) -> Iterator[Leftover]:
-        """Yield the change for `path`, if there is one to report, and record it in the journal."""
+        """Yield the change for `path`, if there is one to report, and record it in the journal.
+
+        Three versions are involved: `reported` is the last that this worker sent, `old` is the last
+        that any worker recorded, and `new` is the current one. For a file that only grows:
+
+            0 ............. reported.size ................ old.size ............ new.size
+              not sent again                repeated_bytes            sent_bytes
+        """
         old = self._versions.get(path)
         reported = self._reported.get(path)
         new, data = self._compare(path, old)
-        # Either this worker has reported this version and the task hasn't held the file since, or
-        # the version is the unchanged work of another worker's finished task.
+        # Skip a version that this worker has reported, unless the task has held the file since.
+        # Also skip the unchanged work of another worker's finished task, and a file that was gone
+        # (size -1) before any worker recorded it.
         is_already_reported = (new == reported and path not in self._held) or (
             new is old and new.held and not self._is_mine(path)
         )
@@ -418,6 +432,9 @@ class Journal:
         The version is `old` itself if the file hasn't changed. The bytes are empty if they exceed
         the allowance.
         """
+        # Start from a version that means "removed", and add fields as they become known. Its number
+        # and base are both the journal's size, so it counts as a rewrite until an append is proven.
+        # A return before the checksum is set reports the file without its data.
         new = Version(self._private.sandbox.id, self._private.name(path), self._read, self._read)
         now_ns = changes.now_ns()
         state = changes.state_of(path)

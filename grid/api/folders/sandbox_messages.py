@@ -64,7 +64,12 @@ probably holds data rather than paths.
 
 
 def hides(path: str, sandbox: wire.SandboxInfo) -> bool:
-    """Return True if the machine may have something at `path` that the job can't see."""
+    """Return True if the machine may have something at `path` that the job can't see.
+
+    The nearest path that exists decides. If /data/a/b.csv is missing and /data is a facade or a
+    private folder, the machine may have the file. If /data is a visible folder, the file really is
+    missing. So is a path that the job itself has removed.
+    """
     path = os.path.abspath(path)
     while path != "/" and not exists(path):
         if outside_writes.current.has_removed(path):
@@ -94,6 +99,7 @@ def hidden_path_message(
             f"{path}: use a relative path"
         )
     parent = os.path.dirname(path)
+    # A hidden path can't be examined, so a name with an extension is taken for a file.
     is_file = "." in os.path.basename(path)[1:] and parent != "/"
     # If the file lies directly in the home directory or /tmp, suggest sharing just the file,
     # because the whole folder would expose too much.
@@ -142,6 +148,7 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
         return ""
     try:
         text = f"{error} {getattr(error, 'stderr', '')}"
+        # `filename2` is the destination of a call with two paths, such as a rename.
         name = getattr(error, "filename2", None) or getattr(error, "filename", None)
     # The script's own exception classes may raise anything when they are formatted.
     except Exception:
@@ -255,6 +262,8 @@ class Lookups:
         if event.is_missing:
             self._check(event)
         elif event.call.error is None and S_ISDIR(event.call.result.st_mode):
+            # A task that finds a folder may go on to write there, although another task created
+            # it. Its result must then include the folder's files (see `private.py`).
             outside_writes.current.use_folder(_path_if_absolute(event))
 
     def _check(self, event: Event) -> None:
@@ -264,6 +273,8 @@ class Lookups:
             or (helpers := self._helper_functions(event.call)) is None
         ):
             return
+        # Tasks have left files at this path in another machine's sandbox, so the lookup would give
+        # a wrong answer. `os.makedirs` is exempt, because it looks only in order to create.
         if outside_writes.current.elsewhere(path) and "makedirs" not in helpers:
             raise GridError(hidden_path_message(path, self._setup)) from None
         if not hides(path, self._sandbox):
@@ -277,6 +288,8 @@ class Lookups:
             word in function for function in helpers for word in _SEARCH_FUNCTION_WORDS
         ):
             raise GridError(hidden_path_message(path, self._setup)) from None
+        # `helpers[-1]` is the function that the job called. A test would silently return False.
+        # Other calls raise FileNotFoundError, which `note` explains.
         elif helpers and helpers[-1] in _EXISTENCE_TESTS:
             outside_writes.current.warn(hidden_path_message(path, self._setup))
 

@@ -88,7 +88,10 @@ class SavedFiles:
         self._private_before = list(outside_writes.current.own())
         """The names of the files that the sandbox's /tmp and home had before the loop."""
         self._chunks: dict[tuple[State, int], list[Chunk]] = {}
-        """The chunks of each file in the last checkpoint, so unchanged files aren't reread."""
+        """The chunks of each file in the last checkpoint, so unchanged files aren't reread.
+
+        The key is the file's state and its `LayerBuilder.version_of` (0 outside the job's folder).
+        """
         self._streams: weakref.WeakSet[io.TextIOWrapper] = weakref.WeakSet()
         """The text streams that searches of the heap have found so far."""
         self._earlier = weakref.WeakSet(stream for _, stream in self._open() if stream is not None)
@@ -126,6 +129,9 @@ class SavedFiles:
             for name, stream in self._open()
             if stream is not None
         }
+        # 1. Find what differs from the submitted files. The layer builder tracks the script's
+        # changes for its workers, and `capture` brings it up to date. Its `version_of` is nonzero
+        # for each name that it has seen change, even if the size and the mtime were preserved.
         self._layer_builder.capture()
         self._copy.arrivals.forget()
         now_ns = changes.now_ns()
@@ -140,6 +146,7 @@ class SavedFiles:
         origins = opens.origins()
         folder_changes = removals(changed, submitted_states)
         blobs: list[str] = []
+        # `stored` fills a new cache, so the entries of changed and removed files drop out.
         cached_chunks = self._chunks
         self._chunks = {}
 
@@ -147,6 +154,7 @@ class SavedFiles:
             """Store a file's chunks, add their blobs to `blobs`, and return a nameless change."""
             # If the file has disappeared, `_store` raises the error.
             state = changes.state_of(path) or State(0)
+            # A stub (a placeholder for a large file) already has a blob, and need not be read.
             whole_blob = large_files.stored_as(path)
             chunks = cached_chunks.get((state, version)) or (
                 [whole_blob] if whole_blob else _store(path)
@@ -158,6 +166,8 @@ class SavedFiles:
             blobs.extend(chunk[0] for chunk in chunks if isinstance(chunk, tuple))
             return Change("", WHOLE, state.mode, chunks, time_ns=state.changed_ns)
 
+        # 2. Store the job's folder. A file's origin says whether the script overwrote it or built
+        # on an earlier version. The peer needs that when it collects the output files.
         for name, state in changed.items():
             path = self._copy.path(name)
             if state is None:
@@ -173,6 +183,8 @@ class SavedFiles:
                 folder_changes.append(
                     file._replace(name=name, before=origins.get(name, "").encode())
                 )
+        # 3. Store /tmp and home, first of this sandbox and then of the others. A name from before
+        # the loop keeps the value None if its file is gone, so that `restore` removes it again.
         private: dict[str, Change | None] = dict.fromkeys(self._private_before)
         for name, path in outside_writes.current.own().items():
             # Two copies of a task may run at once. The slower copy may still create and remove
@@ -199,6 +211,8 @@ class SavedFiles:
         for change in snapshot.changes:
             if change.kind == WHOLE:
                 _write(path := changes.path_of(root, change.name), change)
+                # Restoring looks like an overwrite, so log the file's real origin. If that is
+                # unknown, assume that the file may build on an earlier version.
                 opens.record(change.before.decode() or open_log.KEPT, path)
             else:
                 changes.make(root, change)
@@ -215,6 +229,8 @@ class SavedFiles:
         The stream is None if the file isn't open as a plain text file.
         """
         names_by_inode = open_inodes(self._copy.root)
+        # Add the open files in /tmp and home. Their names get a leading slash, which keeps them
+        # apart from names in the job's folder. `open_inodes("/")` gives paths without that slash.
         if private_names := {
             path[1:]: f"/{name}" for name, path in outside_writes.current.own().items()
         }:

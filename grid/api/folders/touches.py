@@ -14,6 +14,15 @@ doubt leads to more marks:
 
 A *name* is a path relative to the job's folder. A *caller* is the process that submitted a task,
 and its *layers* are the changes to files that it sends with its calls (see `layers.py`).
+
+Files that were submitted with the job (`LocalCopy.first`) are the same in every run, so Python's
+accesses to them need no mark. Suppose that the script writes `config.json` and `run.log`. A task
+reads `config.json` and the submitted `data.csv`, and lists `out`. The worker marks "config.json"
+and "out/". Its results then carry a *file fingerprint*: these marks, and a digest of the versions
+of the script's files that they cover. A different `run.log` leaves that fingerprint valid.
+
+Imports list the folders of `sys.path` too. Marking those would make nearly every result depend on
+the whole folder, so `_before_listing` and `add_events` leave the import system's listings out.
 """
 
 from __future__ import annotations
@@ -84,7 +93,10 @@ class Touches:
     def __init__(self) -> None:
         self.marks: set[int] = set()
         self.changes = 0
-        """The number of times that a caller has changed a file which tasks may have read."""
+        """The number of times that a caller has changed a file which tasks may have read.
+
+        `grid.worker.child.kept_caches` uses it to tell whether cached values may be stale.
+        """
         self.logs: tuple[str, ...] = ()
         """The names of the files to which the current caller's logging handlers write."""
         self._copy: LocalCopy | None = None
@@ -120,7 +132,11 @@ class Touches:
             self._copy.watch.follow_opens()
 
     def add(self, name: str) -> None:
-        """Mark a name, or with a final "/" all that a folder holds."""
+        """Mark a name, or with a final "/" all that a folder holds.
+
+        "/" alone is the whole job folder. Its mark replaces all others, as it does when there are
+        too many.
+        """
         if len(self.marks) >= file_use.MARKS_MAX or name == "/":
             self.marks, self._cached_fingerprint = {file_use.EVERYTHING}, (-1, b"")
         elif file_use.EVERYTHING not in self.marks:
@@ -134,6 +150,7 @@ class Touches:
         """Mark the script's files that a segment of arguments names."""
         if self._files and file_use.EVERYTHING not in self.marks:
             text = file_use.pickles_of(segment)
+            # Arguments that can't be searched may name any file.
             for name in ["/"] if text is None else file_use.named_in(self._files, text):
                 self.add(name)
 
@@ -144,13 +161,17 @@ class Touches:
         watch = self._copy.watch
         if watcher.FOLDERS in events:
             self.give_up()
+        # `closed` and `entered` add the files that were merely opened. A path exists with a final
+        # slash only if it is a folder, and folders are left to the next loop.
         for name in (*events, *watch.closed, *watch.entered):
             if name in layered and not exists(f"{self._copy.path(name)}/"):
                 self.add(name)
         watch.entered.clear()
         for name in watch.listings.found:
             path = self._copy.path(name).rstrip("/")
-            # Imports list these folders too, but they replace the finder's listing when they do.
+            # inotify doesn't say whether an import made this listing. An import would have cached
+            # its result, however. If the cache is still the object that `refresh_finders` saw,
+            # other code has listed the folder.
             if not self._is_imported_from(path) or self._listings.get(path, ()) is _cached_listing(
                 path
             ):
@@ -159,7 +180,8 @@ class Touches:
     def refresh_finders(self) -> None:
         """Make the import system list `sys.path` now, so that tasks' imports need not."""
         if self._copy is not None:
-            # After a pending read of a module, the watcher would ignore the next listing as well.
+            # Drain the events first. If a batch has both a listing and a read of a .py file,
+            # `listings.py` also ignores that folder in the next batch, which would be the task's.
             self._copy.poll()
             # No module has this name, so the search lists every entry of `sys.path`.
             PathFinder.find_spec("-")
@@ -169,7 +191,7 @@ class Touches:
         """Record that a caller's layers have changed these names."""
         if self._copy is None:
             return
-        # Submitted files get no marks.
+        # Reading a submitted file leaves no mark, so assume that each one has been read.
         inputs = self._copy.first
         self.changes += any(
             name in inputs or file_use.is_marked(name, self.marks) for name in names
@@ -193,6 +215,8 @@ class Touches:
             # The script has written no files, and there are no individual marks to send.
             return None if self.marks else b""
         marks = set(self.marks)
+        # Marks are only ever added, so their number identifies the set. When `add` collapses them,
+        # it resets the cache.
         if self._cached_fingerprint[0] != len(marks):
             self._cached_fingerprint = (
                 len(marks),
@@ -212,7 +236,7 @@ class Touches:
         """Mark a path that is opened, tested or removed, unless it is a submitted file."""
         assert self._copy is not None
         if not event.path and not isinstance(event.given, int) and "dir_fd" in event.call.kwargs:
-            # The path is relative to a folder that was opened before, perhaps by the grid itself.
+            # The path is relative to a descriptor, so we can't tell which file it means.
             is_ours = event.module.startswith(_UNTRACKED_MODULES)
             if event.call.kwargs["dir_fd"] is not None and not is_ours:
                 self.give_up()

@@ -13,6 +13,16 @@ machine that submits the job therefore sends a list of the names that were left 
 - If the job itself has created a file under a listed name, the lookup succeeds as usual.
 - Looking for a path only in order to create or remove it is no reason for a message.
 
+The list has these forms of entry:
+
+    "a.csv"      The user has this file or folder, and it was not sent.
+    "data/"      The folder's contents are unknown. The user may have any path that is missing here.
+    "./big.bin"  With this prefix, either form causes at most a warning. It marks, for example, a
+                 file that was too large to send, of which the user has already been told.
+
+Errors are raised at once, by the hooks of `_Unsent`. For warnings, the hooks only record the lookup
+in `opens.py`, since the job may yet create the file. `review` examines those records afterwards.
+
 Each process of a job calls `guard` at startup. That function also makes this package's other
 modules subscribe to the events of `observer.py`.
 """
@@ -60,6 +70,8 @@ _unsent: _Unsent | None = None
 def guard(setup: wire.Setup) -> None:
     """Subscribe to all events on files that this process needs according to `setup`."""
     global _unsent
+    # `base_snapshot` means that the process works in a copy of the submitted files. A worker needs
+    # the hooks even if nothing is unsent, because merging its files depends on its lookups.
     if setup.base_snapshot and (setup.unsent or setup.role == "worker"):
         _unsent = _Unsent(setup)
         _unsent.guard()
@@ -104,6 +116,7 @@ def _calling_module(call: patches.Call) -> tuple[str, str]:
     """Return the name and the file of the module on whose behalf `call` is made."""
     for frame in call.callers():
         module = str(frame.f_globals.get("__name__"))
+        # Skip the helpers' frames. A module that isn't listed has no helpers, so it ends the walk.
         functions = _LOOKUP_HELPERS.get(module.partition(".")[0], ())
         if functions is not None and frame.f_code.co_name not in functions:
             return module, str(frame.f_globals.get("__file__"))
@@ -191,6 +204,8 @@ class _Names:
         If the pattern leads into a missing folder with unknown contents, it might match anything
         there. The result is then the pattern itself.
         """
+        # "data/*.csv" splits into "data" and "*.csv". Only that folder's names need to be tested,
+        # unless the wildcard part can reach into subfolders.
         fixed_prefix, wildcard_part = patterns.split(pattern)
         if self.lacks(fixed_prefix) and self.lacks(pattern):
             return [pattern]

@@ -215,8 +215,9 @@ class Watch:
             return
         if mask & READ:
             self.listings.note_read(path, is_folder=bool(mask & IS_FOLDER))
-        # The peer may be copying a file that the task has written. Such a read is never the
-        # file's first event, and it must not count as a later read by the task either.
+        # During a walk, the peer may read a file that the task has written, in order to copy it.
+        # That must not count as the task's read, so READ is dropped from the mask and the name is
+        # kept out of `closed`. `READ_FIRST` is still reliable: the peer's read follows a write.
         peer_is_walking = bool(self.listings.walks)
         is_listing = mask == READ | IS_FOLDER
         if mask & OPEN or (peer_is_walking and mask & CLOSE_UNWRITTEN):

@@ -12,7 +12,16 @@ as if the tasks had run one after another. These are the rules:
   so that no update is lost silently.
 
 Each change has a `Basis`, which says whether it may begin with a header or may have been meant as
-an append (see `grid.api.folders.changes`). A task's `Key` is its position in the order of calls.
+an append (see `grid.api.folders.changes`). A task's `Key` is its position in the order of calls:
+(the call's number, the task's index in the call). A change is *stored* if its contents are in a
+blob instead of the result. If it needs no merging, it can become a placeholder that is downloaded
+only when the file is opened.
+
+A change passes through these methods:
+
+1. `_try_apply` checks its name, and decides whether its blob must be downloaded first.
+2. `_without_header` strips a repeated header from an append.
+3. `_merge` writes the rest at the task's position among the changes that have already arrived.
 """
 
 from __future__ import annotations
@@ -118,6 +127,8 @@ class Arrivals:
         path = changes.path_of(self.root, name)
         is_present = exists(path)
         if change.is_stored:
+            # The bytes are needed to append to or edit an existing file, or to compare with it.
+            # `can_defer` says whether a placeholder is possible at this path.
             must_merge = is_present and (change.kind != WHOLE or change.basis is Basis.LOOKED)
             if must_merge or not changes.can_defer(path):
                 return False
@@ -143,6 +154,7 @@ class Arrivals:
         return os.path.relpath(os.path.join(self.root, name))
 
     def _note_made(self, name: str) -> None:
+        """Record the state of `name` in `made`, and those of its folders, which may be new too."""
         while name:
             self.made[name] = changes.state_of(os.path.join(self.root, name))
             name = os.path.dirname(name)
@@ -159,6 +171,9 @@ class Arrivals:
         if change.kind == APPENDED and not change.is_stored:
             change = self._without_header(change, path)
         self._merge(change, key, path)
+        # The log normally learns this from the flags with which the merge opens the file. These are
+        # the cases that flags don't show: the file is an input that this folder lacked, or it was
+        # written whole although the task may have kept (`KEPT`) or appended to (`CONTINUED`) it.
         if change.name in self.inputs:
             opens.record(open_log.SENT, path)
         elif change.basis in _DOUBTFUL or basis is Basis.ASSUMED_HEADER:
@@ -173,6 +188,7 @@ class Arrivals:
         have only appended, their bytes (the tail) stay at the end. For example, if the appends of
         tasks 0 and 2 have arrived, that of task 1 is inserted between them.
         """
+        # 1. Find the task's position among the pieces, and see what later tasks have done.
         pieces = self._pieces.setdefault(change.name, [])
         index = bisect(pieces, key, key=lambda piece: piece.key)
         later_pieces = pieces[index:]
@@ -185,6 +201,8 @@ class Arrivals:
             length = memoryview(change.data).nbytes
         is_superseded = any(piece.kind != APPENDED for piece in later_pieces)
         tail_bytes = sum(piece.size for piece in later_pieces)
+        # 2. If an overwrite may have been meant as an append, save the losing version. That is this
+        # change if it is superseded, and otherwise the file, if it holds more than the tail.
         if kind == WHOLE and self._may_lose_data(change, path):
             if is_superseded:
                 self._keep_version(change, key)
@@ -195,8 +213,9 @@ class Arrivals:
                 self._keep_version(old_version, pieces[index - 1].key if index else None)
         elif kind == WHOLE and any(_is_rival(piece, key) for piece in pieces):
             self._warn_overwritten(change.name)
+        # 3. Check that an edit started from the file's current contents, and write the change. A
+        # conflict doesn't matter if a later task has overwritten the whole file anyway.
         is_edit = kind == EDIT and not change.is_stored
-        # An edit's conflict doesn't matter if a later task has overwritten the whole file anyway.
         is_final_edit = is_edit and all(piece.kind != WHOLE for piece in later_pieces)
         if (is_final_edit and not self._check(change, path)) or is_superseded:
             return
@@ -204,6 +223,7 @@ class Arrivals:
             self._insert(change, path, tail_bytes)
         else:
             changes.make(self.root, change)
+        # 4. Record the new piece. Anything but an append replaces all earlier pieces.
         if kind != APPENDED:
             pieces[:index] = [_Piece(key, kind, length)]
         elif index and pieces[index - 1][:2] == ((key[0], key[1] - 1), APPENDED):
@@ -243,6 +263,8 @@ class Arrivals:
         - If the file begins differently, a mere first line is kept as data. A separately written
           header turns the change into an `UNSURE` overwrite, so that both versions are kept.
         """
+        # A size of 0 means that the worker saw no header. Nothing is stripped then, and the first
+        # line is compared only for the sake of a warning.
         size = change.header_bytes
         data = memoryview(change.data)
         is_assumed = change.basis is Basis.ASSUMED_FIRST_LINE
@@ -255,6 +277,7 @@ class Arrivals:
             return change._replace(data=data[size:])
         is_repeated = header.endswith(b"\n") and _beginning(path, len(header)) == header
         if is_repeated and size and is_assumed:
+            # Two programs began with the same line. It is probably a header, but might be data.
             self._keep_every_line(change, path)
         elif is_repeated and size:
             self._warn(
@@ -270,6 +293,7 @@ class Arrivals:
             )
             return change
         elif size:
+            # The task wrote a separate header, and it doesn't match the start of the file.
             return change._replace(kind=WHOLE, basis=Basis.UNSURE)
         elif is_repeated and self._is_all_appended(change.name, path):
             self._warn(
@@ -287,7 +311,8 @@ class Arrivals:
         """Keep a version in `VERSIONS` with all repeated first lines, in case they are data."""
         name = _version_name(change.name, "every-line")
         if self._is_all_appended(change.name, path):
-            # From now on the first line is a header, which must stay before all pieces.
+            # The file's first line has so far counted as part of the first piece. Take it out, so
+            # that the rows of an earlier task that arrives late are inserted below it.
             first = self._pieces[change.name][0]
             self._pieces[change.name][0] = first._replace(size=first.size - change.header_bytes)
         if name not in self.made:

@@ -46,10 +46,12 @@ def classify(
     means that a file was renamed to this path.
     """
     if old is None:
+        # A worker that can't observe programs uses what earlier workers saw for this name.
         opens.recall_appends(path)
         # The task tried to remove the file first, so it would not have built on another version.
         if (open_log.REMOVED, path) in opens.seen:
             return change
+    # A file that was absent or empty may consist of a header and appended rows.
     if old is None or not old.size:
         basis, size = _header(path, state, old)
         if basis is not Basis.NONE:
@@ -60,6 +62,8 @@ def classify(
     kind = _by_flags(path, state, old, is_read)
     if kind != WHOLE or old is not None:
         return change._replace(kind=kind)
+    # The file is new and seems to be written whole. In a plain loop, the task might have found an
+    # earlier task's file there. The basis says whether it might then have kept those contents.
     if _is_unsure(path, is_moved):
         return change._replace(basis=Basis.UNSURE)
     may_have_looked = _has_looked(path) or opens.is_by_program(path)
@@ -88,7 +92,9 @@ def _by_flags(path: str, state: State, old: State | None, is_read: bool) -> int:
         is_in_place = old is not None and (is_read or old.inode == state.inode)
         return EDIT if is_in_place or is_database(changes.read(path)) else WHOLE
     if first_flags & os.O_APPEND:
-        # The task may have emptied or replaced the file before appending to it.
+        # An unrecorded call may have emptied or replaced the file before the append, as in
+        # `: > log; echo x >> log`. That counts as O_TRUNC. For a new file, the sign is that the
+        # append found size 0 instead of `ABSENT`, although nothing like `touch` had created it.
         if old is None:
             is_emptied = opens.seen.get((open_log.APPENDED, path)) == 0 and not _was_touched(path)
         else:
@@ -96,11 +102,13 @@ def _by_flags(path: str, state: State, old: State | None, is_read: bool) -> int:
                 bool(first_flags & opens.WAS_EMPTY and old.size) or old.inode != state.inode
             )
         all_flags |= os.O_TRUNC if is_emptied else 0
+    # Truncating is an overwrite, unless the task read the old contents first (read-modify-write).
     if all_flags & os.O_TRUNC and (old is not None or first_flags & os.O_CREAT):
         return EDIT if is_read and old is not None else WHOLE
     if first_flags & os.O_APPEND and old is None:
         return APPENDED
-    # An append to an existing file is confirmed by `compared`, since the task may have done more.
+    # O_EXCL never builds on old contents. All else is an `EDIT` for now, even an append to an
+    # existing file. `compared` makes that `APPENDED` if the old contents prove to be intact.
     return WHOLE if first_flags & os.O_EXCL else EDIT
 
 
@@ -113,18 +121,23 @@ def _header(path: str, state: State, old: State | None) -> tuple[Basis, int]:
         [ -f all.csv ] || echo "id,value" > all.csv
         echo "7,ok" >> all.csv
 
-    If the task has appended all of the file, it is the first of several lines. Another program
-    must have written those through one call of `open`, as libraries for tables do. Lines that are
-    appended one by one are a log, in which every task may well begin with the same line.
+    If the task created the file by appending, the possible header is the file's first line. For
+    another program, this holds only if it opened the file once, as libraries for tables do. Lines
+    that are appended one by one are a log, in which every task may well begin with the same line.
+    The returned size is then 0, so that no line is dropped.
     """
     size = opens.seen.get((open_log.APPENDED, path))
+    # The task never appended, or the file has shrunk since it did.
     if size is None or size > state.size:
         return Basis.NONE, 0
     if size > 0:
-        # Nothing shows whether the task has tested an existing file for being empty.
+        # The task wrote `size` bytes before its first append. They are a header if it might have
+        # skipped them for a file with contents. We can't see whether a task tests an existing file
+        # for being empty, so we assume that it does.
         if old is not None or _was_touched(path) or _has_looked(path):
             return Basis.HEADER, size
         return (Basis.ASSUMED_HEADER, size) if opens.is_by_program(path) else (Basis.NONE, 0)
+    # The first append found no contents, so only the first line of a new file can be a header.
     if old is not None or _by_flags(path, state, old, is_read=False) != APPENDED:
         return Basis.NONE, 0
     size = len(first_line(changes.read(path)))
@@ -136,14 +149,21 @@ def _header(path: str, state: State, old: State | None) -> tuple[Basis, int]:
 
 
 def first_line(data: Any) -> bytes:
-    """Return the first line of these contents with its end, or b"" unless another line follows."""
+    """Return the first line of these contents with its newline, if it could be a header.
+
+    Return b"" if the line is empty, is the only one, or is repeated by the second line.
+    """
     text, end, rest = bytes(memoryview(data)[:LINE_BYTES_MAX]).partition(b"\n")
     line = text + end
     return line if text and rest and not rest.startswith(line) else b""
 
 
 def _is_unsure(path: str, is_moved: bool) -> bool:
-    """Return True if a new file might have kept the contents of an existing one."""
+    """Return True if a new file might have kept the contents of an existing one.
+
+    That is so if it was first opened for appending, or was created as `touch` does. It is also so
+    if we couldn't observe the open, unless the file was renamed into place, which always replaces.
+    """
     if path in opens.opened:
         return bool(opens.opened[path][0] & opens.WAS_EMPTY)
     return _was_touched(path) or not (opens.sees_programs or is_moved)
@@ -169,6 +189,8 @@ def compared(change: FileChange, path: str, is_sure: bool) -> FileChange:
     has_grown = data.nbytes > old_data.nbytes
     if (is_appended or (has_grown and may_be_appended)) and _begins_with(data, old_data):
         return change._replace(kind=APPENDED, data=pickle.PickleBuffer(data[old_data.nbytes :]))
+    # It is no append. Without evidence of a change in place, treat it as an overwrite. If the old
+    # file was empty, an append would look the same, so the basis is `UNSURE`.
     if is_sure or is_database(data):
         return change._replace(digest=changes.digest(path))
     return change._replace(kind=WHOLE, basis=Basis.NONE if old_data.nbytes else Basis.UNSURE)

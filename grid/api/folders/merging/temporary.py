@@ -10,11 +10,20 @@ may be a copy, and the script ignores the rest:
 - If a task's Python code has opened the file, its contents go with the task's result. The script
   takes them if the task has overwritten the file, or has started from the script's contents.
 - Of any other new entry, such as a folder or a program's output, only a hash of the name is sent.
-  It may belong to a task that is still running, or to another program. The job then fails.
+  It may belong to a task that is still running, or to another program. If the name is one of the
+  script's, the job fails.
 
-The workers of a machine share the copies. Each copy of the first kind therefore has a marker file,
-whose modification time is a watermark: all changes to the copy up to that time are sent with some
-task's result.
+`Entries.take` makes the first kind of report, `Entries.new` makes the second, and the script checks
+both in `receive`.
+
+The workers of a machine share the folder. Worker B therefore sees worker A's copy as a new entry,
+and reporting it would fail the job although A returns the data. To prevent that, each copy of the
+first kind has a *marker* file, whose mtime says up to when the copy's changes are accounted for:
+
+1. Before A's task opens the copy, A sets the marker to the far future.
+2. After the task, A reads the copy for the result, and sets the marker to the copy's ctime.
+3. A worker reports the entry only if its ctime is later than the marker. Something else, such as
+   a subprocess, has then changed it.
 """
 
 from __future__ import annotations
@@ -89,6 +98,7 @@ def receive(effects: TaskEffects) -> None:
     """Fill the script's temporary files from a task's copies. Raises GridError if data is lost."""
     for report, initial_hash, data in effects.temporaries:
         name_hash, _, identity = report.partition(" ")
+        # For an unknown name, the default makes the identities equal, so the report is skipped.
         path, own_identity = _own.get(name_hash, ("", identity))
         # Nothing is lost if the name is not the script's, the task used the very same file, or the
         # script has removed the file.
@@ -107,6 +117,7 @@ def receive(effects: TaskEffects) -> None:
             # The file is written in place, because the script may still have it open.
             with open(path, "wb") as file:
                 file.write(data)
+        # The script has the data, so `leftovers.py` must not also deliver it to `grid-outside/`.
         effects.leftovers = [each for each in effects.leftovers if f"/{each.name}" != path]
 
 
@@ -120,6 +131,7 @@ class Entries:
         self._version: tuple[int, int] | None = None
         """The folder's mtime and link count when `new` last listed it."""
         self._known: set[str] = set()
+        """The names that `new` has dealt with, and need not examine again."""
         self._pid = os.getpid()
         # A name from `tempfile` has a prefix and eight random characters. Allowing any prefix
         # means that some of the tasks' own files are sent needlessly.
@@ -161,6 +173,7 @@ class Entries:
         """
         path = event.path
         if event.is_missing and event.flags & os.O_ACCMODE:
+            # Any missing part of the path may be the script's folder, so report each one.
             while path and not exists(path):
                 path, _, name = path.rpartition("/")
                 outside_writes.current.unsent().temporaries.append(Temporary(_hash(name)))
@@ -176,6 +189,8 @@ class Entries:
                 data = _read(path)
                 report = f"{_hash(name)} {_identity(status)}"
                 if len(data) > BYTES_MAX or status.st_ino in open_inodes(os.path.realpath(folder)):
+                    # The copy is too large, or is still open and may be incomplete. A report
+                    # without `initial_hash` fails the job if the file is the script's.
                     copies.append(Temporary(report))
                 else:
                     copies.append(
