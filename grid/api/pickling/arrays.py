@@ -100,9 +100,12 @@ class Arrays:
     def join(self) -> bool:
         """End the first pass. Return True if arrays overlap, so that a second one is needed."""
         # A numpy array whose `base` is None owns its memory, so such arrays can't overlap.
+        # A tensor has no `base`, and always needs the full check.
         if len(self._seen) < 2 or all(getattr(each, "base", 0) is None for each in self._seen):
             return False
         groups = [group for group in _crossing(self._seen) if _overlaps(group)]
+        # pandas shares memory between frames, and copies it before a write. Unpickled frames would
+        # not know that they share, so their arrays are taken out and the rest is grouped again.
         if groups and self._frames:
             pandas_layouts = {_layout_of(each) for each in _arrays_in(self._frames)}
             other_arrays = [
@@ -203,6 +206,7 @@ def _overlaps(group: list[_Member]) -> bool:
                 for other in earlier_arrays
             ):
                 return True
+        # numpy gives up with this error when it exceeds `max_work`.
         except RuntimeError:
             return True
         earlier_arrays = [*earlier_arrays[1 - COMPARED_MAX :], array]
@@ -213,6 +217,8 @@ def _arrays_in(value: Any) -> list[Any]:
     """Return the numpy arrays that a pickle of `value` would contain."""
     arrays: list[Any] = []
 
+    # Pickle the value only to visit its parts, and discard the output. `by_address` keeps the
+    # pickler from descending into an array or into the script's code.
     def note(part: Any) -> Any:
         if is_array := isinstance(part, sys.modules["numpy"].ndarray):
             arrays.append(part)
@@ -268,17 +274,22 @@ def reduce_tensor(value: Any, shared: _Place | None = None) -> Reduced | None:
     if not _is_tensor(value):
         return None
     torch = sys.modules["torch"]
+    # 1. Get a buffer. A tensor that spans more memory than its items need has gaps, as a column of
+    # a matrix does. Unless it must share its memory, it is compacted first.
     data = value.detach().cpu()
     start, end = _layout_of(data).bounds
     if not shared and end - start > data.nbytes:
         data = data.contiguous()
     buffer, layout = shared or (_pack([data]) or _pack([data.contiguous()]))[0]
+    # 2. Describe `as_strided(frombuffer(buffer), shape, strides)`. Each `CallOnLoad` is a call that
+    # the receiver makes. PyTorch counts strides in items, whereas a `Layout` counts bytes.
     start, end = layout.bounds
     count = (end - start) // layout.item_bytes
     strides = tuple(step // layout.item_bytes for step in layout.strides)
     load = functools.partial(torch.frombuffer, dtype=data.dtype, count=count, offset=start)
     tensor = CallOnLoad(torch.as_strided, CallOnLoad(load, buffer), layout.shape, strides)
-    # A clone has storage of its own, which can be resized. It would fill an expanded tensor out.
+    # 3. A tensor over a buffer can't be resized, so it is normally cloned. A shared tensor must
+    # stay a view. So must one from `expand`, whose repeated items a clone would write out in full.
     tensor = CallOnLoad(
         torch.detach if shared or end - start < data.nbytes else torch.clone, tensor
     )

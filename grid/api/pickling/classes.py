@@ -99,6 +99,10 @@ loading = _Loading()
 def class_at(key: bytes) -> type:
     """Return the class that has this key in the segment being loaded. Unpickle it only if
     necessary.
+
+    An identifier stands for a class, and a key for one version of its attributes. If the script
+    assigns `Point.scale = 2`, the identifier stays and the key changes. Loading either version
+    updates the same class object, so a cached class is valid only if `_contents` still has its key.
     """
     # While `loading.states` collects states for a comparison, the class is always unpickled.
     cached_class = main_module.loaded_classes.get(key)
@@ -142,6 +146,7 @@ def _create(make: Any, arguments: Args) -> Any:
     metaclass, _, bases = arguments[:3]
     hook_lookups = [(base.__mro__, "__init_subclass__") for base in types.resolve_bases(bases)]
     hook_lookups += [(metaclass.__mro__, "__new__"), (metaclass.__mro__, "__init__")]
+    # Python can't be told to skip the hooks, so they are deleted while the class is created.
     with contextlib.ExitStack() as restore:
         for owners, name in hook_lookups:
             for owner in owners:

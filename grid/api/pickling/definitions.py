@@ -60,6 +60,7 @@ class _Snapshot:
     """
 
     def __init__(self, values: Namespace, before: _Snapshot | None) -> None:
+        # 1. Find the definitions. If they are unchanged, their analysis and pickle are reused.
         self.count = len(values)
         self.definitions = {
             name: value for name, value in values.items() if _is_definition(name, value)
@@ -69,6 +70,7 @@ class _Snapshot:
             for value in self.definitions.values()
             if isinstance(value, type)
         ]
+        """Each class with its current attribute values, to detect later assignments to them."""
         reusable_snapshot = before if before is not None and before.same_definitions(self) else None
         self._used: set[str]
         """The names that the code of the definitions mentions."""
@@ -77,6 +79,7 @@ class _Snapshot:
             self._used = mentioned(codes)
         else:
             self._used = reusable_snapshot._used
+        # 2. Divide the other globals into imports and data. Data that no code can reach is dropped.
         used_names = self._used
         looks_names_up = not used_names.isdisjoint({*main_module.LOOKUPS, main_module.SUBCLASSES})
         other_globals = {
@@ -97,7 +100,8 @@ class _Snapshot:
         }
         self._watched = {**self.definitions, **self.data}
         """The globals whose rebinding makes this snapshot out of date."""
-        # A value that failed to pickle is not tried again until its name is rebound.
+        # 3. Pickle each data global. `missing` collects the reason for each global that is left
+        # out. A value that failed in the last snapshot is not tried again until it is rebound.
         missing: Missing = {
             name: reason
             for name, reason in (before._omitted_data if before else {}).items()
@@ -107,6 +111,7 @@ class _Snapshot:
             {name: value for name, value in self.data.items() if name not in missing}, missing
         )
         self._omitted_data: Missing = dict(missing)
+        # 4. Keep what `unchanged` needs to detect changes in place, such as `items.append(1)`.
         self._mutable = {
             name: self.data[name] for name in self._pickled if type(self.data[name]) not in SCALARS
         }
@@ -117,6 +122,7 @@ class _Snapshot:
         """A pickler's memo with the definitions to which data refers by name alone."""
         self._confirmed: object = None
         """The last result of `_fingerprint` for which the data was found to match `_pickled`."""
+        # 5. Pickle the definitions. `code` is a hash of their code objects.
         self._dumped: tuple[bytes, Missing, bytes] = (
             reusable_snapshot._dumped if reusable_snapshot else _dump_definitions(self.definitions)
         )
@@ -133,6 +139,8 @@ class _Snapshot:
                     "If tasks need that class, define it in a module that the script imports",
                     about=loss,
                 )
+        # 6. Assemble the `Script`. An argument may refer to the definitions in `names` by name
+        # alone, so those that would lack a global in the worker are excluded.
         rest = Rest(
             imported,
             _submodules(imported.values(), used_names),
@@ -187,6 +195,8 @@ class _Snapshot:
 
     def unchanged(self) -> bool:
         """Return True if neither the pickled data nor a class has been changed in place."""
+        # A fingerprint has another format than `_pickled`, and can only be compared with an earlier
+        # fingerprint. Each new one is therefore confirmed once by the slow, exact comparison.
         if (fingerprint := self._fingerprint()) != self._confirmed:
             if _dump_values(self._mutable, {}) != {
                 name: self._pickled[name] for name in self._mutable
@@ -290,6 +300,8 @@ def _import_name(name: str, value: Any) -> ImportName | None:
     # A proxy's `__getattr__` may raise anything.
     except Exception:
         defining_module = defined_name = None
+    # A function or class knows its module and name. For an instance such as `os.environ`, try the
+    # module of its class and the name that the script uses.
     for module_name in (defining_module, type(value).__module__):
         module = sys.modules.get(module_name) if isinstance(module_name, str) else None
         if module is not None and module_name != "__main__":
@@ -303,6 +315,7 @@ def _codes(value: Any, depth: int) -> Iterator[types.CodeType]:
     """Yield the code objects of a definition and of its methods. Wrapped functions and functions in
     closures are included.
     """
+    # The limit ends cycles, such as a method whose closure holds its own class.
     if depth > 4:
         return
     if isinstance(value, types.FunctionType):
@@ -314,6 +327,8 @@ def _codes(value: Any, depth: int) -> Iterator[types.CodeType]:
             for part in vars(value).values():
                 yield from _codes(part, depth + 1)
     else:
+        # Unwrap static and class methods, caches, partials and properties. Other types are not
+        # probed, because their `__getattr__` could run arbitrary code.
         for name in ("__func__", "__wrapped__", "func", "fget", "fset"):
             part = (
                 getattr(value, name, None)

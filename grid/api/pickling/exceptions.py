@@ -123,6 +123,7 @@ def _dump_traceback(error: BaseException) -> tuple[Place, ...]:
 def _place(trace: types.TracebackType, with_names: bool) -> Place:
     frame = trace.tb_frame
     code = frame.f_code
+    # `tb_lasti` is a byte offset, and `co_positions` has one entry for every two bytes of code.
     _, end, column, end_column = next(
         itertools.islice(code.co_positions(), trace.tb_lasti // 2, None), (None,) * 4
     )
@@ -207,6 +208,8 @@ def reduce_exception(error: BaseException, dumps: Callable[[Any], bytes]) -> Any
         return _part(value, dumps)
 
     kind = type(error)
+    # An exception from a nested task may have a `RemoteTraceback` that the grid attached. It is
+    # dropped, and so is the `__suppress_context__` that attaching a cause has set.
     cause = None if isinstance(error.__cause__, RemoteTraceback) else error.__cause__
     # Both results below end with (state, list items, dict items, state setter). The state is this
     # chain and the exception's contents, which `_settle` unpacks.
@@ -216,6 +219,7 @@ def reduce_exception(error: BaseException, dumps: Callable[[Any], bytes]) -> Any
         error.__suppress_context__ and error.__cause__ is cause,
         _dump_traceback(error),
     )
+    # A limit means that a first attempt has failed, so the class's own method is not tried again.
     if limit.part_bytes is None and _has_own_pickling(kind):
         reduced = (
             copyreg.dispatch_table[kind](error)

@@ -29,14 +29,19 @@ _WORD = r"[^\W\d]\w*"
 def annotations_of(thing: Any) -> Namespace:
     """Return the annotations of a function or class.
 
-    Python 3.14 allows undefined names in annotations. In that case, return the annotations as
-    strings. Do the same if evaluating them would carry out a lazy import.
+    Since Python 3.14, annotations are computed on first access, by the function `__annotate__`.
+    They are returned as strings in two cases:
+
+    - They use an undefined name, so that computing them raises NameError.
+    - They use a lazy import, which pickling must not carry out (see `lazy_imports.py`).
     """
     annotate = getattr(thing, "__annotate__", None)
     if type(annotate) is types.FunctionType:
         named_globals = map(annotate.__globals__.get, annotate.__code__.co_names)
         if lazy_imports.LazyImport in map(type, named_globals):
-            # annotationlib evaluates annotations even to get strings, so it gets no globals.
+            # Even when asked for strings, annotationlib runs the function, which would trigger the
+            # import. A copy without globals provokes the NameError below instead. `evaluate` calls
+            # us again with that copy, which has no lazy imports, so the recursion ends there.
             without_globals = types.FunctionType(
                 annotate.__code__, {}, closure=annotate.__closure__
             )
@@ -51,6 +56,8 @@ def annotations_of(thing: Any) -> Namespace:
 
 def evaluate(annotate: Any) -> Namespace:
     """Return the annotations that an `__annotate__` function computes, as `annotations_of` does."""
+    # `annotations_of` needs an object that owns the function. An empty module will do, because
+    # Python computes a module's `__annotations__` from whatever `__annotate__` it is given.
     holder: Any = types.ModuleType("annotated")
     holder.__annotate__ = annotate
     return annotations_of(holder)
@@ -64,12 +71,16 @@ def make_annotate(annotations: Namespace) -> Any:
 def state_of(function: types.FunctionType, used: Namespace) -> tuple[Namespace, Namespace]:
     """Return a function's state in the format of cloudpickle's `_function_setstate`.
 
-    `used` holds the globals to send with the function.
+    `used` holds the globals to send with the function. The state is a pair: the function's
+    `__dict__`, and its *slots*, which are its special attributes and those globals.
     """
     cells = function.__closure__ or ()
     captured = [*used.values(), *map(cloudpickle._get_cell_contents, cells)]
+    # Code that uses `concurrent.futures` has only `concurrent` as a global, so the pickle must
+    # import the submodule too. Sorting makes the bytes independent of the order of imports.
     submodules = cloudpickle._find_imported_submodules(function.__code__, captured) if used else []
     submodules.sort(key=lambda module: str(module.__name__))
+    # `LazyImport` is None before Python 3.15, which introduced lazy imports.
     if lazy_imports.LazyImport:
         names = mentioned([function.__code__])
         submodules += lazy_imports.submodules(map(function.__globals__.get, names), names)
@@ -96,11 +107,14 @@ def add_looked_up(function: types.FunctionType, slots: Namespace) -> None:
     """Prepare a function's pickled state, `slots`, so that the function can look up globals at run
     time.
 
-    This sets the `NEEDS_ALL_GLOBALS` marker if necessary. It also adds the globals that are named
-    in string annotations, and the modules that are named in formula strings.
+    The marker `NEEDS_ALL_GLOBALS` makes the worker load all of the script's globals before the
+    call. It is set if the function uses one of the `LOOKUPS`, such as `eval`. It is also set if the
+    function, or a global function that it names, mentions `__subclasses__`.
+
+    The globals that string annotations name, and the modules that formulas name, are added too.
     """
     sent_globals = slots["__globals__"]
-    # A helper that lists subclasses is often imported, so its code is not in the pickle.
+    # A helper that lists subclasses is often imported, and so gets no marker of its own.
     helpers = [value for value in sent_globals.values() if type(value) is types.FunctionType]
     if not LOOKUPS.isdisjoint(cloudpickle._extract_code_globals(function.__code__)) or any(
         SUBCLASSES in code.co_names

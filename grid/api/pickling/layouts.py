@@ -104,6 +104,7 @@ def pack(views: list[View], owner: Any) -> tuple[Any, list[Layout]] | None:
     dense_bounds = [
         view.layout.bounds for view in views if view.layout.is_dense and view.fields is None
     ]
+    # If the dense views cover the whole range, there is nothing to cut, and no copy is needed.
     if not _uncovered(dense_bounds, start, end):
         return _memory_at(start, end, owner), _from_zero(layouts)
     if (numpy := sys.modules.get("numpy")) is None:
@@ -170,15 +171,22 @@ def _without_gaps(layouts: list[Layout]) -> list[Layout]:
         period = min(longer_strides)
         gaps = _gaps(layouts, period)
         layouts = _from_zero([_cut(layout, period, gaps) for layout in layouts])
+        # The cut has shortened this stride and all longer ones. Continue from its new length.
         period -= sum(map(len, gaps))
     return layouts
 
 
 def _gaps(layouts: list[Layout], period: int) -> list[range]:
-    """Return the longest unused ranges modulo `period`, trimmed so that items stay aligned."""
+    """Return the longest unused ranges modulo `period`, trimmed so that items stay aligned.
+
+    For columns 0 and 3 of a float64 matrix with 5 columns, the period is 40 bytes. The columns use
+    bytes 0-8 and 24-32 of each period, so the gaps are 8-24 and 32-40.
+    """
     used_bounds = []
     for layout in layouts:
-        # A stride's drift is how far one step moves an address modulo the period.
+        # A stride's drift is how far one step moves an address modulo the period: 0 for a step
+        # down a column, and one item for a step along a diagonal. With drifts for strides, the view
+        # is folded onto one period, and its bounds enclose all offsets that it uses there.
         drifts = tuple(step - round(step / period) * period for step in layout.strides)
         low, high = layout._replace(strides=drifts).bounds
         start = low % period
@@ -194,6 +202,8 @@ def _cut(layout: Layout, period: int, gaps: list[range]) -> Layout:
     """Return the layout that a view has once `gaps` are removed from every period."""
 
     def moved(address: int) -> int:
+        # Subtract each gap once for every period in which it precedes the address. The count is one
+        # too low for all addresses alike, and the caller's `_from_zero` removes that shift.
         return address - sum((address - gap.start) // period * len(gap) for gap in gaps)
 
     address = moved(layout.address)

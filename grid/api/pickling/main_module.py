@@ -16,6 +16,15 @@ in the script's process, and `function_state.py` chooses what is sent with each 
 For example, suppose that a task calls `pickle.loads` on data that names `__main__.Point`, a class
 that the task's code never mentions. The lookup reaches `TaskMain.__getattr__`, which loads the rest
 and returns the class.
+
+The rest contains *all* of the script's definitions, including those that came with the function.
+Loading it must neither duplicate nor reset those, because tasks may already have changed them. A
+pickle builds a function or class in two steps, and both are intercepted:
+
+1. Creation goes through `define`, or through `classes.find_class` and `define_class`. If the object
+   exists already, it is reused, and its id is added to `TaskMain.existing_ids`.
+2. Its state is set by `settle_function` or `classes.settle_class`. These skip each object in
+   `existing_ids` (see `must_keep_state`).
 """
 
 from __future__ import annotations
@@ -167,19 +176,22 @@ class TaskMain(types.ModuleType):
         self.loaded_classes: weakref.WeakValueDictionary[bytes, type] = (
             weakref.WeakValueDictionary()
         )
+        """The value of the global `loaded_classes` while this module is `__main__`."""
         self.needs_all_globals = False
         """True if a loaded function uses a built-in such as `eval`. Such lookups bypass
         `__getattr__`, so all globals must be loaded before the function runs.
         """
         self.existing_ids: set[int] | None = None
         """The ids of the objects that existed before the remaining globals (the `Rest`) began to
-        load. These objects must keep their state. The attribute is None except during that loading.
+        load. These objects must keep their state. The attribute is None except during that loading
+        and within `after_initializer`.
         """
         self.missing: Missing | None = None
         """The reason why a global is unavailable, by name. It is None until the rest is loaded."""
         self.definitions = b""
         """The pickle of the script's functions and classes, while it is waiting to be loaded."""
         attributes = dict(script.attributes)
+        # After `python -m`, the script has a `__spec__`, of which only the name is sent.
         spec = attributes.pop("__spec__", None)
         _dict_of(self).update(
             attributes, __spec__=spec and ModuleSpec(spec, None, origin=attributes.get("__file__"))
@@ -194,6 +206,8 @@ class TaskMain(types.ModuleType):
         return _dict_of(self)
 
     def __getattr__(self, name: str) -> Any:
+        # A probe for a special name, such as `__path__`, loads nothing. The second call matters
+        # only if `load_rest` is already running, and is unpickling a value that needs a definition.
         if name[:2] != "__":
             self.load_rest()
             self._load_definitions()
@@ -211,6 +225,7 @@ class TaskMain(types.ModuleType):
         if self.missing is not None or not self.script.rest:
             return
         rest = Rest(*pickle.loads(self.script.rest))
+        # Set `missing` first, so that a lookup during the loading doesn't start it again.
         self.missing = rest.missing
         outer_ids = self.existing_ids
         self.existing_ids = set()
@@ -349,6 +364,7 @@ def name_of(thing: Any) -> str:
     # A sentinel has no attributes, and is a plain `object()` or of one of the script's classes.
     if getattr(thing, "__dict__", None) or (kind is not object and kind.__module__ != "__main__"):
         return ""
+    # An object pickles itself by name if its `__reduce__` returns a string.
     if kind.__reduce__ is not _DEFAULT_REDUCE:
         try:
             reduction = thing.__reduce__()
@@ -356,6 +372,7 @@ def name_of(thing: Any) -> str:
             # A user's `__reduce__` may raise anything.
             return ""
         return reduction if isinstance(reduction, str) and values.get(reduction) is thing else ""
+    # Rule out an object with state outside `__dict__`, and a sentinel that the script has imported.
     if not is_bare(thing) or constant_name(thing):
         return ""
     return next((name for name, value in values.items() if value is thing), "")
@@ -492,6 +509,8 @@ def settle_function(function: types.FunctionType, state: tuple[Namespace, Namesp
     module = current()
     if needs_all_globals and module is not None:
         module.needs_all_globals = True
+    # Setting the state writes the sent globals into the module. That must not undo what an
+    # executor's initializer has assigned, so only new names are kept.
     if INITIALIZED in (values := function.__globals__):
         sent_globals = state[1]["__globals__"]
         state[1]["__globals__"] = {

@@ -12,6 +12,19 @@ bytes in every process that runs the same script:
 The pickler also connects the script's functions to a worker's `__main__` module (see
 `main_module.py`). It uses `exceptions.py` and `reducers.py` for objects that cloudpickle rejects or
 copies incompletely.
+
+How one of the script's top-level functions or classes is written depends on the pickle's purpose:
+
+    The pickle holds               Setting             Function               Class
+    a task's function              part = CALLED       code and its globals   by value
+    all the script's definitions   part = DEFINITIONS  code only              by value
+    one of the script's variables  part = DATA         name                   name
+    an argument or a result        a `table` is given  name, if the receiver  key in the table
+                                                       has it, or by value
+
+Several methods return the long form of a `__reduce__` value: (make, arguments, state, None, None,
+set_state). Loading calls `obj = make(*arguments)`, and later `set_state(obj, state)`. The object
+exists before its state is loaded, so the state may refer back to it.
 """
 
 from __future__ import annotations
@@ -215,6 +228,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
         NotImplemented leaves the object to `dispatch_table`, and then to pickle's own rules.
         """
+        # 1. Take shortcuts for frequent objects, which need none of the searches below.
         if id(obj) in _BY_NAME:
             return NotImplemented
         if type(obj) is exceptions.Place or type(obj) is paths.PortablePath:
@@ -227,6 +241,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             ):
                 return self._reduce_class_method(obj)
             return NotImplemented
+        # 2. Handle everything else that is not a class. `foreign` covers the objects of ctypes.
         if isinstance(obj, BaseException):
             self.exceptions = True
             return exceptions.reduce_exception(obj, cloud_dumps)
@@ -241,9 +256,13 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return (
                 self.arrays.reduce(obj) or reducers.reduce_compiled(obj) or self._reduce_named(obj)
             )
+        # 3. Handle classes. Copying is the last resort, because a copy is a different class. A
+        # metaclass of ctypes can't be imported, so it is written as `type(ctypes.Structure)`, say.
         if obj in foreign.NAMELESS_TYPES:
             return type, (foreign.NAMELESS_TYPES[obj],)
-        # A class whose origin refers back to it can't be made before that origin is complete.
+        # A class that a library made for `Box[int]` is written as that expression. This fails if
+        # `Box` itself refers to `Box[int]`, because `Box` would be subscripted while still empty.
+        # A trial pickle of `parts`, which is (Box, int), detects that cycle.
         parts = None if self.copies_generics else libraries.generic_parts(obj)
         if parts and obj not in _classes_in(parts, copies_generics=True):
             return operator.getitem, parts
@@ -294,6 +313,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
                 # An alias of a member would otherwise remain as a class attribute.
                 attributes.pop(name, None)
         elif "__slots__" in attributes and typing.NamedTuple not in arguments[2]:
+            # `__slots__` takes effect only if it is present when the class is created.
             arguments[3]["__slots__"] = attributes.pop("__slots__")
             for name in [
                 name
@@ -305,6 +325,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
                 del attributes[name]
         if isinstance(obj, tuple(foreign.NAMELESS_TYPES)):
             foreign.prepare_class(attributes)
+        # cloudpickle lists the classes from `ABC.register` here, in an order set by addresses.
         virtual_subclasses = attributes.get("_abc_impl")
         if virtual_subclasses:
             virtual_subclasses.sort(key=lambda class_: (class_.__module__, class_.__qualname__))
@@ -346,17 +367,21 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             reduced = reducers.reduce_constant(obj) or reducers.reduce_singleton(obj, _classes_in)
         if not name or self._table is not None or not isinstance(reduced, tuple):
             return reduced or NotImplemented
+        # Wrap the creation in `define`, which also binds the name in the worker's `__main__`.
         return main_module.define, (name, reduced[0], reduced[1]), *reduced[2:]
 
     def _dynamic_function_reduce(self, func: Any) -> Any:
         """Reduce a function by value. This overrides cloudpickle's method of the same name."""
         if reducers.is_dispatcher(func):
             return reducers.reduce_dispatcher(func)
-        # A method's wrapper, such as a cache, has this function. Its closure holds the internal
-        # dictionary of the class, which can't be unpickled.
+        # A method's wrapper, such as a cache, copies the method's `__annotate__` (Python 3.14). The
+        # closure of that function holds the class's internal dictionary, which can't be unpickled.
+        # We send the computed annotations instead.
         if func.__name__ == "__annotate__" and "__classdict__" in func.__code__.co_freevars:
             return function_state.make_annotate, (function_state.evaluate(func),)
         self.by_value.append(func)
+        # With `is_main`, the loaded function uses the worker's `__main__` as its globals. One
+        # inside an argument or a result gets separate globals, and so can't overwrite those.
         is_main = self._table is None and func.__globals__ is main_module.namespace()
         sent_globals: main_module.Namespace = {}
         if not is_main or self.part is not main_module.DEFINITIONS:
@@ -367,6 +392,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
                 if name in values
             }
         state = function_state.state_of(func, sent_globals)
+        # `base_globals` holds only attributes of the module, such as `__name__` and `__file__`.
         code, base_globals, *others = self._function_getnewargs(func)
         for name in ("__file__", "__path__"):
             if name in base_globals:

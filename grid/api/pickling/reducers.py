@@ -447,6 +447,8 @@ def reduce_singleton(value: Any, classes: Callable[[Any], list[type]]) -> Reduce
     `classes` takes an object, and returns the classes that its pickle would include by value.
     """
     kind = type(value)
+    # Once for each type, find its instances among the globals of its module and of that module's
+    # parent packages. These are the candidates.
     if kind not in _singletons:
         module = str(kind.__module__)
         names_by_id = {}

@@ -7,6 +7,15 @@ the object, and the original is in another process.
 We therefore load the pickle again with Python's own unpickler, whose steps we can watch. After the
 step that fails, no further code of the pickle is run. The remaining steps only show where the
 broken object would have been stored, such as in another object's attribute or a function's global.
+
+Suppose that a function `f` uses the global `bar`, which has a broken proxy as an attribute. Pickle
+completes inner objects first, so `_Tracer` collects these *holders* in this order:
+
+1. The proxy, whose step fails.
+2. `bar`, because its state contains the proxy.
+3. `f`, because its state contains `bar`, under the keys (1, "__globals__", "bar").
+
+`_describe` turns them into "f uses the global bar, a tqdm, which can't be unpickled (...)".
 """
 
 from __future__ import annotations
@@ -136,6 +145,8 @@ class _Tracer(pickle._Unpickler):
                 return
             except Exception:
                 pass
+        # `result` goes onto the stack, and `thing` is the object that receives `state`. An opcode
+        # such as `pickle.BUILD` is a bytes object, so `[0]` gives its number.
         result = thing = target if opcode == pickle.BUILD[0] else _Unbuilt(target)
         state = arguments[0]
         # A function or class gets its state from a call with the arguments (object, state).
@@ -175,11 +186,14 @@ def _keys_to(wanted: Any, value: Any, depth: int, seen: set[int]) -> tuple[Any, 
 
 def _describe(what: str, holders: list[_Holder], error: str) -> str:
     """Return a sentence that names the variable, and the outermost and innermost objects in it."""
+    # Walk outwards from the broken object, and collect the types up to the first function.
+    # `kinds[0]` is then the culprit's type, and `kinds[-1]` that of the value which the user knows.
     kinds: list[type] = []
     variable = place = ""
     for thing, keys in holders[:-1]:
         if type(thing) is types.FunctionType:
-            # For example, the keys (1, "__globals__", "model") mean "f uses the global model".
+            # A function's state is (`__dict__`, slots). `keys[1]` is the slot, and `keys[2]` is the
+            # name of a global or the index of a closure's cell.
             if keys[1:2] == ("__globals__",):
                 variable = keys[2]
                 place = f"the global {keys[2]}"
@@ -193,6 +207,8 @@ def _describe(what: str, holders: list[_Holder], error: str) -> str:
         kind = thing.kind if type(thing) is _Unbuilt else type(thing)
         if kind is not None:
             kinds.append(thing if issubclass(kind, type) else kind)
+    # No function holds the object. Name it by the innermost string key that leads to it from the
+    # pickle's root, such as the name of a keyword argument.
     if not place:
         names = [key for key in holders[-1].keys if isinstance(key, str)]
         place = f"{what} holds {repr(names[-1]) if names else 'a value'}"
