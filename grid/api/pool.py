@@ -108,6 +108,7 @@ class Pool:
             processes = processes or slots()
             limit = processes if processes == 1 or processes < slots() else None
         self._limit = processes
+        """The pool's size, or None for the whole grid. The executor enforces only `limit`."""
         self._initializer = initializer
         self._executor = Executor(limit, initializer, tuple(initargs), options=options)
         self._is_running = True
@@ -273,6 +274,9 @@ class Pool:
         script_globals = vars(sys.modules["__main__"])
         names = self._used.get(func) if _is_global(func) else None
         if names is None:
+            # Find the script's globals that `func` reads and that existed when the pool was made.
+            # `uses.values` has a getter for each variable that it uses, and `uses.bound` the names
+            # that it assigns.
             uses = uses_of(func)
             assigned_in_workers = uses.bound | uses_of(self._initializer).bound
             inherited_names = uses.values.keys() & self._globals.keys() - assigned_in_workers
@@ -300,12 +304,16 @@ class Pool:
         callback: Callback = None,
         error_callback: Callback = None,
     ) -> AsyncResult:
-        """Start a map. `as_rows` turns a chunk into an iterable of argument tuples."""
+        """Start a map. `as_rows` turns a chunk into an iterable of argument tuples.
+
+        It is `zip` for `map`, which wraps each item in a tuple, and `list` for `starmap`.
+        """
         self._check_running()
         items = _as_sequence(iterable)
         chunk_count = CHUNKS_MAX
         if self._limit is not None or _has_objects(func):
-            # A task's count of the slots is recorded, and so is the same after a restart.
+            # A restarted script must make the same chunks, even if the grid has grown. `slots` is
+            # therefore called in a task, whose result is recorded and returned again.
             chunk_count = CHUNKS_PER_PROCESS * (self._limit or submit(slots).result())
         size = max(1, size or math.ceil(len(items) / chunk_count))
         func, bound_args, keywords = _split(func)

@@ -63,6 +63,9 @@ def explain(function: Any, error: Exception) -> str:
     chain = _search(function, "")
     if not chain:
         return f"something it uses can't be pickled: {error}. Create that object in the task"
+    # Suppose that the chain is: the function `load`, its global `db`, and `db.lock`. The message
+    # names each function or class on the way ("load, which uses"), and then the last object. The
+    # advice is about `db`.
     code_types = types.FunctionType | type
     code_indexes = [
         index for index, (_, part) in enumerate(chain[:-1]) if issubclass(type(part), code_types)
@@ -190,6 +193,7 @@ def _parts(value: Any, place: str) -> Iterator[_Step]:
         yield "self", value.__self__
         yield value.__qualname__, value.__func__
     elif type(value).__name__ == "_Prepared":
+        # An executor has wrapped the user's function together with its initializer.
         yield "the initializer", value._initializer
         yield "initargs", value._initargs
         yield from _parts(value.func, place)

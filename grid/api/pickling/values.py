@@ -183,8 +183,21 @@ def pickle_value(
 
     The result is plain bytes in the common case of a small value without buffers, blobs or such
     classes. Otherwise it is a `Pickled`. Pass `large=True` for a value that may hold long strings
-    or bytes, to avoid copying them. That costs a small value a few microseconds. `joined` is for a
-    second pass, after the first has found arrays that overlap.
+    or bytes, to avoid copying them. That costs a small value a few microseconds.
+
+    Up to three picklers are tried, from the fastest to the most capable:
+
+    1. `pickle.dumps`. Its result stands if it names no class or function.
+    2. `_PlainPickler`, which examines each instance. Its result stands unless it names `__main__`.
+    3. `CloudPickler`, which includes the script's code. It also takes over if the others fail.
+
+    The values of a stage tend to be alike, so `table` remembers which pickler the previous value
+    needed, and we start there. Each attempt fills `buffers` and `refs` as a side effect, so both
+    are cleared before the next.
+
+    Only the recursive call passes `joined`. Arrays that share memory are discovered while they are
+    pickled (see `arrays.py`). If `table.joins_arrays` asks to preserve the sharing, the value is
+    pickled again, and `joined` holds what the first pass has found.
 
     Errors from pickling propagate. They may be a TypeError, a PicklingError, or anything that the
     object's own methods raise.
@@ -212,14 +225,14 @@ def pickle_value(
         buffers.clear()
         refs.clear()
     try:
-        # Try `pickle.dumps`, then `_PlainPickler` if the value may hold instances, and at last
-        # cloudpickle. Empty `data` means that the first step is skipped.
+        # Step 1. Empty `data` means that it is skipped.
         data = (
             b""
             if large or table.saw_instances
             else pickle.dumps(value, 5, buffer_callback=keep_in_band)
         )
         if not data or _ANY_GLOBAL in data:
+            # Step 2. Collecting the output in a list avoids copying large bytes.
             table.saw_instances = True
             buffers.clear()
             refs.clear()
@@ -233,14 +246,18 @@ def pickle_value(
             # The byte `_ANY_GLOBAL` also occurs in plain data, such as the number 147, so record
             # whether the pickler really saw an instance.
             table.saw_instances = pickler.saw_instances
+            # A large pickle stays in parts, unless one needs the treatment below. `map` passes each
+            # part together with the one before it.
             if len(parts) > 1 and not any(map(_needs_attention, [b"", *parts], parts)):
                 return Pickled(parts, buffers, tuple(refs))
             data = b"".join(parts)
         if _MAIN not in data:
+            # Take the job's folder and secrets out of the strings. The loader inserts its own.
             data = relocatable(data)
             return Pickled([data], buffers, tuple(refs)) if buffers or refs else data
     except _PICKLING_ERRORS:
         pass
+    # Step 3.
     buffers.clear()
     refs.clear()
     item = _pickle_by_value(value, table, keep_in_band, buffers, joined)

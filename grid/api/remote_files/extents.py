@@ -256,6 +256,9 @@ def materialize(name: str, extents: Sequence[Extent]) -> str:
             if not os.path.exists(path):
                 current().requests.ask(lambda number: wire.Fetch(number, blobs[0], 0, name=name))
             return path
+    # Otherwise we make the file ourselves, in a folder that is named after the content so that
+    # other processes find it. One blob is linked, and several are concatenated. The final rename
+    # keeps those processes from seeing an incomplete file.
     key = blobs[0] if is_one_blob else hashlib.sha256("".join(blobs).encode()).hexdigest()
     path = os.path.join(current().setup.spool, key + wire.NAMES_SUFFIX, name)
     os.makedirs(os.path.dirname(path), exist_ok=True)
@@ -288,6 +291,7 @@ def _link(source: str, path: str) -> None:
 def _copy(extents: Sequence[Extent], path: str) -> str:
     """Write the extents to a read-only file at `path`, and return that path."""
     temporary = current().requests.spool_path()
+    # If fetching yields a file with exactly the wanted bytes, rename it instead of copying.
     if (
         len(extents) == 1
         and extents[0].holders != IN_CATALOGUE

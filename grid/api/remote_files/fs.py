@@ -209,6 +209,7 @@ def _list(path: str, depth: int) -> Listing:
             if not rows:
                 break
             # The files of a pack share their blob, time and holders, which saves much memory.
+            # These are `row[2:5]`, and rows with the same blob and time reuse the first's objects.
             listing.extend(
                 Info(*row[:2], *shared_fields.setdefault(tuple(row[2:4]), row[2:5]), *row[5:])
                 for row in rows
@@ -331,6 +332,9 @@ def put(
     """
     copy_counts = []
     for batch, size in _batches(files):
+        # The peer takes the content from temporary files. `staging_paths` maps each path in
+        # `grid://` to such a file. The small files all map to one pack, and `parts` says where each
+        # lies in it. Every other file gets a copy of its own.
         small_files = [
             each for each in batch if pack_with and os.stat(each[0]).st_size < PACK_BYTES
         ]

@@ -91,6 +91,7 @@ class Judge:
     def pair(self, name: str, described: Described) -> Pairing:
         """Pair a new stage with an earlier one. No earlier stage is paired twice."""
         vouched_names = self.book.kept
+        # In a job of shell commands, the names are programs, which `commands[0]` checks later.
         is_vouched = bool(vouched_names) if self.commands else book.is_named(name, vouched_names)
         with self._lock:
             unpaired = self._free.get(name, [])
@@ -133,7 +134,8 @@ class Pairing:
         self._doubt = doubt
         self._is_vouched = is_vouched
         self._reach = Reach(described.outlines)
-        # Settings name libraries that tasks never use, as in a filter for their warnings.
+        # Settings name libraries that tasks never use, as in a filter for their warnings. They
+        # therefore count only if they may hold code, or refer to one of the job's own modules.
         for outline in described.settings:
             if outline.codes or not outline.is_whole or judge.sources.follow(Reach([outline])):
                 self._reach.add_outline(outline)
@@ -191,6 +193,8 @@ class Pairing:
         judgement = self._last[1]
         if judgement.doubt:
             return judgement
+        # Identical bytes are not compared task by task. The exception is a job with `--in-place`
+        # in which files were edited, because a command that names one must run again.
         is_same = self._before.get(first) == data and not self._judge.book.edited
         equal_ranges = (
             ((first, first + count, first),)
@@ -211,7 +215,16 @@ class Pairing:
         return Segment(doubt, is_confined, reach.is_seeded or not is_confined)
 
     def _changed(self, reach: Reach, files: list[Any], is_confined: bool) -> str:
-        """Return why calls with this reach differ from the earlier stage's, or ""."""
+        """Return why calls with this reach differ from the earlier stage's, or "".
+
+        `files` are the job's own modules that the calls may import. The checks cover, in order:
+
+        1. Changes that affect every call, such as other packages (`Book.changed`).
+        2. Code. A *confined* call only computes, so nothing else can affect it. An *opaque* call
+           may use code that we can't see, so any module may affect it (see `reach.py`).
+        3. Files that the job has written, added files, and Python files that are read as data.
+        4. The other submitted files and the command line (`Book.inputs`).
+        """
         assert self._source is not None
         earlier_book = self._judge.book
         sources = self._judge.sources
@@ -275,10 +288,12 @@ class Pairing:
         """Yield a key for each task of a segment. Tasks with equal keys have equal arguments."""
         if self._judge.commands is not None:
             items = map(self._judge.commands[0], serialize.load_segment(data).items)
+            # None marks a command that must run again. A new `object()` equals no other key.
             yield from (object() if item is None else item for item in items)
             return
         kind, table, chunks = serialize.chunks_of(data)
         classes = _classes(table)
+        # A chunk holds either `count` scalars, or a single other item if `count` is 0.
         for chunk, count, buffers in chunks:
             if count:
                 yield from ((kind, pickle.dumps(each, 5)) for each in pickle.loads(chunk))

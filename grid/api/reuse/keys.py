@@ -119,6 +119,8 @@ class Describer:
         Return None if there is no time for it. Its stage then can't be reused.
         """
         description = self._outlined(data, states)
+        # Temporary files are not compared. If there are any, or there is no time to look, a random
+        # `folder` digest keeps the results of calls that can read files from being reused.
         if description is not None and self._looking.spend(
             self._has_temporary_files, otherwise=True
         ):
@@ -159,6 +161,7 @@ def _describe(data: bytes, states: States) -> Described:
             # It matters that a call belongs to a pool, but not how many pools came before.
             name: name == FRESH or state
             for name, state in states.items()
+            # The four other entries only tell workers which variables to watch for changes.
             if name not in (*_OUTLINED, DOUBTFUL, LAZY_READS, LOADED, PATHS)
         },
     )
@@ -173,6 +176,7 @@ def _set_up(data: bytes, module: str) -> tuple[Outline, Outline]:
     """Return the outlines of a set-up. It is sent with every stage, and may be large."""
     pickled_states, function = unwrap(data)
     # A set-up that runs during an import is sent as the name of its module.
+    # This is a pickle of `module.__name__` in protocol 0, so its outline names the module.
     module_pickle = f"c{module}\n__name__\n.".encode()
     return Outline(function or module_pickle), _outline(pickle.loads(pickled_states).get("modules"))
 

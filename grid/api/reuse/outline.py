@@ -8,6 +8,16 @@ The pickle is therefore loaded with mock objects. Every global that it names bec
 which only records how it is called. The record is the pickle's *outline*. It holds plain data, and
 it omits the file names and line numbers of code. No code of the job runs.
 
+For example, the pickle of `Fraction(1, 3)` names a class and calls it:
+
+1. `_Unpickler` supplies a subclass of `_Symbol` that is labelled "fractions:Fraction".
+2. Calling that class records step 1, `(the class, (1, 3))`, and returns a symbol with the number 1.
+3. `_Pickler` writes the loaded value and all steps, with each symbol replaced by its label or
+   number. These bytes are `Outline.text`.
+
+Functions and classes are pickled as calls too, of helpers in cloudpickle and `grid.api.pickling`.
+We recognize those helpers by name, and remove the positions from their arguments.
+
 A pickle that can't be outlined is hashed as it is, which errs towards "changed".
 """
 
@@ -86,13 +96,18 @@ class Outline:
     def call(self, callee: Any, arguments: Args) -> Any:
         """Record a call, and return the stand-in for its result."""
         module, name = getattr(callee, "origin", ("", ""))
+        # A bound method is pickled as `getattr(object, name)`.
         if (module, name) == ("builtins", "getattr") and len(arguments) == 2:
             self.globals["", str(arguments[1])] = None
         elif module.startswith(("cloudpickle", "grid.api.pickling.")):
+            # cloudpickle makes code with `_builtin_type("CodeType")(*fields)`. Returning a named
+            # symbol lets us recognize the second call.
             if name == "_builtin_type" and arguments == ("CodeType",):
                 return _symbol("cloudpickle", "CodeType")
             if name == "resolve":
-                # The path is left out of the steps, so that it vanishes with a code's file name.
+                # `paths.resolve` yields a path, which may be a code's file name. A step would stay
+                # in the outline for good. A plain tuple stays only where the path is used, and so
+                # disappears when that file name is blanked.
                 return (callee, *arguments)
             arguments = self._without_positions(name, arguments)
             if name in _CLASS_MAKERS:
@@ -104,16 +119,21 @@ class Outline:
     def _without_positions(self, name: str, arguments: Args) -> Args:
         """Return the arguments to record for a call of one of the picklers' own functions."""
         if name == "CodeType":
+            # Blank the file name, the first line and the line table.
             fields = (*arguments[:_FILE], "", *arguments[_FILE + 1 : _FIRST_LINE], 1, b"")
             arguments = (*fields, *arguments[_LINES + 1 :])
             self.codes.append(arguments)
         elif name == "subimport":
+            # This is how cloudpickle refers to a whole module.
             self.globals[arguments[0], ""] = None
         elif name == "_find_constant" or (name == "own_value" and arguments[2]):
+            # These import a global, which `find_class` doesn't see because it is named by strings.
             # The arguments are (module, name), and for `own_value` also `is_imported`.
             self.globals[arguments[:2]] = None
         elif name in ("settle_function", "_function_setstate"):
-            # The code shows how `__file__` is used, so its value must not look like a file to read.
+            # These fill in a function's globals. `reach.py` takes any ".py" in an outline for a
+            # file that the call may read, but judges `__file__` by the code that uses it. Hashing
+            # the value hides the ".py", while a change of the value still counts.
             # The arguments are (function, (its `__dict__`, its slots)).
             function_globals = arguments[1][1]["__globals__"]
             if "__file__" in function_globals:
@@ -123,12 +143,15 @@ class Outline:
         elif name == "_make_function" and type(arguments[1]) is dict:
             arguments[1].pop("__file__", None)
         elif name == "_globals":
-            # A function that uses `__file__` has it among its own globals, too.
+            # Like `_make_function`, this gets a base namespace that has `__file__` even if it is
+            # unused. A function that does use it gets it again with its globals (see above).
             arguments[0].pop("__file__", None)
         elif name == "settle_class":
             # The arguments are (class, (attributes, extras)).
             arguments[1][0].pop("__firstlineno__", None)
         elif name == "class_at":
+            # The argument is the key of a class in the segment's table. Record the class's outline
+            # in its place.
             return (self._classes[arguments[0]].text,)
         return arguments
 
@@ -149,6 +172,7 @@ class _Symbol:
         # The order of a set must not depend on addresses.
         return int(self.number)
 
+    # The unpickler fills an object through these three methods after it has created it.
     def __setstate__(self, state: Any) -> None:
         _loading.outline.record("state", self, state)
 
@@ -174,6 +198,7 @@ class _Pickler(pickle.Pickler):
     """Writes an outline as bytes, with each `_Symbol` reduced to its `number`."""
 
     def reducer_override(self, obj: Any) -> Any:
+        # Plain data never gets here. Only symbols do, and the class `str` that we reduce them to.
         return NotImplemented if obj is str else (str, (obj.number,))
 
 

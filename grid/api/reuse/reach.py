@@ -121,7 +121,9 @@ class Reach:
         self.imports: set[str] = set()
         """The dotted names of the modules that are imported or referred to."""
         self.globals: set[str] = set()
+        """The globals and built-ins that the code reads, such as "open"."""
         self.attributes: set[str] = set()
+        """The attributes that it reads of any object. `np.load` and `json.load` both add "load"."""
         self.is_whole = True
         """False if a pickle could not be analysed, so that names may be missing."""
         self.catches = False
@@ -135,6 +137,9 @@ class Reach:
         """Add the names in a pickle."""
         self.is_whole &= outline.is_whole
         self.add_text(outline.text)
+        # The grid's own unpickling helpers are ignored, except for three that widen the reach.
+        # `named` looks a name up in the script, `load_stored` loads another call's stored result,
+        # and a `DirEntry` stands for an item of `os.scandir`.
         for module, name in outline.globals:
             if (module, name) == ("grid.api.pickling.main_module", "named"):
                 self.globals.add("__main__")
@@ -143,7 +148,9 @@ class Reach:
             elif (module, name) == ("grid.api.pickling.reducers", "DirEntry"):
                 self.imports.add("os.scandir")
             elif not module.startswith("grid.api.pickling."):
-                # All pickles of code name parts of cloudpickle, but only a user names it whole.
+                # Every pickled function names cloudpickle's helpers, which are harmless. The module
+                # itself (the name "") or its loaders mean that the user's code may unpickle data.
+                # That can import anything, so it counts as a use of `pickle`.
                 is_pickler = module.startswith("cloudpickle") and name in ("", "loads", "load")
                 self.imports.add("pickle" if is_pickler else module)
                 self.attributes.update(name.split("."))
@@ -165,6 +172,8 @@ class Reach:
         for instruction in instructions:
             operation = instruction.opname
             name = instruction.argval
+            # As in `add_outline`, cloudpickle counts as `pickle`. The module `builtins` gives
+            # access to `eval` and the like, so it counts as `__builtins__`.
             if operation == "IMPORT_NAME":
                 self.imports.add(last_import := "pickle" if name == "cloudpickle" else name)
                 self.globals.update({"__builtins__"} if name == "builtins" else ())
@@ -202,7 +211,7 @@ class Reach:
 
     @property
     def packages(self) -> set[str]:
-        """All parts of the names in `imports`."""
+        """All parts of the names in `imports`. For "os.path", these are "os" and "path"."""
         return {part for name in self.imports for part in name.split(".")}
 
     @property
@@ -232,6 +241,7 @@ class Reach:
 
     @property
     def reads_source(self) -> bool:
+        # A program that is started with `os.system` or the like may read any source file.
         return self.names_source or self._mentions(_SOURCE) or self._uses("os posix")
 
     @property
@@ -257,6 +267,8 @@ class Reach:
 
     def is_confined(self, own: set[str]) -> bool:
         """Return True if the call is confined. `own` is as for `is_opaque`."""
+        # The pickle of any bound method adds "getattr" to the attributes, so only the global shows
+        # that the code itself reflects.
         names = self.globals | self.attributes - {"getattr"}
         if self.is_dynamic or not _OPENING.isdisjoint(names):
             return False
@@ -267,6 +279,9 @@ class Reach:
             if is_reflecting and package in ("numpy", "os", "sys", "grid", "logging"):
                 return False
             if package in _HARMLESS:
+                # We don't know on which object an attribute is read. Any attribute that this
+                # package has therefore counts as read from it, and must be listed as harmless. So
+                # must `member`, the x of `from package import x`, which is "" for a plain import.
                 module = __import__(package)
                 package_attributes = {*vars(module), *getattr(module, "__all__", ())}
                 used_attributes = package_attributes & self.attributes - {
@@ -309,7 +324,8 @@ class Sources:
     def __init__(self, root: str, workdir: str, script: str, before: Mapping[str, bytes | None]):
         """`root` holds the job's files as they were submitted. `workdir` and `script` lie in it.
 
-        `before` is `Book.sources`.
+        `before` has the earlier text of each Python file that was edited, added or removed, by its
+        path from `workdir`. An added file has None.
         """
         self._edited = {
             Path(os.path.normpath(Path(workdir, name))): before[name] for name in before
@@ -318,6 +334,7 @@ class Sources:
         self.is_edited = bool(self._edited)
         """True if any Python file differs, even if only in its comments."""
         self._changed = {path for path, text in self._edited.items() if _differs(path, text)}
+        """The edited files whose code differs, and not only their comments or layout."""
         imported = self.follow(_reach_of(Path(script)).copy())
         self.has_changed_data = not {*imported, Path(script)}.issuperset(self._edited)
         """True if an edited file is not imported by name, and so may be read as data."""
@@ -355,7 +372,11 @@ def names_of(files: Iterable[Path]) -> set[str]:
 
 @functools.lru_cache(4096)
 def _is_library(name: str) -> bool:
-    """Return True if `import name` finds a library, as it does despite a file `mine/socket.py`."""
+    """Return True if `import name` finds a library.
+
+    Files are matched by name alone. Without this check, a file `mine/socket.py` would make
+    `import socket` pass for an import of the job's own code.
+    """
     try:
         spec = importlib.util.find_spec(name) if name.isidentifier() else None
     except (ImportError, ValueError):
@@ -364,6 +385,7 @@ def _is_library(name: str) -> bool:
 
 
 def _may_import(path: Path, packages: set[str], reach: Reach) -> bool:
+    """Return True if code with this reach may import `path`. `packages` is `reach.packages`."""
     # A package's module may be reached as an attribute, or through `import *` in any package.
     is_member = path.parent.name in packages or (path.parent / "__init__.py").exists()
     if path.stem == "__init__":

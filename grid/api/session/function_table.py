@@ -117,18 +117,22 @@ class Functions:
 
         Raises TypeError if the function can't be pickled, and GridError if the peer is gone.
         """
+        # 1. Pickle the function together with the state of this process.
         uses = uses_of(function)
         is_fixed = type(function) is Fixed
         is_direct = _is_direct_call()
         standard_pool = getattr(function, "standard_pool", None) if is_fixed else None
         states = {**process_state.capture()}
         # Workers normally watch for changes that the caller would miss. A standard pool's tasks are
-        # expected to change only copies, and get the settings from the pool's creation.
+        # expected to change only copies, and get the settings from the pool's creation. (That is a
+        # pool of the standard library, whose calls `--as-is` has redirected to the grid.)
         if standard_pool is None:
             states |= lost_updates.watched(function, given, is_direct, is_fixed, uses)
         else:
             states.pop(PROCESS.name, None)
             states |= standard_pool.settings
+        # `FRESH` makes a worker load each pool's functions anew, with the script's globals. `POOL`
+        # makes the functions of a pool with an initializer share one `__main__`.
         if pool:
             states[initializers.FRESH] = pool
         if type(function) is Fixed and function.pool:
@@ -138,13 +142,17 @@ class Functions:
             standard_pool.check()
         refs: BlobNames = ()
         name = function_name(function)
-        # `own_files` becomes (loose identity, files, names of logs). See `identity.py`.
+        # 2. In a job with a log, list the files that the script has written. After a restart, a
+        # result then stays valid if only files differ that its task never used (see `identity.py`).
+        # `own_files` is (the function's hash without files, the files, the names of log files).
+        # From here on, `data` is what we send, and `pickled` is what hashes are computed from.
         own_files = None
         key_tail = b""
         if self.identities is not None:
             own_files, key_tail = self.identities.describe(name, pickled, states, uses)
         if own_files is not None:
             data = wrap(bytes(unwrap(pickled)[1]), {**states, file_use.STATE: own_files})
+        # 3. Send the function, or a blob's name if it is large, unless the peer has it already.
         size = len(data)
         for feature in process_state.features(states):
             self._requests.need(feature)
@@ -162,11 +170,13 @@ class Functions:
             if lease is None:
                 lease = Lease(self._free.pop() if self._free else next(self._count), self._free)
                 identity = process_state.identify(pickled, states)
+                # The peer expects functions with the same code to take about equally long.
                 code_hash = hash((name, *uses.codes))
                 self._send(wire.Define(lease.number, name, identity, code_hash), data)
             self._sent[data] = lease
             if len(self._sent) > FUNCTIONS_MAX:
                 del self._sent[next(iter(self._sent))]
+        # 4. Compute the key by which a later job with `--reuse` recognizes the stage.
         blobs = ((bytes.fromhex(refs[0]), size),) if refs else ()
         described = self.describe(pickled, states) if self.describe else None
         key = b"".join((*described.key, key_tail)) if described else b""

@@ -120,11 +120,14 @@ def _own_files(
     ):
         return (("", written(layers) & _VERSION_MASK, True),)
     files = [(name, version & _VERSION_MASK, False) for name, version in versions.items()]
-    # The pickle lacks the code of the script's own modules.
+    # Flag the files whose names occur in the function. Its pickle lacks the code of the script's
+    # own modules, so their strings are searched too.
     text = b"\0".join((unwrap(data)[1], *map(os.fsencode, map(_encodable, texts_in(uses)))))
     named_files = file_use.named_in(files, text)
+    # Also flag the files that were submitted with the job, and that the script has since changed.
     inputs = folder.current.copy.first
     files = [(name, version, name in named_files or name in inputs) for name, version, _ in files]
+    # Further entries stand for the mere existence of each file, which a task may test for.
     return *files, *existence.entries(folder.current.copy.root, versions.keys() - logs, uses)
 
 

@@ -113,14 +113,20 @@ class Setups:
 
         Raises TypeError before the call if the function can't be pickled.
         """
+        # Pickle first, so that workers get the function's globals as they were before the call. A
+        # global that belongs to another module, such as a library's registry, is pickled as an
+        # import. The set-up then changes the worker's real object, and not a copy.
         with own_variables.importing() as imported_variables:
             pickled = dump_function(function)
         digest = hashlib.blake2b(pickled, digest_size=16).hexdigest()
         earlier_keys = [step.key for step in self._own() if _digest(step) == digest]
         key = f"{digest}/{int(earlier_keys[-1].partition('/')[2]) + 1 if earlier_keys else 0}"
         step, snapshot = self._begin(key, name, "", pickled)
-        # A task may register what an earlier task or the script has already run in this worker.
+        # The script always calls the function. A worker skips the call if it has already run this
+        # set-up, for the script or for an earlier task.
         if self.running_task is None or key not in self._called:
+            # Find the globals that the call assigns or changes. Later pickles hold only their
+            # names, so that each worker keeps its own values.
             old_globals = _Globals(function)
             self._call(key, function)
             step = step._replace(
@@ -137,11 +143,13 @@ class Setups:
         count = count + 1 if code is top.f_code else 1
         self._imports[module] = top.f_code, count
         key = f"{module}/{count}"
+        # A worker calls the function without registering it.
         if self.running_task is not None:
             self._call(key, function)
             return
         step, snapshot = self._begin(key, name, module, b"")
         self._call(key, function)
+        # After a reload, the key may be registered already.
         if key not in self._snapshots:
             self._register(step, snapshot, None)
 
@@ -166,8 +174,9 @@ class Setups:
                 for earlier_step in self._own()
             ]
             self._codes[step.key] = code
-            # A cell that is run again and again adds only one call for a new worker. Any other
-            # repeated call counts, because it may have found another state.
+            # If a notebook's cell is run again unchanged, its set-up replaces the identical one
+            # just before it, so that a new worker calls it only once. Any other repeat is kept,
+            # because it may have found another state.
             if steps and steps[-1].may_fail and _digest(steps[-1]) == _digest(step):
                 replaced_step = steps.pop()
                 step = step._replace(
@@ -221,6 +230,7 @@ class Setups:
 
     def changed(self, state: State | None) -> bool:
         """Return True if a set-up was added since `capture` returned `state`."""
+        # A new set-up always comes last, so comparing the last keys (field 0) is enough.
         steps = self._own() or self._received
         return (steps[-1].key if steps else None) != (state[-1][0] if state else None)
 
@@ -243,6 +253,8 @@ class Setups:
                         note = f"{FAILED} {step.name}, which a worker calls before its first task"
                         vars(error).setdefault("__notes__", []).append(note)
                         raise
+                    # Pickles may name the variables that this set-up should have assigned. They
+                    # would fail to load if a variable had no value at all.
                     for variable in step.variables:
                         own_variables.values.setdefault(variable, None)
                 self._called.add(step.key)
@@ -258,12 +270,16 @@ class Setups:
             importlib.import_module(step.module)
             PROCESS.adopt()
             return
+        # Loading the function imports modules, which may change settings. `adopt` keeps those
+        # changes, except to settings that the script has chosen, and `restore` puts these back.
         function = load_function(step.data)
         main_module.import_submodules()
         PROCESS.adopt()
         PROCESS.restore()
         self._call(step.key, function)
         _record_variables(step)
+        # The set-up may have registered the script's classes with a library, so later functions
+        # must use the same copies of them.
         main_module.share_classes()
 
 
@@ -278,6 +294,7 @@ def _redefines(code: types.CodeType | None, earlier: types.CodeType | None) -> b
     """Return True if two functions of one name come from different runs of a notebook's cell."""
     if code is None or earlier is None or code is earlier or code.co_name == "<lambda>":
         return False
+    # A cell's code has a file name under which no file exists.
     return not os.path.isfile(earlier.co_filename)
 
 
@@ -321,6 +338,7 @@ class _Globals:
             variable
             for variable, value in _variables(self._modules)
             if variable in self._assigned
+            # `self` serves as a default that no variable holds, so a new variable counts.
             or self._values.get(variable, self) is not value
             or (
                 variable in self._checksums

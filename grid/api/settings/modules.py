@@ -13,6 +13,12 @@ them. See `grid.api.session.process_state`. The rules are:
 - If a task imports a module later, the changes are applied at that import.
 - A worker undoes one caller's changes before it runs the tasks of another caller.
 
+For example, `config.py` says `rate = 1`, and the script assigns `config.rate = 3`:
+
+1. In each process, the import hook of `watch` calls `Modules.note`, which snapshots `config`.
+2. In the script, `Modules.capture` compares, and pickles `{("config", "rate"): 3}`.
+3. In a worker, `Modules.enter` assigns the 3. To undo that, it takes the 1 from its own snapshot.
+
 `import grid` loads this file in order to observe imports, so every script loads whatever this file
 imports. Its top-level imports must therefore be fast and must have no side effects on the script.
 """
@@ -36,6 +42,8 @@ from grid.api.settings.prototypes import PROTOTYPES
 from grid.api.settings.sources import SOURCES, is_outdated, on_cell_end
 
 # Every `import grid` loads this module, so it does without what older Pythons don't need.
+# A `LazyImport` is the placeholder that `lazy import` binds. `peek` returns the object behind it,
+# if that is already loaded.
 if sys.version_info >= (3, 15):
     from grid.api.pickling.lazy_imports import LazyImport, peek
 else:
@@ -91,12 +99,14 @@ class _Imported:
 
     def __init__(self, holder: Any) -> None:
         self.holder = holder
+        """The live module or class."""
         if isinstance(holder, type):
             # Pickling an instance caches `__slotnames__` on its class. Trigger that before the
             # snapshot, so that it doesn't look like a change.
             copyreg._slotnames(holder)  # type: ignore[attr-defined]
         self.values = dict(vars(holder))
         self.bases = {"__bases__": holder.__bases__} if isinstance(holder, type) else {}
+        """A class's bases, which `vars` omits. A caller may replace them (see `_left_behind`)."""
         self.data: list[Any] = []
         """The small mutable values, which are pickled together in `pickled`."""
         self.large: list[tuple[Any, bytes]] = []
@@ -229,7 +239,8 @@ class Modules:
             if isinstance(value, type) and value.__module__ == name:
                 self._imported[f"{name}:{key}"] = _Imported(value)
         if old_snapshot is not None and is_reloaded and source is None:
-            # A worker still has the names that the reload has dropped, so they count as deleted.
+            # A worker still has the names that the reload has dropped. Keeping them in the
+            # snapshot, with the dummy value None, makes `differences` report them as deleted.
             snapshot.values = (
                 dict.fromkeys([*old_snapshot.values, *earlier_names]) | snapshot.values
             )
@@ -270,6 +281,8 @@ class Modules:
     def capture(self) -> bytes | None:
         """Return a pickle of all changes to the job's modules, or None if there are no changes."""
         changes = self._assigned_early() | _left_behind(self._imported)
+        # `_imported` must remain the baseline. These further snapshots describe the present, so
+        # that `changed` can quickly tell whether this capture is still valid.
         current_snapshots = []
         for name, snapshot in list(self._imported.items()):
             if snapshot.is_unchanged():
@@ -294,7 +307,11 @@ class Modules:
         return state
 
     def _assigned_early(self) -> Changes:
-        """Return the constants that the script may have assigned before it imported `grid`."""
+        """Return the constants that the script may have assigned before it imported `grid`.
+
+        Such an assignment is already part of the snapshot, so no comparison reveals it. We look
+        for assignments in the script's source code instead, and send their targets' values.
+        """
         if not self._early:
             return {}
         from grid.api.settings.attributes import assigned
@@ -314,6 +331,8 @@ class Modules:
         from grid.api.pickling.own_variables import to_send
         from grid.api.pickling.pickler import can_send, cloud_dumps
 
+        # `to_send` replaces a value that `grid.setup` has made with a reference to its variable, so
+        # that each worker keeps its own.
         changes = {target: to_send(*target, value) for target, value in changes.items()}
         try:
             return cloud_dumps((changes, sources))
@@ -335,6 +354,8 @@ class Modules:
         A mutation of a large value may go unnoticed here.
         """
         last_state, snapshots = self._last
+        # If `state` is the latest capture and no module was added since, its snapshots can prove
+        # that nothing has changed. Otherwise we must capture again.
         if last_state == state and len(snapshots) == len(self._imported):
             for snapshot in snapshots:
                 if not snapshot.looks_unchanged():
@@ -352,7 +373,9 @@ class Modules:
                 original = snapshot.bases.get(key) or snapshot.values.get(key, _Missing)
                 self._apply({(name, key): original})
         self._entered = {}
-        # The changes may refer to classes that only the new version of a module defines.
+        # Update the modules' code before unpickling, because the changes may refer to classes that
+        # only the new code defines. If the caller has sent no sources separately, they are inside
+        # `state`, and only the second `run` can apply them. Otherwise that call does nothing.
         if SOURCES.sent:
             SOURCES.run(SOURCES.sent)
         changes, reloaded = pickle.loads(state) if state is not None else ({}, {})
@@ -383,8 +406,12 @@ class Modules:
 def _left_behind(imported: dict[str, _Imported]) -> Changes:
     """Return the imported names and the base classes that date from before a module's reload.
 
-    A worker imports the new value. That is right only if it is equal to the old one, or if
-    `%autoreload` has given the old function or class the new code.
+    Suppose that module `b` has run `from a import f`, and the caller then reloads `a`. The caller's
+    `b.f` is still the old function, but a worker that imports `b` gets the new one. The old value
+    is therefore sent as a change to `b`. The same goes for a class whose base is defined in `a`.
+
+    Nothing is sent if the two values are equal, or if `%autoreload` has given the old function or
+    class the new code.
     """
     old_values: Changes = {}
     for (name, key), (module, original) in list(SOURCES.borrowed.items()):
@@ -440,6 +467,7 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
         else:
             SOURCES.execute(module, source)
         if is_grid_module:
+            # Rebind a global such as `time` in the grid's module to the private copy.
             vars(module).update(
                 {name: copy for name, copy in copies.items() if name in vars(module)}
             )
@@ -466,7 +494,8 @@ def _after_import(module: types.ModuleType, ended: Callable[[types.ModuleType], 
     """Call `ended` at the end of an import that began too early for `watch` to see it.
 
     This is the import of a module that itself imports `grid`. The import system marks its end only
-    by clearing a flag of the module's spec.
+    by clearing `_initializing` on the module's spec. To intercept that assignment, the spec
+    temporarily becomes an instance of a subclass with its own `__setattr__`.
     """
     kind: Any = type(module.__spec__)
 

@@ -18,6 +18,15 @@ Settings are therefore watched in several ways:
 In every case the values themselves are compared, so a change that was reverted is not sent. A
 setting that can't be pickled is left out, with one warning.
 
+For example, a script calls `os.chdir("data")`:
+
+1. The patched setter increments the version of the setting "folder" (`Process._changed`).
+2. At the next submit, the thread's cached `_Reading` has an older version, so `_refresh` reads that
+   setting again. The value differs, which invalidates the cached pickle.
+3. `capture` pickles all values that differ from the baseline, `_base`.
+4. In a worker, `enter` lays these values over its own baseline, and applies the result, `_target`.
+   If a task then changes a setting, `restore` applies `_target` again.
+
 A set-up is a function passed to `grid.setup`. Each worker calls it too, so its changes to the
 settings (its effect, see `effects.py`) are not sent.
 """
@@ -75,12 +84,13 @@ class _Reading(threading.local):
 
     def __init__(self) -> None:
         self.version = -1
-        """The value of `Process._version` at the last reading. `versions` mirrors `_versions`."""
+        """The value of `Process._version` at the last reading."""
         self.polled_values: tuple[Any, ...] = ()
         """A copy of the result of `polled_values`."""
         self.context: contextvars.Context | None = None
         self.values: Values = {}
         self.versions: dict[str, int] = {}
+        """For each setting, its counter in `Process._versions` when it was last read."""
         self.effects = 0
         """The value of `Effects.version` when the settings were read."""
         self.changes = 0
@@ -170,6 +180,8 @@ class Process:
         self._watch()
         reading = self._refresh()
         self._base, self._target = dict(reading.values), dict(reading.values)
+        # Nothing differs from the new baseline, unless set-ups have already run. Their effects must
+        # then be taken out, so the state has to be computed.
         reading.state = _UNKNOWN if self._effects.version else None
 
     def begin_elsewhere(self) -> None:
@@ -204,6 +216,7 @@ class Process:
 
     def capture(self) -> bytes | None:
         """Return a pickle of the settings that differ from the baseline, or None if none does."""
+        # Our patches of these libraries' private setters may miss a change, so read them anyway.
         for module, name in PRIVATE_SETTERS.items():
             if module in sys.modules:
                 self._changed(name)
@@ -223,6 +236,7 @@ class Process:
         # There is no baseline, because `begin` has not been called.
         if not self._base:
             return None
+        # No setter reports changes of "attributes" or "switches", so force them to be read.
         if self._may_assign():
             self._changed("attributes")
         self._switches = any_loaded()
@@ -242,6 +256,7 @@ class Process:
             for name, value in differences.items()
         }
         packed[_OVERRIDDEN] = overridden
+        # A setting's `pack` returns {} to say that there is nothing to send.
         packed = {name: value for name, value in packed.items() if value != {}}
         return self._dump(packed) if packed else None
 
@@ -258,6 +273,7 @@ class Process:
         """Record what the block changes as the effect of the set-up `key` (see `effects.py`)."""
         before = self.read_all()
         yield
+        # A set-up must not change the variables that assign this worker its GPUs.
         if PINNED:
             os.environb.update(PINNED)
         after = self.read_all()
@@ -309,6 +325,7 @@ class Process:
         if setting.sampled:
             self._sampled.append(name)
         self._setters.update(dict.fromkeys(setting.setters, name))
+        # Make `_watch` look for the new setters, although no module has been imported.
         self._modules = 0
         self._watch()
 
@@ -349,7 +366,8 @@ class Process:
         A setting is skipped if the task's caller has sent a value for it. It is also skipped if the
         script had changed it before this process started.
         """
-        # Many modules choose a GPU for their author's machine when they are imported.
+        # Many modules choose a GPU for their author's machine when they are imported. That change
+        # must not be kept, so put back the variables that assign this worker its GPUs.
         os.environb.update(PINNED)
         for name, value in self._refresh().values.items():
             if value != self._target[name] and name not in self._sent | self._inherited:
@@ -372,6 +390,8 @@ class Process:
     def _read(self, seen: _Reading) -> None:
         """Update `seen` with each setting that may have changed. Drop its pickle if any has."""
         self._watch()
+        # Take the version before the values. If another thread calls a setter while we read, this
+        # reading is then out of date, and is repeated.
         version = self._version
         context = contextvars.copy_context()
         has_changed = seen.effects != self._effects.version
@@ -385,6 +405,7 @@ class Process:
             is_touched = seen.versions.get(name) != self._versions[name] or (
                 setting.contextual and not same_context
             )
+            # The decimal context is not among the polled values, so it is always read.
             # A call of `logging.captureWarnings` shows up as a change in the polled values, so the
             # logging settings are read again whenever those values change.
             is_poll_due = name == "decimal" or (
@@ -443,6 +464,8 @@ class Process:
         `sys.path`, and they read variables such as KERAS_BACKEND only once.
         """
         values: Values = {}
+        # There are two parts. `apply` does nothing in the first round, and applies the system's
+        # settings in the second. `_OVERRIDDEN` is always in the second part.
         for part in pickle.loads(data):
             self.apply(values)
             packed = pickle.loads(part)

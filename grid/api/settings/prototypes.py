@@ -51,7 +51,10 @@ _Held: TypeAlias = dict[Place, Any]
 
 
 def _loaded() -> list[type]:
-    """Return a value that changes whenever a library is loaded, as each has its own subclass."""
+    """Return a value that changes whenever a library is loaded.
+
+    ctypes makes a subclass of `CFuncPtr` for each library, so the list of subclasses serves.
+    """
     base = getattr(sys.modules.get("_ctypes"), "CFuncPtr", None)
     return base.__subclasses__() if base else []
 
@@ -74,6 +77,8 @@ def _members(value: Any, module: str) -> Iterator[tuple[Step, Any]]:
         if code and not code.co_argcount and value.cache_info().currsize:
             import gc
 
+            # The cache has no API for its contents, so ask the garbage collector for the dictionary
+            # inside it. A worker gets the library by calling the function.
             referents = gc.get_referents(value)
             referents += [
                 part
@@ -105,6 +110,7 @@ def _search(module: types.ModuleType) -> _Held:
         if name[:2] != "__" and type(value) not in _LEAVES
     ]
     visited_ids = set()
+    # This is a breadth-first search, and the queue grows during the loop.
     for steps, value in queue:
         if id(value) in visited_ids:
             continue
@@ -231,10 +237,13 @@ class Prototypes:
         reading = self._read()
         changes: Changes = {}
         for place, restype, prototype in reading:
+            # A function that we didn't see at the import is compared with the defaults of ctypes.
             baseline = self._baseline.get(place, (restype, None, None))
             for name, part, baseline_part in zip(PARTS, prototype, baseline, strict=True):
-                # Without a baseline, the part may be the module's own, which a worker sets too. A
-                # copy of the module's class would make ctypes reject instances of the original.
+                # Without a baseline, we can't tell whether the script or the module has set the
+                # part. If it needs a class that the module has generated, leave it to the worker's
+                # module. We could send only a copy of that class, and ctypes would then reject
+                # instances of the worker's original.
                 if part is baseline_part or (
                     place not in self._baseline
                     and _needs_generated_class(part, self._modules[place[0]])

@@ -13,6 +13,16 @@ that code in place of the file.
 - A worker runs a module again only if its source differs, or if it depends on such a module. It
   then has the same code as a worker that starts later.
 
+Source code reaches a worker by one of two routes:
+
+1. `Modules.capture` (in `modules.py`) includes `Sources.reloaded`. This suffices for a script that
+   has only reloaded modules. Like `importlib.reload`, the worker leaves their dependents alone.
+2. In all other cases, `Sources.capture` returns the code, and the worker keeps it in
+   `Sources.sent`. This route takes precedence, and dependent modules are run again too.
+
+Either way, `Modules.enter` passes the code to `Sources.run`, which updates the loaded modules. For
+a module that is imported later, the import hook asks `Sources.source_for`.
+
 `import grid` loads this file, so its top-level imports must be fast.
 """
 
@@ -63,6 +73,9 @@ def _functions(values: Iterable[Any], module: str) -> list[types.FunctionType]:
     """Return the functions among `values`, in classes of `module`, and inside decorators."""
     import gc
 
+    # Search breadth first: the loop appends to the list that it iterates over. A decorator keeps
+    # the original function in a closure or in a wrapper object. `gc.get_referents` looks inside
+    # both without running the user's code.
     by_id = {id(value): value for value in values if callable(value)}
     for value in (queue := list(by_id.values())):
         if not issubclass(type(value), type):
@@ -141,11 +154,16 @@ class Sources:
         """The callback that a worker calls with each module that it has run again."""
 
     def source_for(self, module: types.ModuleType) -> bytes | None:
-        """Return the code to run in place of the file of a module that is about to be imported."""
+        """Return the code to run in place of the file of a module that is about to be imported.
+
+        None means that the file is to be run, as it is for every reload.
+        """
         version = self.versions.get(module.__name__)
         if version is None or version.module is not module:
             return (self.sent or self.given).get(module.__name__)
-        # If this reload fails, `refresh` must not take the file for the module's code.
+        # We know this module object, so it is being reloaded. If that succeeds, `note` records the
+        # new code. If it fails, workers need the old code, and the new stamp keeps `refresh` from
+        # taking the edited file for the module's code.
         version.stamp = _stamp(version.path)
         self.reloaded[module.__name__] = version.source
         return None
@@ -164,6 +182,8 @@ class Sources:
             # environment has changed. The comment makes workers run that text again too.
             comment = b"\n# Reload %d\n" % next(self._reloads) if is_interactive() else b""
             self.reloaded[name] = self.versions[name].source = text + comment
+            # Find the globals of other modules that hold one of the old version's objects. The
+            # reload has not updated them (see `modules._left_behind`).
             old_names = {
                 id(value): key for key, value in old_version.values.items() if key[:2] != "__"
             }
@@ -209,8 +229,9 @@ class Sources:
             for name, version in list(self.versions.items())
             if is_interactive() or name in self.reloaded or _stamp(version.path) != version.stamp
         }
-        # `modules.py` sends the source of reloaded modules too, which is all that a script needs.
+        # A task that makes calls of its own passes on the code that its caller has sent.
         sources = self.given | sources
+        # If a script has only reloaded modules to send, `modules.py` sends them (route 1).
         return sources if sources and (is_interactive() or sources != self.reloaded) else None
 
     def changed(self, state: _Texts | None) -> bool:
@@ -239,16 +260,20 @@ class Sources:
             if (module := sys.modules.get(name)) is None:
                 continue
             running_source = self.versions[name].source if name in self.versions else None
+            # Use this caller's code if there is any. Otherwise go back to the file if the previous
+            # caller had replaced it, or else keep what is running.
             wanted_source = sources.get(
                 name, _read(str(module.__file__)) if name in previous else running_source
             )
+            # On route 1, a changed entry stands for a reload, which is repeated here even if the
+            # module already runs that text.
             is_reloaded = not self.sent and sources.get(name) != previous.get(name)
             if wanted_source is not None and (
                 wanted_source != running_source
                 or is_reloaded
                 or (rerun_modules and rerun_modules & _homes(module))
             ):
-                # A script's `importlib.reload` leaves the dependent modules as they are.
+                # On route 1 this set stays empty, so that no dependent module is run again.
                 rerun_modules.update([name] if self.sent else [])
                 self.execute(module, wanted_source)
                 self.on_run(module, source=wanted_source)

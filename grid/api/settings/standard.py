@@ -171,6 +171,9 @@ def _pack_environment(value: Environment, base: Environment) -> Any:
     the pieces with its own baseline. Each piece is split again at `os.pathsep`, into a list of
     parts. A part may be a path in the script's folder or the working folder. Such a path is made
     portable, so that it refers to the worker's copy of that folder.
+
+    For example, a script changes PATH from "/bin" to "/opt/x:/bin". This is packed as
+    `[["/opt/x:"], [""]]`, and a worker whose own PATH is "/usr/bin" gets "/opt/x:/usr/bin".
     """
     packed: dict[str, Any] = {}
     for key in sorted({**base, **value}):
@@ -298,6 +301,7 @@ def _pack_filters(value: list[Any], _base: Any) -> list[Any]:
 
     A worker can then skip a filter that it can't load, and still apply the others.
     """
+    # A filter is the tuple (action, message, category, module, line).
     return [
         entry if entry[2].__module__ == "builtins" else _PickledSeparately(entry) for entry in value
     ]
@@ -467,6 +471,7 @@ SYSTEM_SETTINGS: dict[str, Setting] = {
         pack=_pack_environment,
         unpack=_unpack_environment,
     ),
+    # `tzset` needs no value. It reads the variable TZ, which comes with the environment.
     "time zone": Setting(
         lambda: (_TIME["tzname"], _TIME["timezone"]), lambda _: time.tzset(), polled=True
     ),
@@ -561,6 +566,7 @@ PYTHON_SETTINGS: dict[str, Setting] = {
         read_logging,
         apply_logging,
         (
+            # `Logger.setLevel` and `logging.disable` both call this private method.
             "logging.Manager._clear_cache",
             "logging.Logger.addHandler",
             "logging.Logger.removeHandler",

@@ -191,10 +191,14 @@ class Dependents:
         dependencies = call.dependencies
         while future.settled < 0 and call.done < len(dependencies):
             dependency = dependencies[call.done]
+            # If the dependency is not done, it passes the call to `advance` again once it is.
             if dependency.notify_later(call):
                 return False
             outcome = dependency.kept
             if outcome is CANCELLED or outcome.failed:
+                # `follow` has the dependencies' printed text shown before this call's own. The
+                # failure was certain once the last of the checked futures had completed, so the
+                # call ranks directly after that one in the order of completion.
                 checked_futures = dependencies[: call.done + 1]
                 future.follow(checked_futures)
                 future.settled_with = max(each.rank()[0] for each in checked_futures)
@@ -251,10 +255,14 @@ def _fill(call: _Call) -> Pickled:
     GridError.
     """
     future = call.future
+    # Each value becomes a small segment, which replaces its future's placeholder in the arguments.
+    # For a large value, the segment only names a blob, and `passed_on` adds that blob to `refs`.
     refs: Refs = []
     segments = [
         dependency.kept.passed_on(dependency.index, refs) for dependency in call.dependencies
     ]
+    # A layer is a blob with the file changes of one earlier task. The layers travel as a wrapper
+    # around the first value.
     if layers := inherited_files.inherit(call.unread, future.stage.seen_until):
         future.layers = layers
         segments[0] = placeholders.segment_of(inherited_files.WithLayers(layers, segments[0]))
@@ -264,5 +272,6 @@ def _fill(call: _Call) -> Pickled:
     # Pickling the Refs yields their names together with the hints for placing the call.
     pickled_refs = pickle_value(refs[:HINTS_MAX], ClassTable())
     assert isinstance(pickled_refs, Pickled)
+    # Holding the Refs keeps their blobs from being discarded before the call has ended.
     future.inputs = refs
     return placeholders.filled(call.item, segments, pickled_refs.refs)

@@ -122,6 +122,15 @@ def _feed_sequences(
 
     With a `deadline`, this returns when the time is up or feeding must pause. Without one, it waits
     during pauses.
+
+    The input is taken in chunks, each of which is added in one of three ways:
+
+    - A slice of a range, or of an array with small rows, is pickled whole as one segment
+      (`as_slices`). The length that fits is known in advance.
+    - A chunk that holds only numbers is pickled whole too. The first length is a guess, and each
+      chunk's size corrects it so that the next takes about `SEGMENT_BYTES`.
+    - Anything else, including the tuples of several inputs, is added item by item. The stage then
+      decides where segments end.
     """
     only_input = sequences[0] if len(sequences) == 1 else None
     as_slices = (

@@ -13,6 +13,21 @@ segment. It must therefore end its segments where the earlier run did. `stage.py
 - If the caller drops the iterator without reading from it, all calls still run.
 - If the caller has begun to read and then closes the iterator, the remaining calls are cancelled.
   The same happens when the garbage collector closes it.
+
+Results wait in `_ready`. The peer sends only a limited number of bytes ahead, until the stage
+acknowledges them (`_give_credit`). A result may come with files that its task has written. There
+are three ways to consume results:
+
+- Normally `_batches` acknowledges them and writes their files as the caller reads.
+- `absorb` lets a pool or an executor wait for all tasks before the results are read. It
+  acknowledges results on arrival, and keeps them.
+- `finish` deals with a map that is unread when the script or task ends. It acknowledges results on
+  arrival, writes their files, and drops them.
+
+The base class defines the state of sending. `sent` counts the added tasks, and `flushed` those that
+have really left. `total` is None until the input ends, `held` means that the peer has asked for a
+pause, and `over` that the stage has ended. In a replay, `_cuts` has the numbers of tasks in the
+earlier run's remaining segments.
 """
 
 from __future__ import annotations
@@ -104,6 +119,7 @@ class MapStage(Stage):
         return_exceptions: bool,
     ) -> None:
         self._call = next(siblings.calls)
+        """This map's position among the process's calls. Tasks' files are merged in that order."""
         self._ready: deque[Arrived] = deque()
         self.input_error: BaseException | None = None
         """The error to raise after the last result. It comes from the iterable, from pickling an
@@ -140,7 +156,8 @@ class MapStage(Stage):
         super().__init__(session, function, iterables, name, ordered, options, kind)
         session.stages.maps.add(self)
         self._cuts = session.stages.recorded_cuts.take(name, ordered)
-        # See `previews.py`. A session has a `judge` only under `--reuse`.
+        # A replay can prefetch the results of a map that had a single segment (see `_send_page`),
+        # except under `--reuse`, which is when a session has a `judge`.
         self._is_previewable = ordered and len(self._cuts) == 1 and not session.judge
         if self._cuts:
             # A replay ends a segment before it knows whether the input ends there too. Without
@@ -177,7 +194,7 @@ class MapStage(Stage):
             if not cuts:
                 is_full = writer.size >= SEGMENT_BYTES or writer.count >= SEGMENT_TASKS_MAX
             # In a replay, end the segment where the earlier run did, or sooner if it grows too
-            # large.
+            # large: to twice the usual size, or by the usual size through this item alone.
             else:
                 is_full = writer.count >= cuts[0] or writer.size >= min(
                     2 * SEGMENT_BYTES, old_size + SEGMENT_BYTES
@@ -213,7 +230,11 @@ class MapStage(Stage):
         return size
 
     def take_run(self) -> None:
-        """Move the numbers in `run` into segments."""
+        """Move the numbers in `run` into segments.
+
+        The feeder appends to `run` without the lock, perhaps while another thread is in here. We
+        therefore take only the numbers that are there at the start, and remove them in place.
+        """
         with self._lock:
             remaining = len(self.run)
             while remaining and not self.over:
@@ -222,6 +243,9 @@ class MapStage(Stage):
                 values = self.run[: min(remaining, until_cut or remaining)]
                 count = len(values)
                 remaining -= count
+                # Numbers that fill a segment by themselves are pickled at once. Others wait in the
+                # writer for more. Outside a replay, a segment of such numbers is full at half of
+                # `SEGMENT_TASKS_MAX`, which is the feeder's largest batch.
                 if not writer.count and count == (until_cut or SEGMENT_TASKS_MAX // 2):
                     writer.add_batch(values)
                 else:
@@ -254,7 +278,12 @@ class MapStage(Stage):
                 self._send_page(cut=False)
 
     def _send_page(self, final: bool = False, cut: bool = True) -> None:
-        """Send a page, unless it is a whole map whose recorded results were prefetched."""
+        """Send a page, unless it is a whole map whose recorded results were prefetched.
+
+        A replayed script fetches the recorded arguments and results of its next small maps in
+        advance, to save a round trip for each (see `previews.py`). If this map's first page is also
+        its last, and has exactly the recorded arguments, we deliver those results ourselves.
+        """
         session = self.session
         previews = self.session.stages.previews
         if self.flushed or session.worker or not session.setup.replay:
@@ -266,6 +295,8 @@ class MapStage(Stage):
             self._cut()
             if len(self._segments) == 1 and self._segment_bytes <= SEGMENT_BYTES:
                 arguments = b"".join(self._segments[0][0])
+        # `take` is called even without `arguments`, because it must drop its prefetched maps before
+        # the peer handles one itself.
         with preview.lock:
             if (recorded_map := preview.take(session, self.number, self._lease, arguments)) is None:
                 super()._send_page(final, cut)
@@ -339,6 +370,7 @@ class MapStage(Stage):
         error = concurrent.futures.CancelledError(f"{self.name} was cancelled")
         with self.changed:
             # The map goes on only if a single task is cancelled, and is known not to be the last.
+            # A negative `hi` means all remaining tasks.
             if hi < 0 or self.total is None or hi >= self.total or hi - lo > 1:
                 self.fail(error)
             else:
@@ -472,7 +504,11 @@ class MapStage(Stage):
     def _with_files(
         self, values: Sequence[Any], files: dict[int, effects.TaskEffects], skip: int, lo: int
     ) -> Iterable[Any]:
-        """Yield each result after writing the files and the printed text of its task."""
+        """Yield each result after writing the files and the printed text of its task.
+
+        `files` is keyed by position in the segment. `values[0]` has the position `skip`, and
+        belongs to the task `lo`.
+        """
         for offset, value in enumerate(values):
             if offset + skip in files:
                 task_output.arrive(files[offset + skip], (self._call, lo + offset))
@@ -564,6 +600,7 @@ class MapStage(Stage):
         self.session.wait(self.changed, lambda: self.over)
         if self._lost is not None:
             raise self._lost
+        # A failure of the whole session is left to `Session.finish`.
         if self._failed or self.input_error not in (None, self.session.error):
             first_error = (
                 self.input_error if self._first_failure is None else self._first_failure.load(0)[1]

@@ -213,6 +213,8 @@ def _refs_in(segment: bytes) -> Refs:
     """
     refs: Refs = []
     if Ref.__module__.encode() in segment:
+        # The pickle follows the header, the row of the only chunk, and the pickled classes, whose
+        # length is the header's last field.
         start = HEAD.size + CHUNK.size + HEAD.unpack_from(segment)[-1]
         with contextlib.suppress(pickle.UnpicklingError):
             _RefFinder(segment[start:], refs).load()

@@ -59,7 +59,18 @@ by the segment's hash. It needs no copy of the arguments, for which a job has on
 
 
 class SubmitStage(Stage):
-    """The calls of one function that were submitted one by one."""
+    """The calls of one function that were submitted one by one.
+
+    The base class defines the state of sending. `sent` is the next call's number, and `flushed` the
+    number at which the next page starts. `total` is None until the stage is closed. `_writer` holds
+    the current segment, a batch of pickled arguments, which `_cut` queues for the next page.
+
+    Suppose that call 1 of three has a future as an argument:
+
+    1. `_reserve` sends call 0, and moves `flushed` past 1. Call 2 is then sent as usual.
+    2. `_announce` sends an empty page, so that the peer learns of the gap even if no call follows.
+    3. When the future is done, `release` gets the arguments, and `_send_released` fills the gap.
+    """
 
     def __init__(
         self,
@@ -72,7 +83,7 @@ class SubmitStage(Stage):
         """Open a stage for `function`. `args` holds all argument values of the first call."""
         self._futures: dict[int, GridFuture] = {}
         self._released: list[tuple[int, Pickled]] = []
-        """The reserved calls whose arguments are complete and have yet to be sent."""
+        """A heap of the reserved calls that are ready to be sent, as (number, arguments)."""
         self._announced = 0
         """The peer has been told of the reserved calls below this number."""
         self._reserved_until = 0
@@ -105,6 +116,7 @@ class SubmitStage(Stage):
         """
         if self.session.callers is not None:
             self.session.callers.note(self.number)
+        # 1. Pickle the arguments. A `Pickled` may share memory with them until `freeze` copies it.
         item = pickle_call(args, kwargs, self.classes)
         is_large = False
         if type(item) is not bytes:
@@ -118,7 +130,8 @@ class SubmitStage(Stage):
         gets_own_segment = is_large or (
             size >= ALONE_BYTES and self.session.functions.identities is not None
         )
-        # This may wait for the peer, so it runs without the lock, before the task has its number.
+        # Find the input files that the arguments name, as hints for placing the task. This may wait
+        # for the peer, so it runs without the lock. The 0 is replaced by the task's number below.
         reads = self._inputs.of(0, (args, kwargs)) if self._inputs is not None else ()
         if self.held and self._segment_bytes > PENDING_BYTES_MAX:
             self._wait_while_held()
@@ -127,6 +140,7 @@ class SubmitStage(Stage):
                 raise self.session.error
             if self.over or self.total is not None:
                 return False
+            # 2. Number the call and add it. If it needs its own segment, end the current one first.
             if gets_own_segment and self.held:
                 self._cut()
             elif gets_own_segment:
@@ -143,6 +157,9 @@ class SubmitStage(Stage):
             if is_large and self.held:
                 assert isinstance(item, Pickled)
                 item.freeze()
+            # 3. Decide when to send. A segment's first call goes at once if no other call is
+            # unfinished, or nothing was sent lately. Otherwise calls collect until the segment is
+            # full or `FLUSH_S` old. The flusher's thread sends them if no further call comes.
             now = time.monotonic()
             if writer.count == 1:
                 self._first_at = now
@@ -229,6 +246,7 @@ class SubmitStage(Stage):
         released = self._released
         writer = self._writer
         first_index, item = heapq.heappop(released)
+        # The call may have been cancelled since it was released.
         if first_index not in self._futures:
             return
         # A value may be a Ref or contain some, which the task must get resolved.
@@ -250,16 +268,21 @@ class SubmitStage(Stage):
 
     def on_result(self, lo: int, hi: int, body: Body, path: str, skip: int = 0) -> None:
         data = serialize.map_file(path) if path else body
+        # The byte after the magic is the segment's kind. `IN_BLOB` means that we got only the name
+        # of a large result, which has stayed on its machine (see `stored_results.py`).
         is_stored = data[len(segment_format.MAGIC)] == segment_format.IN_BLOB
         segment = (StoredResult if is_stored else Unloaded)(self.session, body, path, skip - lo)
         self._give_credit(segment.size)
         failure = self._arrive_files(lo, hi, data, skip)
-        # An open file can be read even after the session has ended. But the script of a pipeline
-        # reads few results, so it must not hold the others in memory.
+        # Open a file of results now, so that it can be read even after the session has ended. Once
+        # too many files are mapped, opening means reading into memory. A script with dependent
+        # calls reads few of its results, so in that case it opens them on first use instead.
         dependents = self.session.dependents
         opens_now = path and not is_stored and (dependents is None or can_map())
         outcome = failure or Values(segment, segment.open() if opens_now else None, lo, hi)
-        # If more results are at hand, the calls that they make ready had better share a page.
+        # A result may make a dependent call ready. `hurrying` sends that call from this thread,
+        # which saves a switch of threads. If more results are at hand, we leave their dependent
+        # calls to the background thread, which sends them in batches.
         if dependents is None or hi - lo > 1 or self.session.channel.ready():
             self._complete(range(lo, hi), outcome)
         else:

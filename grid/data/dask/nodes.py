@@ -94,6 +94,8 @@ def _anonymize_fused(node: Any, number: KeyNumbers, share: Callable[[Any], Any])
     """
     graph, result, names, *args = node.args
     arg_by_key = dict(zip(names, args, strict=True))
+    # Walk the subgraph from its result, which gets the number 0. `anonymize` appends each step's
+    # dependencies to `inner_number.keys` while the comprehension iterates over that list.
     inner_number = KeyNumbers()
     inner_number(result)
     steps = {

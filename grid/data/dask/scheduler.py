@@ -151,8 +151,11 @@ class _Run:
 
     def submit(self, _execute: Any, batch: list[Any]) -> _PoolFuture:
         """Start one node. `get_async` calls this as if it were the `submit` method of a pool."""
+        # `get` sets `chunksize` to 1, so a batch has one node. `data` has its inputs, by key.
         ((key, (node, data), *_),) = batch
         future: Future[Any] = Future()
+        # The first four cases run in the script. A `Parts` is a collection whose large items are
+        # stored separately, so selecting one passes on its reference without loading anything.
         if isinstance(node, Alias):
             future.set_result(node(data))
         elif _is_item_access(node) and all(type(value) is Parts for value in data.values()):
