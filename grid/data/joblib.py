@@ -140,6 +140,7 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
                 raise ValueError(
                     f"inner_max_num_threads must be a whole number above 0, not {thread_count!r}"
                 )
+            # Machines of older releases may lack `limited_call`, so tell the leader about it.
             current().need("libraries")
         parallel._backend = backend = _Configured(self.nesting_level, thread_count, **options)
         backend._slots, backend.limit = self._slots, None if n_jobs == -1 else job_count
@@ -147,7 +148,10 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
 
 
 class _RunOwner:
-    """The part of a backend that ends its `_Run` when joblib ends the invocation."""
+    """The part of a backend that ends its `_Run` when joblib ends the invocation.
+
+    It is a class of its own because the backend in `joblib_as_is.py` needs it too.
+    """
 
     _run: _Run | None = None
 
@@ -186,6 +190,10 @@ class _Run:
 
     The queues need no size limit, because joblib's `pre_dispatch` limits how many batches it hands
     to us.
+
+    `add` puts a batch into `_waiting`. `_launch` submits it and moves it to `_running`, which holds
+    at most `limit` batches (None means no limit). Its finished future enters `_done`. The callback
+    thread then frees its place and calls joblib, which may `add` the next batch.
     """
 
     def __init__(self, calls: Any, limit: int | None, thread_count: int | None) -> None:
@@ -206,6 +214,7 @@ class _Run:
             self._waiting.append((batch, callback))
             self._launch()
         if self._waiting and self._limit:
+            # This doesn't wait. It hints to the user that the limit is holding calls back.
             calls_wait(self._limit)
 
     def close(self) -> None:
@@ -216,6 +225,7 @@ class _Run:
         with self._lock:
             self._closed = True
             running = list(self._running)
+        # This entry only wakes the callback thread, which then sees `_closed`.
         self._done.put((-1, 0, None))
         for future in running:
             future.cancel()
@@ -238,6 +248,8 @@ class _Run:
                 future = Future()
                 future.set_exception(error)
             self._running[future] = callback
+            # `settled` is a grid future's place in the order of completion. The plain future of a
+            # failed submission has none, and sorts first.
             future.add_done_callback(
                 lambda done: self._done.put((getattr(done, "settled", -1), id(done), done))
             )

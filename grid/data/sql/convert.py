@@ -106,7 +106,11 @@ def to_table(
 
 
 def _with_model(chunks: list[Chunk]) -> list[Chunk]:
-    """Tell all CSV files the first one's layout, and apply a list of types to its columns."""
+    """Give the other CSV files the first one's layout as their `model`.
+
+    A file without a header takes its column names from the model. If the option `types` is a list,
+    it also becomes a dict by those names.
+    """
     with blocks.explaining(chunks[0]):
         model, _ = csv_files.layout_of(chunks[0])
     names = model.names
@@ -128,6 +132,7 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
     In the first round, each task picks the types that suit its own share. The second round repeats
     the shares that were not written with the types and notations of the whole table.
     """
+    # 1. Run the first round.
     shares = list(_shares(chunks))
     read_task = progress.Named("read", read_share)
     results = list(progress.counted(grid.map(read_task, shares), "reading files", len(shares)))
@@ -135,20 +140,26 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
     options = chunks[0].options or {}
     if not evidence:
         raise SqlError(f"{name} is empty: it has no columns. Name a file that holds data")
+    # If only the query's columns were read, an option may rightly name one that has no evidence.
     if not chunks[0].columns:
         _check_named_columns(name, options, evidence)
-    # Decide how to read each column of the whole table, and word the warnings about it.
+    # 2. Decide how to read each column of the whole table. Its rules are what the user's options
+    # allow, such as a given type or date format.
     rules = {column: columns.rules_of(column, options) for column in evidence}
     readings = columns.decided(evidence, rules)
+    # 3. Word the warnings. They come from the tasks' notes, from columns that only some files have
+    # (`drift`), and from doubtful readings.
     notes = [note for result in results for note in result.notes]
     evidence_by_name = (
         (share[0].file.name, result.evidence) for share, result in zip(shares, results, strict=True)
     )
     notes += drift.notes(chunks[0].kind, evidence_by_name)
+    # The second round will repeat notes of these kinds, which must not be reported twice.
     noted_kinds = {note.kind for note in notes}
     if union_by_name:
         notes = [note for note in notes if not note.kind.startswith(drift.KIND)]
     file_evidence = _by_file(shares, results, evidence)
+    # `why_text` says for each column why it stayed text, in case the query gets a type error.
     why_text, remarks = findings.explained(
         name,
         chunks[0].kind,
@@ -159,13 +170,15 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
         options,
         [*itertools.chain(*file_evidence)],
     )
-    # Prepare the second round. Its readers get this schema, in which unparsed text is still text.
+    # 4. Find the shares to repeat. Their readers get this schema, in which a column that the files
+    # hold as text is still text. The task then parses it as the column's reading says.
     input_schema = pa.schema(
         columns.guessed(column) if evidence[column].is_text else pa.field(column, reading.kind)
         for column, reading in readings.items()
     )
-    # A task reads all its chunks alike, so a share is split where its files' notations differ.
-    # Each part is (its chunks, the readings they need, the share's first result, the whole share).
+    # One file may have decimal commas and the next one points, so `for_file` adapts the readings to
+    # each file. A task reads all its chunks alike, so a share is split where the readings change.
+    # Each part is (its chunks, their readings, the share's first result, the whole share).
     parts = [
         ([chunk for chunk, _ in part], wanted_readings, result, whole_share)
         for whole_share, files, result in zip(shares, file_evidence, results, strict=True)
@@ -173,8 +186,10 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
             zip(whole_share, files, strict=True), lambda pair: columns.for_file(readings, pair[1])
         )
     ]
+    # From here on, each part is a share of its own.
     shares, results = [part[0] for part in parts], [part[2] for part in parts]
-    # A first result stands only if it has a file, and its share is unsplit and was read correctly.
+    # A first result stands only if the task wrote a file, its share is unsplit, and it used the
+    # wanted readings. Those are compared as lists, so that the order of columns counts too.
     to_repeat = {
         index: wanted_readings
         for index, (part, wanted_readings, result, whole_share) in enumerate(parts)
@@ -182,6 +197,7 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
         or len(part) < len(whole_share)
         or [*result.readings.items()] != [*wanted_readings.items()]
     }
+    # 5. Run the second round.
     new_results = grid.map(
         read_task,
         [shares[index] for index in to_repeat],
@@ -204,6 +220,7 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
 
 
 def _combined(shares: list[Share]) -> TableEvidence:
+    """Add up the evidence of all shares, for each column."""
     evidence: TableEvidence = {}
     for share in shares:
         for name, column_evidence in _respelled(share, evidence):
@@ -214,10 +231,11 @@ def _combined(shares: list[Share]) -> TableEvidence:
 def _by_file(
     shares: list[list[Chunk]], results: list[Share], names: Collection[str]
 ) -> list[list[TableEvidence]]:
-    """Return the evidence of the file that each chunk of each share belongs to.
+    """Return the evidence of whole files: `result[i][j]` is for the file of chunk j of share i.
 
-    It covers only columns whose notation differs between countries. The chunks of one file get the
-    same dict.
+    A large file spans several shares, but must be read in one notation. Its chunks therefore all
+    get the same dict, to which each adds its evidence. The dict covers only columns whose notation
+    differs between countries. `names` has the table's spelling of each column.
     """
     by_share = []
     current_file: TableEvidence = {}
@@ -260,6 +278,8 @@ def _check_named_columns(name: str, options: dict[str, Any], column_names: Colle
 
 def _cut(chunk: Chunk) -> Iterator[Chunk]:
     """Split a large text file into chunks at line ends. Yield it whole if it can't be split."""
+    # Binary and compressed files can't be read from the middle. If `rows` is set, the query needs
+    # only the start of the file.
     file = chunk.file
     if (
         file.size <= TASK_BYTES
@@ -269,6 +289,7 @@ def _cut(chunk: Chunk) -> Iterator[Chunk]:
     ):
         yield chunk
         return
+    # Later chunks don't see the header, so each carries the file's layout and first line.
     layout = None
     if chunk.kind in CSV:
         with blocks.explaining(chunk):
@@ -276,6 +297,7 @@ def _cut(chunk: Chunk) -> Iterator[Chunk]:
     with file.open("rb") as data:
         first_line = data.readline(readers.BLOCK_BYTES)
         if chunk.kind not in CSV:
+            # JSON can be cut only if it has one record on each line.
             can_cut = first_line.endswith(b"\n") and json_files.is_record(first_line)
         if not can_cut:
             yield chunk

@@ -9,6 +9,10 @@ files must be rewritten first, and *conflicting* if its types in different files
 type. Neither matters unless the query reads that column. To find out, we scan the column under a
 made-up name, called its *mark*, and search the optimized plan for that name. If the mark is there,
 `register` asks for the rewrite or reports the conflict.
+
+For example, the column `id` holds UUIDs and is scanned as `grid_unfit_0_3_` (table 0, column 3).
+The optimizer removes unused columns, so that name is in the plan of `SELECT id FROM t`, but not in
+the plan of `SELECT count(*) FROM t`.
 """
 
 from __future__ import annotations
@@ -84,25 +88,30 @@ def register(
     """
     from grid.data.sql.language.checker import Checker
 
+    # Each table takes its own files from this one iterator. `first_file` counts those taken.
     numbered_paths = enumerate(paths)
     first_file = 0
     size = 0
     queries = queries_of(query, tables)
     summed_columns = {name for each in queries for name in text.summed(each)}
     read_columns = _read_columns(queries)
+    # This bounds the absolute sum of each summed column, over all files that have its name.
     sum_bounds: Counter[str] = Counter()
     has_bad_stats = False
     layouts: _Layouts = {}
+    # This maps the marks of all tables to the columns that they stand for.
     marks: dict[str, _Column] = {}
     for index, (name, table) in enumerate(tables.items()):
         if table.view:
             continue
+        # 1. Link each file into the folder of its partition, and gather facts from its footer.
         root = folder / f"table{index}"
         root.mkdir()
         table = _as_declared(table, paths[first_file:])
         first_file += len(table.files)
         folder_names = {key: _pieces(key, values) for key, values in table.partitions.items()}
         links: list[Path] = []
+        # Files are listed by `position` within the table, whereas `number` is an index of `paths`.
         files_by_schema: dict[Any, list[int]] = {}
         # Each entry is (Parquet schema, Arrow schema, stored schema). `_stored` fills it.
         schema_cache: list[tuple[Any, Any, Any]] = []
@@ -125,6 +134,7 @@ def register(
             has_bad_stats = has_bad_stats or footers.has_constant_floats(footer, read_columns)
             has_bad_stats = has_bad_stats or footers.has_partial_statistics(footer, read_columns)
             files_by_schema.setdefault(_stored(footer, schema_cache, table), []).append(position)
+        # 2. Merge the files' schemas into one, and mark the columns that can't be scanned.
         table_layout = layouts[name] = layout.of_table(
             table, list(files_by_schema.items()), functools.partial(_footer, table, links)
         )
@@ -135,14 +145,16 @@ def register(
             if column in table_layout.unfit or column in table_layout.conflicts
         }
         marks |= {mark: (name, column) for column, mark in mark_by_column.items()}
-        # DataFusion infers the same schema from such files, except that it takes ENUM for bytes.
+        # 3. Register the scan. DataFusion can infer the schema by itself if all files have exactly
+        # the table's schema. The exception is an ENUM in the Parquet schema, which it would take
+        # for bytes.
         is_plain = (
             list(files_by_schema) == [table_layout.schema]
             and not mark_by_column
             and not folder_names
         )
         is_plain = is_plain and all(each.converted_type != "ENUM" for each in schema_cache[0][0])
-        # For a table with structs, reading only the needed fields saves more than views do.
+        # With nested columns, reading only the needed fields saves more than string views do.
         uses_views = bool(query) and not any(map(pa.types.is_nested, table_layout.schema.types))
         frame = _scan(
             session,
@@ -155,12 +167,13 @@ def register(
             uses_views,
         )
         session.register_view(text.quoted(name), frame)
-    # DataFusion answers from a file's statistics where it can. For example, if they show one value
-    # for a column, it repeats that value instead of reading the column.
+    # DataFusion answers from a file's statistics where it can, so it must not see misleading ones.
+    # For example, they ignore NaN, and a column of 1.0 and NaN would be read as all 1.0.
     if has_bad_stats:
         configure(session, {"execution.collect_statistics": False})
     huge_columns = {name for name, bound in sum_bounds.items() if bound >= 1 << 63}
     check = Checker(lambda name, column: sample(tables[name], column)).check
+    # 4. Now that all tables exist, add the SQL views, and search the query's plan for marks.
     _add_views(session, tables, query, Registered(size, huge_columns, check), layouts, marks)
     return Registered(size, huge_columns, check)
 
@@ -179,7 +192,8 @@ def _read_columns(queries: list[str]) -> set[str]:
 def _as_declared(table: Table, paths: Sequence[str]) -> Table:
     """Return `table` with its partitions in the types that its first file declares.
 
-    `paths` begins with the local path of that file.
+    Their present types are guesses from the folder names, whose text is in `table.spelled`. For
+    example, `state=06` was taken for an integer. `paths` begins with the first file's local path.
     """
     if not table.spelled:
         return table
@@ -193,10 +207,10 @@ def _as_declared(table: Table, paths: Sequence[str]) -> Table:
 
 
 def sample(table: Table, column: str) -> list[str]:
-    """Return the first values of a column of text in a few files, and their least and greatest.
+    """Return a text column's first values in a few files, and the bounds of their row groups.
 
-    A database's table yields none, because `sources/pushdown.py` has checked it before its rows
-    were filtered.
+    A table from a database (`table.asked`) yields none, because `sources/pushdown.py` has checked
+    it before its rows were filtered.
     """
     values = [*table.partitions.get(column, ())]
     for file in (
@@ -256,9 +270,10 @@ def _footer(table: Table, links: Sequence[Path], index: int) -> Any:
 
 
 def _stored(footer: Any, cache: list[tuple[Any, Any, Any]], table: Table) -> Any:
-    """Return a file's stored schema.
+    """Return the Arrow schema that describes how a file stores its columns.
 
-    Most files are alike, so `cache` keeps each (Parquet schema, Arrow schema, answer).
+    It can tell more than the schema that Arrow itself derives, for example that some bytes are an
+    interval. Most files are alike, so `cache` keeps each (Parquet schema, Arrow's schema, answer).
     """
     form = footer.schema, footer.schema.to_arrow_schema()
     for *cached_form, schema in cache:
@@ -269,9 +284,11 @@ def _stored(footer: Any, cache: list[tuple[Any, Any, Any]], table: Table) -> Any
 
 
 def _pieces(key: str, values: Sequence[Any]) -> dict[str, list[str]]:
-    """Return a partition column's values as they are spelled in folder names, by the folders' key.
+    """Map the key of each folder level of a partition column to its text for each file.
 
-    A value that is too long for one name, such as a file's path, is spread over several folders.
+    Most columns need one level, as in `{"year": ["2023", "2024"]}`. If a value is too long for a
+    folder's name, as a file's path may be, all values are cut into pieces. The column `path` then
+    has the levels `path_0_`, `path_16_` and so on, which `_scan` concatenates again.
     """
     texts = [
         NULL_PARTITION if value is None else urllib.parse.quote(str(value), safe="")
@@ -300,9 +317,9 @@ def _scan(
 ) -> Any:
     """Return a `DataFrame` of the Parquet files below `root`, with its partition columns typed.
 
-    `keys` has the folders' keys for each partition column. `absent` gives a made-up name to each
-    column that can't be scanned. No file has a column of that name, so DataFusion leaves the real
-    one alone, and the name shows in a query's plan only if the query needs the column.
+    `keys` maps each partition column to the keys of its folder levels (see `_pieces`). `absent`
+    maps each unfit or conflicting column to its mark. No file has a column with the mark's name,
+    so DataFusion doesn't touch the real column.
 
     `is_plain` says that DataFusion would infer `schema` by itself. With `uses_views`, text is read
     as Arrow's string views (not SQL views), and then cast back to ordinary strings.
@@ -318,6 +335,7 @@ def _scan(
             return pa.field(absent[field.name], field.type)
         return field.with_type(pa.string_view()) if field.name in view_columns else field
 
+    # First read the raw columns. Each folder level is one column of text.
     scan_schema = pa.schema(as_scanned(each) for each in schema if each.name not in keys)
     partition_columns = [(key, pa.string()) for each in keys.values() for key in each]
     frame = session.read_parquet(
@@ -329,13 +347,16 @@ def _scan(
         return frame
 
     def folder(name: str) -> Any:
+        """Return the expression for the text of the partition column `name`."""
         first, *rest = (column(text.quoted(key)) for key in keys[name])
         return functions.concat(first, *rest) if rest else first
 
     def value(name: str, nulls: Collection[str]) -> Any:
+        """Return the expression for a column, in files whose partitions `nulls` are null."""
         if name not in keys:
             stored = column(text.quoted(absent.get(name, name)))
             return stored.cast(pa.string()) if name in view_columns else stored
+        # Prefer the schema's type, then that of the values, and use text if both are the null type.
         kinds = [each.type for each in schema if each.name == name]
         kinds += [pa.array(table.partitions[name]).type, pa.string()]
         kind = next(each for each in kinds if not pa.types.is_null(each))
@@ -344,11 +365,14 @@ def _scan(
         # `nullif` also hides the column's statistics, which are in text order: "10" < "9".
         return functions.nullif(folder(name), null).cast(kind)
 
+    # Then give the columns their real names and types. The result is a union with one scan for each
+    # set of partition columns that are null together (`_null_patterns` says why).
     null, patterns = literal(pa.scalar(NULL_PARTITION)), _null_patterns(table)
     names = dict.fromkeys([*schema.names, *keys])
     scans = []
     for nulls in sorted(patterns) or [()]:
         scan = frame
+        # If there are other scans, restrict this one to its own files.
         for name in keys if patterns - {nulls} else ():
             scan = scan.filter(folder(name) == null if name in nulls else folder(name) != null)
         scans.append(scan.select(*(value(name, nulls).alias(name) for name in names)))
@@ -385,8 +409,12 @@ def _needed(
     used: list[_Column],
     queries: list[str],
 ) -> Exception:
-    """Return the exception that asks the script to rewrite files for the `used` columns."""
+    """Return the exception that asks the script to rewrite files for the `used` columns.
+
+    That is `refit.Needed`, or SqlError if the script runs a release that can't rewrite files.
+    """
     read_columns = _read_columns(queries)
+    # For `SELECT * FROM t LIMIT n`, the rewrite can stop after n rows.
     rows = text.rows(queries[0]) if len(queries) == 1 else None
     orders = {}
     for name in dict.fromkeys(name for name, _ in used):
@@ -397,6 +425,8 @@ def _needed(
                 f"the files of {name} spell the column {unfit_columns[0]} differently, or give it "
                 "different types. Upgrade peergrid on the machine that runs the job's script"
             )
+        # A rewritten file replaces the original, so it also needs the other columns that the query
+        # may read.
         fit_columns = [
             column
             for column in table_layout.schema.names

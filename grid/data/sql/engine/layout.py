@@ -5,7 +5,14 @@ all. A few such types hold only most values: a float holds integers up to 2**53,
 reach from 1677 to 2262. If a file's statistics don't prove that its values fit, the file is marked
 for rewriting, which checks each value.
 
-Nothing here is an error yet, because the query may not use the column.
+Such a file is *unfit* for that column. So is a file that spells the column's name differently, or
+stores it in a type that DataFusion can't convert while it scans.
+
+A *declared* table already has a schema, for example from a Delta log or because `refit.py` has
+rewritten its files. Its names and types are kept, and its values are trusted to fit.
+
+Unfit files and clashing types are only recorded here, because the query may not use the column.
+`catalog.py` acts on them if it does.
 """
 
 from __future__ import annotations
@@ -52,7 +59,7 @@ def of_table(
     footer of the file with an index, and is called only where types differ.
     """
     is_declared = table.schema is not None
-    # Collect the table's column names. Of two that differ only in case, the first is used.
+    # 1. Collect the table's column names. Of two that differ only in case, the first is used.
     names = dict.fromkeys(table.schema.names if is_declared else table.partitions)
     for schema, files in () if is_declared else schemas:
         file_columns = schema.names
@@ -67,7 +74,7 @@ def of_table(
             for name in file_columns
             if types.match(name, file_columns, table_columns) is None
         }
-    # Collect the spellings and types that each column has in the files.
+    # 2. Collect the spellings and types that each column has in the files.
     columns: dict[str, list[_Variant]] = {name: [] for name in names}
     for schema, files in schemas:
         file_columns = schema.names
@@ -80,7 +87,7 @@ def of_table(
             if name is not None:
                 columns[name].append(_Variant(each.name, each.type, files))
 
-    # Choose one type for each column.
+    # 3. Choose one type for each column, and find the files that are unfit for it.
     layout = TableLayout(None)
     fields = []
     for name, variants in columns.items():
@@ -94,6 +101,9 @@ def of_table(
                     for each in differing_pair
                 )
                 layout.differences[name] = f"the column {name} is {one}, but {other}"
+        # None means that the files' types clash. That is harmless for a partition column, which is
+        # not read from the files: the null type lets `catalog.py` use the type of its values. Any
+        # other column gets a made-up type, so that the table can still be registered.
         if kind is None and name in table.partitions:
             kind = pa.null()
         elif kind is None:
@@ -102,7 +112,10 @@ def of_table(
             # With `union_by_name` (`mixes`), a flat column of clashing types is read as text.
             if not (table.mixes and is_flat):
                 layout.conflicts.add(name)
-        # Find the files that must be rewritten before the column can be scanned as `kind`.
+        # Find the files that must be rewritten before the column can be scanned as `kind`. A script
+        # of an earlier release can't rewrite files (`is_rewritable` is false), so an unfit file
+        # fails its query. For such a script, we trust the values to fit, and report nothing about a
+        # declared table.
         is_checked = table.is_rewritable and not is_declared
         unfit_files: list[int] = []
         if name not in table.partitions:
@@ -113,6 +126,7 @@ def of_table(
         if is_declared:
             fields.append(table.schema.field(name).with_type(kind))
         else:
+            # The column is NOT NULL only if all files have one schema, and that schema says so.
             is_required = len(schemas) == 1 and not all(
                 schemas[0][0].field(each.name).nullable for each in variants
             )
@@ -125,11 +139,16 @@ def of_table(
 
 
 def _common(variants: list[_Variant], footer: Callable[[int], Any]) -> tuple[Any, list[_Variant]]:
-    """Return a column's type, or None if it has none, and two variants that differ, if any do."""
+    """Return a column's type, or None if it has none, and two variants that differ, if any do.
+
+    The two variants are only for messages. Unlike `_widest`, this function consults the footers.
+    """
     kind, pair = _widest(variants)
     if pair:
-        # A writer that sees only nulls has to make up a type, as pandas does with float.
-        # Beside integers, that makes the column a float unless the file has no rows at all.
+        # A writer that sees no values has to make up a type, as pandas does with float. Choose
+        # again without such files. If the types clash, ignore each file in which the column has
+        # only nulls. Otherwise ignore only files without rows, so a float column of nulls beside
+        # integers still makes the column a float.
         def counts(at: int, name: str) -> bool:
             return footers.has_values(footer(at), name) if kind is None else footer(at).num_rows > 0
 
@@ -143,8 +162,8 @@ def _common(variants: list[_Variant], footer: Callable[[int], Any]) -> tuple[Any
     is_widened_to_ns = (
         pair and kind is not None and pa.types.is_timestamp(kind) and kind.unit == "ns"
     )
-    # Some dates may be outside the range of nanoseconds, so use microseconds. Dates such as
-    # 9999-12-31 are more common than values that need nanosecond precision.
+    # Unless the statistics prove that all values are in the range of nanoseconds, use microseconds.
+    # Dates such as 9999-12-31 are more common than values that need nanoseconds.
     if is_widened_to_ns and any(
         _unfit(variant, variant.name, kind, footer) for variant in variants
     ):
@@ -160,6 +179,7 @@ def _widest(variants: list[_Variant]) -> tuple[Any, list[_Variant]]:
     pair = list[_Variant]()
     for index, variant_kind in enumerate(kinds):
         if variant_kind != kinds[0]:
+            # The message names an earlier variant that clashes with this one, or else the first.
             other_index = next(
                 (n for n in range(index) if types.wider(variant_kind, kinds[n]) is None), 0
             )
@@ -176,9 +196,12 @@ def _unfit(
 
     Without `footer`, all values are trusted to fit.
     """
+    # This has (stored type, wanted type) for the column, or for each leaf of a nested one. It is
+    # None if DataFusion can't convert them.
     pairs = types.pairs(variant.kind, kind)
     if pairs is None or variant.name != name:
         return variant.files
+    # A limit is the greatest magnitude that survives a cast, such as 2**53 from int64 to float.
     limits = [limit for pair in pairs if (limit := types.limit(*pair)) is not None]
     if not limits or footer is None:
         return []

@@ -69,6 +69,7 @@ def retried(attempt: Callable[[], T], tables: Tables) -> T:
 def _rewritten(table: Table, order: Order, indexes: list[int]) -> Table:
     """Return `table` with the files at `indexes` replaced. A large file becomes several."""
     paths = list(map(table.path, range(len(table.files))))
+    # Each task gets (the index of a file, the offset at which its byte range starts).
     shares = [
         (index, start)
         for index in indexes
@@ -81,10 +82,13 @@ def _rewritten(table: Table, order: Order, indexes: list[int]) -> Table:
         [(start, start + TASK_BYTES) for _, start in shares],
         [order] * len(shares),
     )
+    # `files[i]` lists the files that take the place of file i. The result for offset 0 replaces the
+    # original, and later results are appended.
     files = [[file] for file in table.files]
     counted = progress.counted(results, "converting columns", len(shares))
     for (index, start), file in zip(shares, counted, strict=True):
         files[index] = [*(files[index] if start else ()), file.part()]
+    # This has the original's index for each new file, which inherits its path and partitions.
     origins = [index for index, each in enumerate(files) for _ in each]
 
     def repeated(columns: Partitions) -> Partitions:
@@ -111,12 +115,16 @@ def rewrite_file(file: grid.File, path: str, span: tuple[int, int], order: Order
             stored_schema = types.stored_schema(pq.read_metadata(data))
         file_columns = stored_schema.names
         table_columns = order.schema.names
+        # `names` maps the file's spelling of each wanted column to the table's, as in `ID` to `id`.
         matches = {name: types.match(name, file_columns, table_columns) for name in file_columns}
         names = {name: target for name, target in matches.items() if target in order.columns}
         schema = pa.schema((name, order.schema.field(name).type) for name in names.values())
+        # `local.parquet` fetches the columns whose names occur in its last argument. Spark's INT96
+        # timestamps are read as microseconds, because nanoseconds end in 2262.
         source = pq.ParquetFile(
             local.parquet(file, folder, span, " ".join(names)), coerce_int96_timestamp_unit="us"
         )
+        # A row group belongs to the task whose span has its first page, so it is written once.
         first_chunks = (group.column(0) for group in row_groups(source.metadata))
         groups = [
             index
@@ -165,6 +173,8 @@ def _conformed(array: Any, stored: Any, target: Any) -> Any:
     if array.null_count == len(array):
         return pa.nulls(len(array), kind)
     if nested.shape(stored) and nested.shape(stored) == nested.shape(target):
+        # Convert a struct, list or map member by member. This maps each member's name in `target`
+        # to (its array, its stored type). A member that the file lacks is filled with nulls.
         stored_members = dict(
             zip(
                 types.names_in(stored, target),

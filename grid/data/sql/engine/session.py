@@ -179,6 +179,7 @@ def _breaks_merge_join(plan: Callable[[str], Any], query: str) -> bool:
     """
     if not re.search(_FILTERED_MERGE_JOIN, plan(query).execution_plan().display_indent()):
         return False
+    # This maps the name of each planning step to its plan. There, ";N" marks a nullable column.
     steps = dict(zip(*plan(f"EXPLAIN VERBOSE {query}").to_pydict().values(), strict=True))
     before, after = (
         sorted(re.findall(rf"{_FILTERED_MERGE_JOIN}.*, schema=(.*)", steps[step].replace(";N", "")))

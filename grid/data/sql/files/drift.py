@@ -27,18 +27,22 @@ def notes(kind: str, files: Iterable[tuple[str, Iterable[str]]]) -> Iterator[Not
     JSON writers often omit keys that have no value. A JSON file is therefore reported only if it
     also has a key that the file with the column lacks, which suggests a renaming.
     """
+    # One file stands for all that have the same columns. `reversed` makes it the first of them.
     file_by_columns = {tuple(names): file for file, names in reversed([*files])}
-    # Names match in any case, and except in Parquet also whatever their spaces.
+    # A column's key is its name in lower case. Except in Parquet, spaces are removed too, so that
+    # `Unit Price` matches `unitprice`.
     gap = " " if kind == "parquet" else ""
-    # A layout is (a file, its columns by normalized name). A column's owner is a file that has it.
+    # Each layout is (a file, a dict from the key of each of its columns to its spelling).
     layouts = [
         (file, {gap.join(n.lower().split()): n for n in names})
         for names, file in file_by_columns.items()
         if names
     ]
+    # For each column, pick one file that has it, its owner, and compare the files that lack it.
     owner_by_key = {key: (file, names) for file, names in layouts for key in names}
     for key, (owner, names) in owner_by_key.items():
         for file, file_columns in (each for each in layouts if key not in each[1]):
+            # A column that this file has and the owner lacks may be the same one, renamed.
             extra = next((name for other, name in file_columns.items() if other not in names), "")
             if extra or kind != "json":
                 instead = f". It has the column {extra}, which that file lacks" if extra else ""

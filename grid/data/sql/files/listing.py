@@ -55,14 +55,18 @@ def find(place: StrPath) -> list[Found]:
     if isinstance(place, grid.File):
         path = _path(place)
         return [Found(place, path, _last_partitions(path.split("/")[:-1]))]
+    # `typed_path` is for messages and partition columns. `bases` has the paths to look up.
     typed_path = os.path.expanduser(place)
     plain_path = typed_path.replace(TYPED, "/")
     is_relative = not os.path.isabs(plain_path) and "://" not in plain_path
+    # `grid.files` starts from the script's folder. The first base leads from there to the path in
+    # the working directory. `relpath` refuses an empty path, hence `os.devnull`.
     bases = (
         [os.path.relpath(plain_path or os.devnull, script_folder()), plain_path]
         if is_relative
         else [plain_path]
     )
+    # The command line has turned `sales` into a path such as `/home/me/./sales`.
     if not is_relative and TYPED in typed_path:
         typed_path = typed_path.partition(TYPED)[2]
         bases = [plain_path if "://" in plain_path else posixpath.normpath(plain_path)]
@@ -106,16 +110,19 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
     If no file looks like data, files that would have been left out are returned after all. Raises
     SqlError if the files include a Delta or Iceberg table.
     """
-    # With its escaped characters masked, the pattern splits at its first real wildcard.
+    # 1. Find each file's tail, and its path as the user would write it. Escapes such as `[*]` are
+    # masked, so that the pattern splits at its first real wildcard.
     root, rest = split_pattern(re.sub(r"\[[*?[]\]", "_", pattern))
     depth = len(_parts(root, script_folder()))
     wildcard_parts = _parts(rest, "")
+    # `typed` may start differently from `pattern`, but ends alike, so count from the end.
     fixed_parts = typed.rstrip("/").split("/")
     fixed_parts = fixed_parts[: max(0, len(fixed_parts) - len(wildcard_parts))]
     # In `sales/year=2024/*.parquet`, the table's own folder is `sales`.
     fixed_partitions = _last_partitions(fixed_parts) if wildcard_parts else ()
     cwd = os.getcwd()
     tails = [tuple(_parts(_path(file), cwd)[depth:]) for file in files]
+    # A pattern with "json" is exempt, because it may be meant to read the table's metadata.
     if "json" not in pattern and any(
         "_delta_log" in tail or file.name.endswith(".metadata.json")
         for file, tail in zip(files, tails, strict=True)
@@ -128,6 +135,7 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
         Found(file, "/".join([*fixed_parts, *tail]), (*fixed_partitions, *tail[:-1]))
         for file, tail in zip(files, tails, strict=True)
     ]
+    # 2. Decide which files are data.
     is_match = matcher("/".join(wildcard_parts) or "/", whole=True)
     is_bare = not wildcard_parts or not wildcard_parts[-1].strip("*")
 
@@ -147,6 +155,7 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
         if not _is_hidden(tail) and not _is_note(candidate.file)
     }
     data = []
+    # This gets only those files that are left out although they could be data, for the warning.
     skipped = []
     for candidate, tail in zip(candidates, tails, strict=True):
         file = candidate.file
@@ -157,15 +166,19 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
         if is_bare and _CHECKSUMS.fullmatch(file.name) and len(files) > 1:
             is_data = False
         elif is_asked_for(tail) and (has_data_suffix or not is_bare):
+            # The user's pattern overrides a suspicious name: `*.csv` takes `_old.csv`.
             is_data = True
         elif _is_hidden(tail):
             is_data = False
         else:
+            # An ordinary name is data. A name such as `license.csv` is data only if its suffix is
+            # the data's and belongs to a format that we read.
             is_data = not _is_note(file) or (has_data_suffix and bool(formats.of_path(file, "")))
         if is_data:
             data.append(candidate)
         elif has_data_suffix and file.suffix and file.size and UNFINISHED not in tail:
             skipped.append(candidate)
+    # 3. Warn. If there is no other data, the skipped files are read instead.
     if data and skipped:
         others = f" and {len(skipped) - 1:,} more" if len(skipped) > 1 else ""
         print(

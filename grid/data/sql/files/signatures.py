@@ -64,6 +64,7 @@ _UNSUPPORTED = (
         ".duckdb",
         "Export a table in DuckDB: COPY t TO 't.parquet'",
     ),
+    # `(?!)` never matches, so only the suffix identifies these.
     ("a Word or PowerPoint document", rb"(?!)", ".doc .docx .ppt .pptx", "Save its table as CSV"),
     ("a ZIP archive", rb"PK(\x03\x04|\x05\x06)", ".zip", _UNPACK),
     ("a tar archive", rb".{257}ustar[\x00 ][0 ][0\x00]", ".tar .tgz", _UNPACK),
@@ -109,13 +110,16 @@ def identified(file: grid.File) -> tuple[str, grid.File]:
     if not format_by_content and format_by_name == "xlsx" and head.startswith(b"PK"):
         format_by_content = format_by_name
     # Unless both the content and the name are of a readable format, the file may be one to refuse.
-    # Word documents begin like workbooks, so only the suffix tells them apart.
+    # Readable content is not checked again, or a workbook would be refused as a ZIP archive. The
+    # suffix counts if the content is unknown or looks like a workbook, as a Word document does.
     if not format_by_content or not format_by_name:
         refuse_unsupported(
             name, b"" if format_by_content else head, by_suffix=format_by_content in ("", "xlsx")
         )
+    # Readers choose the codec by the suffix, so correct a suffix that the content contradicts.
     if formats.CODECS.get(codec_suffix) != formats.codec_of(file):
         file = StoredFile(name + codec_suffix, *file.extents)
+    # JSON begins with [ or {, perhaps after a byte order mark, spaces or the zeros of UTF-16.
     is_json = re.match(rb"(\xef\xbb\xbf|\xff\xfe|\xfe\xff)?[\s\x00]*[\[{]", head)
     # Many programs export delimited text under a name that ends in .xls.
     format_by_name = "" if format_by_name == "xlsx" else format_by_name

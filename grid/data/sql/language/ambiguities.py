@@ -7,6 +7,17 @@ offers two unambiguous spellings, one for our meaning ("for that") and one for D
 A rule (see `rules.py`) notes a finding with `context.doubt`, and `checker.py` prints it. These
 rules replace nothing. They are tried first, so that they see each node as the user wrote it.
 
+A node's operands, however, may have been replaced by then. A rule that learns something about a
+value therefore leaves a flag in the `meta` of the node that uses it (`user_of`), where
+`_operand_is` finds it. In `floor(x)::INT`, the rule for `floor` flags the cast, and the rule for
+the cast then knows that no fraction is dropped. There are two flags:
+
+- "has_no_fraction": the operand is a whole number, whatever its type.
+- "is_instant": the operand is an absolute time, such as `to_timestamp(n)`.
+
+Two helpers occur throughout. `exact` gives the value of a numeric constant, or None. `item_behind`
+leads from a column of a subquery to the expression that computes it.
+
 The rules for string functions are in `ambiguous_text.py`.
 """
 
@@ -151,6 +162,8 @@ def _division(node: exp.Expr, context: Context) -> None:
 def _quotient(node: exp.Expr, sides: tuple[exp.Expr, ...], context: Context) -> None:
     """Note a quotient of decimals, unless it is rounded to fewer places than it has."""
     places = _places_kept(node)
+    # A quotient has four more places than its dividend. Rounding to fewer hides the cut. If a
+    # literal such as 0.5 has entered, the quotient is a float, and nothing is cut off.
     is_hidden = places is not None and places < getattr(type_of(sides[0]), "scale", 0) + 4
     if not is_hidden and not any(map(has_literal_fraction, sides)):
         context.doubt(QUOTIENT)
@@ -159,6 +172,7 @@ def _quotient(node: exp.Expr, sides: tuple[exp.Expr, ...], context: Context) -> 
 def _places_kept(node: exp.Expr) -> int | Decimal | None:
     """Return the number of places to which the value of `node` is rounded at once, or None."""
     if isinstance(outer := user_of(node), exp.Cast) and outer.to.is_type("decimal"):
+        # DECIMAL(9, 2) keeps two places and DECIMAL(9) none. A bare DECIMAL is no rounding.
         digits = outer.to.expressions
         return int(digits[1].name) if digits[1:] else 0 if digits else None
     if is_call(outer, "round"):
@@ -172,6 +186,8 @@ def _bit_operator(node: exp.Expr, context: Context) -> None:
         if any(is_a(each, "number") and not is_whole(each) for each in node.iter_expressions()):
             raise context.error("^ is the exclusive or. For a power, write a ** b", node)
         context.doubt(CARET)
+    # Our parser groups from the left, as DuckDB does. If the next operator (the parent) binds more
+    # tightly in DataFusion, as in `a | b & c`, the two engines group differently.
     if _BINDING.get(type(node.parent), 0) > _BINDING[type(node)]:
         context.doubt(BITS)
 
@@ -200,11 +216,9 @@ def _cast(node: exp.Expr, context: Context) -> None:
 
 
 def _operand_is(node: exp.Expr, quality: str) -> bool:
-    """Return whether the first operand of `node` has been flagged with `quality`.
+    """Return whether the first operand of `node` has the flag `quality` (see the top).
 
-    The flags are "has_no_fraction", as for `floor(x)`, and "is_instant" for an absolute time such
-    as `to_timestamp(n)`. A later rule may replace the operand, so the flag is stored in the `meta`
-    of the node or the alias that uses it.
+    If the operand is a column of a subquery, the flag is on the alias that defines that column.
     """
     item = item_behind(node.this)
     return bool(node.meta.get(quality) or (item and item.meta.get(quality)))
@@ -282,6 +296,7 @@ def _field(node: exp.Expr, context: Context) -> None:
     is_calendar = isinstance(node, exp.Anonymous) and _CALENDAR.search(node.name)
     if not (is_day or is_calendar or isinstance(node, exp.Extract)):
         return
+    # The seconds since 1970 are the same in every zone.
     if any(each.name.lower() == "epoch" for each in node.iter_expressions()):
         return
     if any(map(_is_placed, node.iter_expressions())):
@@ -291,6 +306,7 @@ def _field(node: exp.Expr, context: Context) -> None:
 def _is_placed(node: exp.Expr) -> bool:
     """Return whether `node` is a naive time to which AT TIME ZONE gave a zone other than UTC."""
     value = (item_behind(node) or node).unalias().unnest()
+    # `timestamps.py` sets this flag to False where AT TIME ZONE got a time without a zone.
     if value.meta.get("is_local", True) or zone_of(value) in UTC_NAMES:
         return False
     return not any(part.meta.get("is_instant") for part in value.walk())
@@ -321,8 +337,9 @@ def _inexact(values: list[exp.Expr], context: Context) -> None:
     """Warn if `values` are computed in floats here, where DuckDB would use exact decimals.
 
     In `round(price * 0.35, 2)` with an integer `price`, only the literal makes the product a float.
-    The loop follows sums, products and CASE down to their operands, and empties `values`.
+    This function uses `values` as its stack, and so consumes the list.
     """
+    # Follow sums, products, CASE and the columns of subqueries down to their operands.
     leaves: list[exp.Expr] = []
     followed: list[exp.Expr] = []
     while values:
@@ -338,6 +355,8 @@ def _inexact(values: list[exp.Expr], context: Context) -> None:
             return
         else:
             leaves.append(node)
+    # The engines differ only if a literal with a fraction meets operands that are all exact. With a
+    # float among those, DuckDB computes in floats too.
     fractions = [value for value in map(exact, leaves) if isinstance(value, Decimal)]
     non_constants = [each for each in leaves if exact(each) is None]
     if not (
@@ -373,6 +392,7 @@ def _numeric_call(node: exp.Expr, context: Context) -> None:
 def _call(node: exp.Expr, context: Context) -> None:
     if not (arguments := node.expressions):
         return
+    # A compacted list has no nulls, so the engines agree on its distinct values.
     is_compact = is_call(arguments[0], "list_compact", "array_compact")
     if is_call(node, "to_timestamp"):
         user_of(node).meta["is_instant"] = True
@@ -382,6 +402,7 @@ def _call(node: exp.Expr, context: Context) -> None:
         values = [each.this if isinstance(each, exp.Order) else each for each in arguments]
         _as_text(values, context)
     elif is_call(node, "first", "last"):
+        # Warn only if the call has neither an ORDER BY nor a clause such as OVER.
         if whole_call(node) is node and not isinstance(arguments[-1], exp.Order):
             context.doubt(UNORDERED)
     elif is_call(node, "list_sort", "array_sort") and not arguments[2:]:
@@ -392,5 +413,6 @@ def _call(node: exp.Expr, context: Context) -> None:
 
 @rule(exp.Column)
 def _sort_key(node: exp.Expr, context: Context) -> None:
+    # `names.py` sets this flag on the last `x` of `SELECT -x AS x … ORDER BY x + 1`.
     if node.meta.get("hides_column"):
         context.doubt(ALIAS)

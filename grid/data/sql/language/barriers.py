@@ -70,6 +70,8 @@ def _range_of_days(node: exp.Expr, context: Context) -> Replacement:
     """Add bounds on `ts` itself to a filter such as `ts::DATE = '2024-03-02'`.
 
     They change no result. But they let a scan skip row groups, which the hidden cast doesn't.
+
+    The example gets `AND ts >= '2024-03-02' AND ts < '2024-03-03'`.
     """
     # `_lossy_cast` has already turned the cast into `greatest(ts::DATE)`.
     casts = node.this.unnest().expressions[:1] if node.this.unnest().meta.get("is_hidden") else ()
@@ -82,10 +84,12 @@ def _range_of_days(node: exp.Expr, context: Context) -> Replacement:
     in_filter = isinstance(node.find_ancestor(exp.Where, exp.Select), exp.Where)
     if not in_filter or not are_days or not unit_of(time) or any(map(is_far_date, days)):
         return None
-    # The bounds are in UTC, which is less than a day away from any zone.
+    # The bounds are midnights in UTC. Any zone is less than a day away from that, so for a column
+    # in another zone, we widen the range by one day at each end.
     unit = unit_of(time)
     zone = zone_of(time)
     margin = int(zone not in UTC_NAMES)
+    # Each bound is (a comparison of `time` with a midnight, a day, the days to add to that day).
     bounds = []
     if not isinstance(node, exp.LT | exp.LTE):
         bounds.append(("$1 >= $2", days[0], -margin))
@@ -168,6 +172,7 @@ def _skipped_nulls(node: exp.Expr, context: Context) -> None:
             f"{name} with an offset and IGNORE NULLS needs an ORDER BY in its window",
             shift_call,
         )
+    # `lag` with a negative offset looks forward too.
     is_forward = (name == "lead") == (offset.to_py() > 0)
     shift_call.set("this", "lag")
     offset.replace(exp.Literal.number(abs(offset.to_py())))
@@ -175,6 +180,7 @@ def _skipped_nulls(node: exp.Expr, context: Context) -> None:
         if is_forward:
             key.set("desc", not key.args.get("desc"))
             key.set("nulls_first", not key.args.get("nulls_first"))
+        # Both functions return their only argument, but the optimizer takes them for unrelated.
         key.set("this", call("least" if key.args.get("desc") else "greatest", key.this))
     node.set("spec", None)
 
@@ -186,15 +192,19 @@ def with_hidden_orders(tree: exp.Expr, is_view: bool) -> exp.Expr:
     It also takes a join of two sorted inputs to be sorted by the keys of both (25052). `is_view`
     says that `tree` itself will be a subquery.
     """
+    # `holder` gives the root a parent, so that it can be replaced like any other query.
     holder = exp.Paren(this=tree)
     has_join = tree.find(exp.Join) is not None
+    # Inner queries come first.
     for query in reversed(list(tree.find_all(exp.Query))):
         if (query is tree and not is_view) or is_correlated(query):
             continue
+        # This is true for a subquery in FROM or JOIN, and false for one within an expression.
         is_table = isinstance(
             query.find_ancestor(exp.Select, exp.From, exp.Join), exp.From | exp.Join
         )
         is_joined = has_join and (is_table or isinstance(query.parent, exp.CTE))
+        # A window function may sort the rows too.
         is_sorted = query.args.get("order") or any(
             isinstance(each, exp.Window) for each in own_nodes(query)
         )
@@ -204,11 +214,19 @@ def with_hidden_orders(tree: exp.Expr, is_view: bool) -> exp.Expr:
 
 
 def _hide_order(query: exp.Expr) -> None:
-    """Put a query around `query` that returns each of its columns through a barrier."""
+    """Put a query around `query` that returns each of its columns through a barrier.
+
+    The optimizer then can't tell that the rows are sorted. `SELECT k FROM t ORDER BY k` becomes
+
+        SELECT greatest(_item0) AS k FROM (SELECT k FROM t ORDER BY k) AS _rows(_item0)
+    """
+    # An OFFSET without a limit also gets a LIMIT, which is too high to drop any row.
     limit = query.args.get("limit")
     is_limited = limit and (isinstance(limit, exp.Fetch) or limit.find(exp.Literal))
     if query.args.get("offset") and not is_limited:
         query.set("limit", exp.Limit(expression=exp.Literal.number(1 << 62)))
+    # The outer query must list all columns by name. The first SELECT doesn't tell them if it still
+    # has a `*`, or if UNION BY NAME adds others.
     first_select = next(selects(query), None)
     is_by_name = any(each.args.get("by_name") for each in query.find_all(exp.Union))
     if not first_select or is_by_name or not all(item.alias for item in first_select.expressions):
@@ -220,6 +238,7 @@ def _hide_order(query: exp.Expr) -> None:
         column: exp.Expr = exp.column(names[-1])
         value = build("greatest($1)", column) if is_a(item, *SCALARS) else column
         outer.append("expressions", value.as_(identifier(item.alias)))
+    # Put `outer` in the query's place first. Only then can the query move into its FROM clause.
     if isinstance(query, exp.Subquery):
         query.replace(exp.Subquery(this=outer, alias=query.args.pop("alias", None)))
     else:

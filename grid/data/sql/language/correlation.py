@@ -93,6 +93,7 @@ def _look_up(node: exp.Expr, query: exp.Expr) -> Replacement:
         )
 
     def total(function: exp.Expr) -> exp.Expr:
+        """Return a copy of the subquery that selects the aggregate `function`."""
         select = query.copy()
         select.set("expressions", [function])
         decorrelate(select, node)
@@ -114,6 +115,7 @@ def decorrelate(query: exp.Expr, place: exp.Expr) -> None:
     `place` is the node of the outer query that `query` belongs to or will replace. Nothing changes
     if DataFusion can already join on all the conditions, or if no reliable domain can be built.
     """
+    # The domain will copy the outer FROM clause. There must be one, and `place` must be outside it.
     outer_select = place.find_ancestor(exp.Select, exp.From, exp.Join)
     if (
         not is_total(query)
@@ -122,18 +124,22 @@ def decorrelate(query: exp.Expr, place: exp.Expr) -> None:
     ):
         return
     assert isinstance(query, exp.Select)
+    # 1. Find the outer columns in WHERE and within aggregates. sqlglot compares nodes by content,
+    # so `id` is needed to tell one occurrence of a column from another.
     where = query.args.get("where")
     columns = outer_columns(query)
     ids_in_where = {id(node) for node in where.walk()} if where else set()
     columns = [node for node in columns if id(node) in ids_in_where or in_aggregate(node)]
     if all(id(node) in ids_in_where and _is_join_key(node, columns) for node in columns):
         return
+    # 2. Start the domain, a SELECT DISTINCT from the outer tables. Step 3 adds its items.
     domain = exp.Select(
         distinct=exp.Distinct(),
         from_=outer_select.args["from_"].copy(),
         joins=[join.copy() for join in outer_select.args.get("joins") or ()],
     )
-    # The domain reads the outer tables a second time, and must find the same values in them.
+    # The domain reads the outer tables a second time, and must find the same values in them. Those
+    # values also need a reliable text form for `_KEY`.
     if not _is_repeatable(domain, outer_select) or any(
         is_a(node, "nested", "binary") for node in columns
     ):
@@ -141,13 +147,16 @@ def decorrelate(query: exp.Expr, place: exp.Expr) -> None:
     # The copies are no longer columns of the outer query, which later rules may replace.
     for node in domain.find_all(exp.Column):
         node.meta.pop("field", None)
+    # 3. Give the domain two items for each outer column. `_value0` replaces the column within the
+    # subquery. `_key0` is its text form, which the conditions in `keys` match with the outer row.
+    # The depth in the name keeps the domains of nested subqueries apart.
     name = identifier(f"_domain{query.depth}")
     keys = []
     for index, column in enumerate(dict.fromkeys(node.copy() for node in columns)):
         value, key = (exp.column(identifier(f"_{word}{index}"), name) for word in ("value", "key"))
         domain_column: exp.Expr = exp.column(column.this, column.args["table"])
         if is_a(column, "floating"):
-            # NaNs differ in their bits, but have the same text.
+            # NaNs with different bits would survive DISTINCT, and then all match the same key.
             domain_column = build("nanvl($1, CAST('NaN' AS REAL))", domain_column)
         domain.append("expressions", domain_column.as_(value.this))
         domain.append("expressions", build(_KEY, domain_column).as_(key.this))
@@ -155,13 +164,19 @@ def decorrelate(query: exp.Expr, place: exp.Expr) -> None:
         for node in columns:
             if node == column:
                 node.replace(value.copy())
+    # 4. Add the domain and the conditions to the subquery.
     table = exp.Subquery(this=domain, alias=exp.TableAlias(this=name))
     query.append("joins", exp.Join(this=table, kind="CROSS"))
     query.where(*keys, copy=False)
 
 
 def _is_join_key(column: exp.Expr, outer: list[exp.Column]) -> bool:
-    """Return whether the outer `column` is in a condition that DataFusion can join on."""
+    """Return whether the outer `column` is in a condition that DataFusion can join on.
+
+    That is `inner_column = outer_expression`, connected to the rest of WHERE only by AND. `outer`
+    has the subquery's outer columns.
+    """
+    # Climb to the whole operand that contains the column, such as `a.k + 1`.
     side = column
     while not isinstance(side.parent, exp.Predicate | exp.Connector | exp.Where | exp.Query):
         assert side.parent is not None

@@ -5,6 +5,11 @@ if both operands are integers. Inferring types ourselves would mean copying the 
 hundreds of functions, and a mistake in that copy would change results. We let DataFusion plan the
 expression instead, over empty tables that have one column of each type involved. That takes less
 than a millisecond, and each distinct question is asked once.
+
+For example, `price * (n + 1)` is planned as `SELECT c0 * (c1 + 1) FROM probe`, where `c0` and `c1`
+have the types of the two columns. The answer is kept as a nameless `Field` in the node's
+`meta["field"]`, where a column has its real field. In a question about a larger expression, the
+whole product is then just one column of the probe table.
 """
 
 from __future__ import annotations
@@ -61,6 +66,10 @@ def type_of(node: exp.Expr) -> Any:
 
 
 def _type_of_field(field: Field) -> Any:
+    """Return the type of `field`, or None, and keep it in the field.
+
+    It is that of the expression that computes the field, or else the common type of its inputs.
+    """
     if field.type is None and field.item:
         field.type = type_of(field.item)
     elif field.type is None and field.inputs:
@@ -82,13 +91,15 @@ class _Prober(Writer):
         """The types of the columns that have been written."""
 
     def sql(self, expression: Any, key: str | None = None, comment: bool = True) -> str:
+        # With `key`, sqlglot asks for a child of `expression`, and calls us again with that child.
         if not key and isinstance(expression, exp.Expr) and "field" in expression.meta:
-            # Some functions inspect the value of a constant argument.
+            # A constant is written out, because some functions inspect the value of an argument.
             if not expression.meta["field"].name and not expression.find(exp.Column, exp.Query):
                 return write(expression)
             self.kinds.append(_type_of_field(expression.meta["field"]))
             return f"c{len(self.kinds) - 1}"
         if not key and isinstance(expression, exp.Window):
+            # A window's keys and frame have no effect on its type.
             return f"{self.sql(expression, 'this')} OVER ()"
         return super().sql(expression, key, comment)
 

@@ -42,7 +42,11 @@ _EXTREMES = {
     "ELSE min(nanvl($1, $2)) END",
     "max": "CASE WHEN bool_or(isnan($1)) THEN $4 WHEN bool_and($1 = $3) THEN $3 ELSE max($1) END",
 }
-"""The least and the greatest value of $1. The other parameters are infinity, -infinity and NaN."""
+"""The least and the greatest value of $1, where $2 is infinity, $3 is -infinity and $4 is NaN.
+
+NaN is the greatest float, so it is the maximum if any value is NaN, and the minimum only if all
+are. The second WHEN covers a group of only infinities, which DataFusion gets wrong (see `extreme`).
+"""
 
 
 def _is_float(node: exp.Expr) -> bool:
@@ -78,6 +82,7 @@ def _results(query: exp.Expr) -> Iterator[exp.Expr]:
 def _comparison(node: exp.Expr, context: Context) -> None:
     sides = list(node.iter_expressions())
     last = sides[-1]
+    # In `x IN (SELECT y …)` or `x = ANY (SELECT y …)`, the other side is `y`.
     if isinstance(last, exp.Any | exp.All) or last.arg_key == "query":
         sides[-1:] = _results(last.this)
     normalize(sides, context)
@@ -91,6 +96,11 @@ def _case(node: exp.Expr, context: Context) -> None:
 
 @rule(exp.Anonymous, *MODIFIERS)
 def _call(whole: exp.Expr, context: Context) -> Replacement:
+    """Correct a window, `min` or `max`, or another function that compares its arguments.
+
+    `whole` is a call, or a node that wraps one for a clause such as FILTER or OVER. This rule sees
+    first the call and then each wrapper.
+    """
     if isinstance(whole, exp.Window):
         normalize(whole.args.get("partition_by") or (), context)
         return _moving_sum(whole)
@@ -98,6 +108,7 @@ def _call(whole: exp.Expr, context: Context) -> Replacement:
     if not isinstance(node, exp.Anonymous):
         return None
     if is_aggregate(node) and node.name.lower() in _EXTREMES and len(node.expressions) == 1:
+        # Wait for the outermost wrapper, because the FILTER must be replaced with the call.
         return extreme(whole) if whole_call(node) is whole else None
     if node.name.lower() in _COMPARING_FUNCTIONS:
         normalize(node.expressions, context)
@@ -122,11 +133,13 @@ def _moving_sum(window: exp.Window) -> Replacement:
         return None
 
     def over(name: str, template: str) -> exp.Expr:
+        """Return the same window with the aggregate `name`. $1 is the value, and $2 is infinity."""
         argument = build(template, value.copy(), _constant("inf", value))
         copy = window.copy()
         unfiltered(copy.this).replace(call(name, argument))
         return copy
 
+    # `abs(x) >= infinity` holds for both infinities and for NaN.
     finite = over(node.name, "CASE WHEN abs($1) >= $2 THEN 0 ELSE $1 END")
     bounds = (over(name, "CASE WHEN abs($1) >= $2 THEN $1 END") for name in ("min", "max"))
     return build("$1 + coalesce($2 + $3, 0)", finite, *bounds)
@@ -144,6 +157,7 @@ def extreme(whole: exp.Expr) -> Replacement:
         return None
     constants = (_constant(text, value) for text in ("inf", "-inf", "NaN"))
     result = build(_EXTREMES[node.name.lower()], value, *constants)
+    # The call has a FILTER, which each aggregate of the replacement needs too.
     if whole is not node:
         for each in list(filter(is_aggregate, own_nodes(result))):
             each.replace(exp.Filter(this=each.copy(), expression=whole.expression.copy()))
@@ -160,6 +174,8 @@ def _distinct(node: exp.Expr, context: Context) -> None:
 def _sort_key(node: exp.Expr, context: Context) -> None:
     assert node.parent is not None
     query = node.parent.parent
+    # Outside a query's own ORDER BY, the key belongs to a window or an aggregate. A query with
+    # DISTINCT needs nothing here, because it sorts by its items, which are normalized anyway.
     if not isinstance(query, exp.Query):
         normalize([node.this], context)
     elif not _is_distinct(query):
@@ -190,10 +206,17 @@ def _set_operation(node: exp.Expr, context: Context) -> None:
 
 @rule(exp.Select)
 def _groups(node: exp.Expr, context: Context) -> None:
-    """Normalize the keys of GROUP BY and DISTINCT, and the expressions that repeat them."""
+    """Normalize the keys of GROUP BY and DISTINCT, and the expressions that repeat them.
+
+    DataFusion matches a query's expressions with its keys by comparing them. In
+    `SELECT x, sum(x) … GROUP BY x`, the item `x` must therefore change together with the key. The
+    `x` within an aggregate reads single rows, and stays. The exception is `grouping(x)`, whose
+    argument names a key.
+    """
     keys = {key.unnest() for key in _group_keys(node) if _is_float(key)}
+    # These are the items and the clauses after WHERE, including GROUP BY itself.
     parts = list(after_where(node)) if keys else []
-    # A subquery can use a key only if that is a plain column.
+    # A key that a subquery uses must stay a plain column, or the subquery couldn't refer to it.
     for part in parts:
         for query in part.find_all(exp.Query):
             keys -= set(query.find_all(exp.Column))
@@ -205,6 +228,7 @@ def _groups(node: exp.Expr, context: Context) -> None:
         if not in_aggregate(expression)
         or (expression.parent and expression.parent.name.lower() == "grouping")
     ]
+    # One key may contain another. `normalize` copies a node, so the inner one must come first.
     normalize(reversed(repeats), context)
     if _is_distinct(node):
         normalize(_results(node), context)
@@ -214,6 +238,7 @@ def _groups(node: exp.Expr, context: Context) -> None:
 
 
 def _group_keys(select: exp.Expr) -> Iterator[exp.Expr]:
+    """Yield the keys of GROUP BY, also within ROLLUP and the like. A position yields its item."""
     if not (group := select.args.get("group")):
         return
     items = [item.unalias() for item in select.expressions]

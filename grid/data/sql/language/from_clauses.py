@@ -2,6 +2,10 @@
 
 Each table gets a name that no enclosing query uses, and USING and NATURAL become ON. The columns
 that result are added to the query's `Scope`.
+
+A scope has two lists. `fields` is what `*` and bare names see, and `qualified` is what `t.name`
+sees. After `a JOIN b USING (id)`, the first has one `id`, and the second has both `a.id` and
+`b.id`.
 """
 
 from __future__ import annotations
@@ -39,7 +43,9 @@ class FromClauses:
     def __init__(self, resolver: Resolver) -> None:
         self._resolver = resolver
         self._generated: list[str] = []
+        """The names that we have made up for tables: `_table1`, `_table2` and so on."""
         self._paths: set[str] = set()
+        """The path or name of each table that the statement reads, for `tidied`."""
 
     def add(self, first: exp.Expr, joins: list[exp.Join], scope: Scope, ctes: Ctes) -> None:
         """Add the columns of `first` and of the tables that are joined to it to `scope`."""
@@ -50,6 +56,7 @@ class FromClauses:
         self._relation(first, scope, ctes)
         for join in joins:
             right_start = len(scope.fields), len(scope.qualified)
+            # sqlglot parses a comma as a join that has none of these parts.
             if not any(map(join.args.get, ("on", "using", "kind", "side", "method"))):
                 left_start = right_start
             self._relation(join.this, scope, ctes)
@@ -128,19 +135,24 @@ class FromClauses:
             self.add(node, joins, scope, ctes)
             node.set("joins", joins)
             return
+        # sqlglot also parses the brackets in `(a JOIN b ON …)` as a subquery.
         inner = node.this if isinstance(node, exp.Subquery) else None
         if inner and not isinstance(inner, exp.Select) and inner.args.get("joins"):
             self._relation(inner, scope, ctes)
             return
+        # 1. Find the columns, and the `names` by which the user may refer to the table.
         names = [node.alias] if node.alias else []
         if isinstance(node, exp.Table) and (fields_and_names := self._table(node, ctes)):
             fields = fields_and_names[0]
             names = names or fields_and_names[1]
         elif isinstance(node, exp.Subquery) and not isinstance(node.this, exp.Table):
+            # Without LATERAL, a subquery can't see the other tables of this FROM clause.
             fields = self._resolver.query(node, scope.outer, ctes)
         elif isinstance(node, exp.Lateral) and isinstance(node.this, exp.Subquery):
             fields = self._resolver.query(node.this, scope, ctes)
         else:
+            # Only DataFusion knows the columns of VALUES, UNNEST or a table function. The copy
+            # needs a parent, or `ask` would take it for a whole statement.
             self._resolver.expression(node, Scope(scope), ctes)
             relation_copy = node.copy()
             relation_copy.parent = node.parent
@@ -150,6 +162,8 @@ class FromClauses:
         if (fields := self._resolver.renamed(node, fields)) is None:
             scope.is_known = False
             return
+        # 2. Choose the name that DataFusion will see. Make one up if the table has none, or if a
+        # table of this query or an enclosing one has taken it.
         name = names[0] if names else ""
         if not name or any(
             column.table == name
@@ -160,6 +174,7 @@ class FromClauses:
             self._generated.append(name)
         columns = node.args["alias"].columns if node.args.get("alias") else None
         node.set("alias", exp.TableAlias(this=identifier(name), columns=columns))
+        # 3. Add the columns to the scope.
         for column in fields:
             # The columns of a subquery without a name can still be named with their own tables.
             source = column.item.this.meta.get("field") if column.item else None
@@ -170,7 +185,12 @@ class FromClauses:
             scope.qualified.append(scope.fields[-1])
 
     def _table(self, node: exp.Table, ctes: Ctes) -> tuple[Fields, list[str]] | None:
-        """Return the columns and the names of a table, or None if only DataFusion knows it."""
+        """Return the columns and the names of a table, or None if only DataFusion knows it.
+
+        Its names are those that may precede its columns if it has no alias. Raises SqlError if
+        there is no such table.
+        """
+        # A source is a path or a call such as `read_csv(…)`. It is registered under its `key`.
         source = parsing.source_of(node, self._resolver.text)
         if not source and not isinstance(node.this, exp.Identifier):
             return None
@@ -179,6 +199,7 @@ class FromClauses:
                 part.set("this", part.name.lower())
             return None
         name = source.key if source else node.name
+        # A WITH query hides a table of its name, and an inner one hides an outer one.
         if matching_ctes := matching(name, reversed(ctes), lambda cte: cte.node.alias):
             node.set("this", identifier(matching_ctes[0].node.alias))
             return matching_ctes[0].fields, [node.name]
@@ -198,6 +219,7 @@ class FromClauses:
     def tidied(self, name: str) -> str:
         """Remove the names of tables from the name of a column, as in `sum(sales.csv.price)`."""
         tables = list(self._generated)
+        # The user's table names are removed only from the text of a call, an operation or an index.
         if re.search(r"[( \[]", name):
             tables += self._paths
         for table in tables:

@@ -11,6 +11,16 @@
 
 An *item* is one expression in the list after SELECT. `scopes.py` defines `Field` and `Scope`. If
 the columns of a table can't be determined, the names that may refer to them are left alone.
+
+For example, `SELECT A + 1 AS b FROM t WHERE b > 2` becomes, apart from quotes,
+
+    SELECT t.a + 1 AS b FROM t AS t WHERE (t.a + 1) > 2
+
+The resolver leaves these entries in the nodes' `meta`:
+
+- "field": the `Field` that a column or a scalar subquery reads.
+- "name": the name that a resolved column gives to an item that has no alias.
+- "fields" and "scope": the columns of a query's result, and those of its FROM clause.
 """
 
 from __future__ import annotations
@@ -78,11 +88,13 @@ class Resolver:
             node.meta["fields"] = fields = self._select(node, outer, ctes)
             return fields
         if isinstance(node, exp.SetOperation):
+            # `_cte` has already resolved the left side of a recursive query.
             left = node.meta.pop("anchor", None) or self.query(node.this, outer, ctes)
             fields = _set_operation_fields(node, left, self.query(node.expression, outer, ctes))
         elif isinstance(node, exp.Subquery):
             fields = self.query(node.this, outer, ctes)
         else:
+            # For anything else, such as VALUES, DataFusion tells us the columns.
             self.expression(node, Scope(outer), ctes)
             return self.ask(node, ctes)
         node.meta["fields"] = fields
@@ -151,6 +163,8 @@ class Resolver:
     # The clauses of a SELECT
 
     def _select(self, node: exp.Select, outer: Scope | None, ctes: Ctes) -> Fields:
+        # Each part may use the names of those before it: first comes FROM, then the items from left
+        # to right, and then the other clauses.
         scope = node.meta["scope"] = Scope(outer)
         if tables := node.args.get("from_"):
             # If FROM comes before SELECT, sqlglot attaches the joins to the first table.
@@ -181,12 +195,17 @@ class Resolver:
     def _items(
         self, item: exp.Expr, scope: Scope, ctes: Ctes, earlier: list[Field]
     ) -> Iterator[exp.Expr]:
-        """Resolve an item of a SELECT, and yield it or the columns for which it stands."""
+        """Resolve an item of a SELECT, and yield it or the columns for which it stands.
+
+        `earlier` has the items before it, whose aliases it may use.
+        """
         if item.is_star and isinstance(item, exp.Star | exp.Column):
             yield from self._star(item, scope, ctes) if scope.is_known else [item]
             return
         select = item.parent
         name = self._spelled(item.args["alias"]) if isinstance(item, exp.Alias) else ""
+        # The holder lets `expression` replace the item's root, and tells `_column` that it is in an
+        # item.
         holder = exp.Alias(this=item.unalias())
         holder.parent = select
         self.expression(holder, scope, ctes, earlier)
@@ -270,6 +289,7 @@ class Resolver:
         if _is_predicate_operand(node):
             # DataFusion adds the columns of correlated conditions, whose names must not clash.
             names = [f"_item{index}" for index in range(len(names))]
+            # References to the items must follow the renaming.
             for key in ("order", "distinct"):
                 for column in node.args[key].find_all(exp.Column) if node.args.get(key) else ():
                     if column.meta.get("field") in fields:
@@ -310,12 +330,17 @@ class Resolver:
     def _column(
         self, node: exp.Column, clause: exp.Expr, scope: Scope, results: list[Field]
     ) -> exp.Expr:
-        """Return the expression for which the column `node` stands in `clause`."""
+        """Return the expression for which the column `node` stands in `clause`.
+
+        The name may mean a column of this query's tables, a column of an outer query, or one of the
+        items `results`. `clause` is an `exp.Alias` if `node` is itself within an item.
+        """
         parts = [part.name for part in node.parts]
         select_item = next(iter(named(parts[0], results)), None) if len(parts) == 1 else None
         matches: list[Field] = []
         # Search outwards. A scope with unknown columns ends the search, since it may have the name.
         for searched_scope in (scopes := scope.chain()):
+            # `members` is the rest of a dotted name, such as `city` in `t.address.city`.
             matches, members = searched_scope.find(parts)
             if matches or not searched_scope.is_known:
                 break
@@ -330,6 +355,7 @@ class Resolver:
         if not matches and not searched_scope.is_known:
             return node
         field = self.one(matches, node, [*scope.fields, *results])
+        # Each query between here and the column's own one depends on an outer row.
         for inner in scopes[:depth]:
             inner.is_correlated = True
         value = field.reference()
@@ -345,10 +371,13 @@ class Resolver:
     ) -> exp.Expr:
         """Return the expression for `node`, which names the item `result` of its own query."""
         if isinstance(clause, exp.Order):
+            # ORDER BY sees the result's columns, so the item need not be copied. `ORDER BY b`
+            # becomes a position, and `ORDER BY b + 1` refers to the item by name.
             is_whole = isinstance(node.parent, exp.Ordered) and node.parent.parent is clause
             return exp.Literal.number(position) if is_whole else result.reference()
         assert result.item is not None
         value: exp.Expr = result.item.this
+        # Other clauses get a copy of the expression, but a copy of `random()` has another value.
         if is_volatile(value):
             if isinstance(clause, exp.Alias | exp.Where):
                 message = f"{node.name} is random, so its alias can't be used here. Use a subquery"
@@ -380,11 +409,16 @@ def _prefers_alias(node: exp.Column, clause: exp.Expr, column: Field, depth: int
     """Return whether `node` means an item of the SELECT, although `column` has the same name.
 
     `depth` is 0 if `column` belongs to the same query, and higher if it belongs to an outer one.
+
+    - Within an aggregate, the column always wins.
+    - In ORDER BY and DISTINCT ON, the alias wins.
+    - In HAVING, the alias wins unless the query groups by the column.
+    - In GROUP BY and QUALIFY, the alias wins only over an outer query's column.
+    - Elsewhere, such as in WHERE, the column wins.
     """
     if in_aggregate(node):
         return False
     if isinstance(clause, exp.Having):
-        # In HAVING, the alias wins unless the query groups by the column.
         assert clause.parent is not None
         group = clause.parent.args.get("group")
         keys = group.expressions if group else []
@@ -414,6 +448,7 @@ def _expand_group_by_all(select: exp.Select) -> None:
         exp.Literal.number(position)
         for position, item in enumerate(select.expressions, 1)
         if not combines_rows(item)
+        # Seen from the item, all columns are outer ones, except those of its subqueries' tables.
         if is_volatile(item) or outer_columns(item)
     ]
     select.set("group", exp.Group(expressions=positions) if positions else None)

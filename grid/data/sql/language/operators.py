@@ -41,6 +41,7 @@ def _long_integer(node: exp.Expr, context: Context) -> Replacement:
 
 @rule(*_ARITHMETIC)
 def _arithmetic(node: exp.Expr, context: Context) -> Replacement:
+    # `exact` gives the value of a constant, or None. We compute with two constants right here.
     left = exact(node.this)
     right = exact(node.expression)
     if left is not None and right is not None:
@@ -50,6 +51,7 @@ def _arithmetic(node: exp.Expr, context: Context) -> Replacement:
             # With floats, `x <= 0.06 + 0.01` would miss the rows where x is 0.07.
             return exp.Literal.number(f"{value:f}")
         if abs(value) < 1 << 63:
+            # No check is needed. `exact` will find the value here for the enclosing operator.
             node.meta["exact"] = value
             return None
     if is_a(node.this, "integer") and is_a(node.expression, "integer"):
@@ -73,6 +75,7 @@ def _as_decimal(node: exp.Expr, value: int | Decimal | None, other: exp.Expr) ->
 
 @rule(exp.Neg)
 def _negation(node: exp.Expr, context: Context) -> Replacement:
+    """Compute `-n` as a checked `0 - n`, because negating the least integer overflows."""
     if exact(node) is None and is_a(node.this, "integer"):
         difference = exp.Sub(this=exp.Literal.number(0), expression=operand(node.this))
         difference.parent = node.parent
@@ -103,15 +106,25 @@ def _bits(node: exp.Expr) -> int:
 
 
 def _checked(node: exp.Expr) -> exp.Expr:
-    """Return an equivalent of the sum, difference or product of integers that can't wrap around."""
+    """Return an equivalent of the sum, difference or product of integers that can't wrap around.
+
+    `bits` bounds the magnitude of the result. For `a + b` of two INTEGERs it is 33, so
+    `CAST(a AS BIGINT) + b` is safe. For two BIGINTs it is 65, and the sum becomes
+
+        greatest(CAST(CAST(a AS DECIMAL(38, 0)) + b AS BIGINT))
+
+    Widening the left operand is enough, because DataFusion converts the right one to match.
+    """
     left_bits = _bits(node.this)
     right_bits = _bits(node.expression)
     bits = left_bits + right_bits if isinstance(node, exp.Mul) else max(left_bits, right_bits) + 1
     if bits < 64:
         if str(type_of(node.this)) != "int64":
             node.set("this", cast(node.this, "BIGINT"))
+        # The next operator uses this bound, instead of assuming all 64 bits of a BIGINT.
         node.meta["bits"] = bits
         return node
+    # DataFusion already uses decimals for a mix of unsigned 64-bit integers and signed ones.
     if not is_a(node, "integer"):
         return node
     kind = "BIGINT UNSIGNED" if is_a(node, "uint64") else "BIGINT"
@@ -125,13 +138,16 @@ def _checked(node: exp.Expr) -> exp.Expr:
     # unless a function call lies between them. `greatest` returns its only argument.
     checked = call("greatest", cast(wide, kind))
     checked.meta["is_checked"] = True
+    # This tells `type_of` the type, so that it need not ask DataFusion.
     checked.meta["field"] = Field("", type=pa.uint64() if "UNSIGNED" in kind else pa.int64())
     return checked
 
 
 def _unchecked(node: exp.Expr) -> exp.Expr | None:
-    """Return the decimal value of an operand that `_checked` has made, so that a long sum is cast
-    back only once. Return None for any other operand, or if it may be a key of GROUP BY.
+    """Return the decimal within an operand that `_checked` has made, or None for other operands.
+
+    This lets `a + b + c` be cast back only once. Also return None if the operand may be a key of
+    GROUP BY, because DataFusion recognises a key only if it is written alike everywhere.
     """
     select = node.find_ancestor(exp.Select)
     may_be_key = select and select.args.get("group") and not in_aggregate(node)
@@ -151,6 +167,8 @@ def _division(node: exp.Expr, context: Context) -> Replacement:
     for side in filter(has_literal_fraction, (node.this, node.expression)):
         cast_in_place(side, "DOUBLE")
     sides = node.this, node.expression
+    # The type of the remainder shows whether DataFusion would divide in decimals, and so keep a
+    # fraction. Subtracting the remainder first makes the quotient whole.
     if all(map(is_whole, sides)) and is_a(
         build("$1 % $2", *(each.copy() for each in sides)), "decimal"
     ):

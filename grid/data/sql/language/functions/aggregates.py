@@ -51,7 +51,8 @@ def _sum(call: Call) -> Replacement:
     if not is_a(value, "integer"):
         return None
     if call.is_distinct and call.whole.args.get("spec"):
-        # DataFusion can move such a frame only over BIGINT. Distinct 32-bit values can't overflow.
+        # This is a window with a frame, for which DataFusion can sum distinct values only as
+        # BIGINT. The cast to INT fails for large values, and distinct 32-bit values can't overflow.
         value.replace(cast(cast(value.copy(), "INT"), "BIGINT"))
         return None
     kind = "BIGINT UNSIGNED" if is_a(value, "unsigned_integer") else "BIGINT"
@@ -92,6 +93,8 @@ def _with_same_clauses(
         items = [exp.Distinct(expressions=items)]
     if keys := call.order if order is None else order:
         items[-1] = exp.Order(this=items[-1], expressions=[key.copy() for key in keys])
+    # Each clause is a node around the call. Copy them all, descend to the call, and replace it.
+    # WITHIN GROUP is replaced too, because the order is now among the arguments.
     holder = exp.Paren(this=call.whole.copy())
     old = holder.this
     while isinstance(old, MODIFIERS) and not isinstance(old, exp.WithinGroup):
@@ -185,9 +188,10 @@ def _joined(call: Call) -> Replacement:
 
 
 def _sorted_values(call: Call, others: int) -> tuple[exp.Expr, list[exp.Expr]]:
-    """Return the sorted list of a group's values without nulls, and the `others` other arguments.
+    """Return the sorted list of a group's values without nulls, and the remaining arguments.
 
-    The values are the first argument, or else the key of WITHIN GROUP.
+    `others` is the number of those arguments. It is 1 for both `quantile(x, 0.5)` and
+    `percentile_disc(0.5) WITHIN GROUP (ORDER BY x)`, whose values are `x`.
     """
     floats.normalize(call.arguments[:1], call.context)
     if len(call.arguments) == others and len(call.order) == 1:
@@ -211,7 +215,7 @@ def _mode(call: Call) -> Replacement:
 def _at_fractions(
     call: Call, fractions: exp.Expr, percentile_at: Callable[[exp.Expr], exp.Expr]
 ) -> exp.Expr:
-    """Return `at(wanted)`, or a list of such values if `fractions` is a list of fractions."""
+    """Return `percentile_at(fractions)`, or a list of such values if `fractions` is a list."""
     if isinstance(fractions, exp.Array):
         return exp.Array(
             expressions=[_at_fractions(call, each, percentile_at) for each in fractions.expressions]

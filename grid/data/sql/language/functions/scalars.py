@@ -88,6 +88,9 @@ def _regexp_extract(call: Call) -> Replacement:
     group, *flags = rest or [exp.Literal.number(0)]
     if not group.is_int or group.to_py() < 0:
         raise call.error("the third argument of regexp_extract is the number of a group, such as 1")
+    # The first alternative takes the text before the first match, the match, and the rest. Our
+    # brackets around the pattern are group 1, so the user's groups move up by one. The second
+    # alternative takes a text without a match, and leaves all groups empty.
     whole = build(r"'\A(?s:.*?)(' || $1 || ')(?s:.*)|\A(?s:.*)'", pattern)
     template = "regexp_replace($1, $2, $3, $4)" if flags else "regexp_replace($1, $2, $3)"
     return build(template, text, whole, f"${{{group.to_py() + 1}}}", *flags)
@@ -95,12 +98,15 @@ def _regexp_extract(call: Call) -> Replacement:
 
 @function("regexp_replace")
 def _regexp_replace(call: Call) -> None:
-    """End a group's number at its last digit, and keep a `$` that names no group as plain text.
+    """Respell a constant replacement, so that DataFusion reads it as the user means it.
 
-    DataFusion would read `$1_` as a group of the name "1_", and put in nothing for it. It would
-    also join the `$` of `$\\1` with the group after it, and keep an escaped backslash doubled.
+    DataFusion would read `$1_` as a group named "1_", and put in nothing for it. It would also join
+    a `$` with a group after it, and keep an escaped backslash doubled. We therefore write each
+    group as `${1}`, and a plain dollar sign as `$$`.
     """
     _, pattern, replacement, *_ = call.plain(3, 4)
+    # Find the pattern's groups by their opening brackets. An unnamed one has the name "". `groups`
+    # has all valid names and numbers. If the pattern is no constant, any of them may be valid.
     without_escapes_or_classes = re.sub(r"\\.|\[.+?\]", "", pattern.name)
     group_names = re.findall(r"\((?!\?)|\(\?P?<(\w+)>", without_escapes_or_classes)
     groups = {*group_names, *map(str, range(len(group_names) + 1))}
@@ -109,14 +115,18 @@ def _regexp_replace(call: Call) -> None:
         name = found["name"]
         number = found["number"]
         if number:
+            # If there is no group 12, `\12` is group 1 followed by the digit 2.
             is_one_group = number in groups or not pattern.is_string
             return f"${{{number}}}" if is_one_group else f"${{{number[0]}}}{number[1:]}"
         if name:
+            # If there is no such group, `$USD` is plain text, and becomes `$$USD`.
             return f"${{{name}}}" if name in groups or not pattern.is_string else f"${found[0]}"
-        # The group without a name is empty. It keeps a backslash apart from a digit that follows.
+        # Two backslashes become one. `${}` puts in nothing, and keeps that backslash from forming a
+        # group with a digit that follows. Any other match is a plain dollar sign.
         return "\\${}" if found[0] == "\\\\" else "$$"
 
     if replacement.is_string:
+        # This matches `$$`, `$1` or `$name`, a `$` before a backslash, `\1` or `\\1`, and `\\`.
         special = r"\$(?:\$|(?P<name>\d+|\w+)|(?=\\))|(?:(?<!\\)\\)?\\(?P<number>\d+)|\\\\"
         replacement.set("this", re.sub(special, spelled, replacement.name))
 
@@ -160,6 +170,7 @@ def _substring(node: exp.Expr, context: Context) -> None:
 
 def _count_from_end(text: exp.Expr, start: exp.Expr) -> None:
     """Make a negative `start` count from the end of `text`."""
+    # A literal is never negative, because sqlglot parses -1 as the negation of 1.
     if not isinstance(start, exp.Literal) and is_a(start, "integer"):
         template = "CASE WHEN $2 < 0 THEN length($1) + $2 + 1 ELSE $2 END"
         start.replace(build(template, text.copy(), start.copy()))

@@ -2,6 +2,11 @@
 
 DataFusion's `date_trunc` fails for dates that nanoseconds can't hold, and its `date_bin` returns
 null for them. We compute both from the date's fields or from its microseconds instead.
+
+Helpers such as `_micros`, `_months` and `_floor` compose SQL text in which $1 and $2 stand for
+arguments. `build` parses that text and fills them in. For example, the start of a quarter is
+`_first_day(_floor(_months("$1"), 3))`. `moment` checks that an argument is no number, and converts
+text to a timestamp.
 """
 
 from __future__ import annotations
@@ -43,10 +48,12 @@ def _months(time: str) -> str:
 
 def _floor(number: str, step: int, origin: str = "0") -> str:
     """Return SQL that rounds `number` down to a whole number of steps from `origin`."""
+    # SQL's % is negative before the origin. Adding a step and taking % again corrects that.
     return f"({number} - (({number} - {origin}) % {step} + {step}) % {step})"
 
 
 def _first_day(months: str) -> str:
+    """Return SQL for the first day of a month that is counted as in `_months`."""
     return f"make_date({months} / 12, {months} % 12 + 1, 1)"
 
 
@@ -99,6 +106,7 @@ templates(
 
 @function(*" ".join(_OF_ONE_TIME).split())
 def _of_one_time(call: Call) -> None:
+    """Convert the argument to a time. This returns None, so the template is applied afterwards."""
     (value,) = call.plain(1)
     value.replace(moment(call, value))
 
@@ -178,12 +186,17 @@ def _date_trunc(call: Call) -> Replacement:
 
 
 def _truncated(value: exp.Expr, unit: str) -> exp.Expr:
-    """Return the timestamp `value` rounded down to the start of its `unit`, in local time."""
+    """Return the timestamp `value` rounded down to the start of its `unit`, in local time.
+
+    There are two ways. `builtin` is DataFusion's `date_trunc`, which may fail outside the years of
+    nanoseconds. `start` is our own arithmetic, which works in any year but not at a change of the
+    clocks. Where both problems can arise, a CASE chooses for each row.
+    """
     zone = zone_of(value)
     precision = unit_of(value)
     builtin = build("date_trunc($1, $2)", unit, value.copy())
     if unit in _POSITIONS:
-        # This is twice as fast as subtracting from a date.
+        # Go back to day 1 of the unit. Doing so with integers is twice as fast as with a date.
         days = f"CAST({_DAY} AS INT) - date_part('{_POSITIONS[unit]}', $1) + 1"
         start_sql = f"CAST({days} AS DATE)"
     elif unit in MONTHS:
@@ -208,6 +221,7 @@ def _truncated(value: exp.Expr, unit: str) -> exp.Expr:
 def _time_bucket(call: Call) -> Replacement:
     """Round a time down to a multiple of a width. The buckets are aligned in UTC."""
     width, value, *rest = call.plain(2, 3)
+    # `INTERVAL '5 minutes'` gives (5, "minute"). The count is 0 if the width is no such constant.
     count, unit = written(width) or (0, "")
     is_builtin = call.name == "date_bin"
     # DataFusion's own `date_bin` keeps the cases that we don't compute: a width that is no simple
@@ -238,6 +252,8 @@ def _time_bucket(call: Call) -> Replacement:
         start = _first_day(_floor(_months("$1"), count * MONTHS[unit], _months("$2")))
     else:
         start = _floor(_micros("$1"), count * MICROSECONDS[unit], _micros("$2"))
+    # The result is in UTC, but has no zone. The rest gives it the value's type again. It must be
+    # labelled as UTC first, or the last cast would take it for a local time.
     result = timestamp(build(start, timestamp(value), timestamp(origin)))
     if is_a(value, "date"):
         return result if is_builtin else cast(result, "DATE")
@@ -263,6 +279,7 @@ def _date_diff(call: Call) -> exp.Expr:
         count = f"{_months('$2')} / $3 - {_months('$1')} / $3"
         return build(count, start, end, MONTHS[unit])
     size = MICROSECONDS[unit]
+    # Days and weeks are counted between dates, and shorter units between microseconds.
     if days := size // MICROSECONDS["day"]:
         # DataFusion fails if it estimates a filter on a difference of dates.
         count = f"(CAST(CAST($2 AS DATE) AS BIGINT) - CAST({_DAY} AS BIGINT)) / $3"
@@ -282,6 +299,7 @@ def _whole_units(call: Call) -> exp.Expr:
         return build(f"({_micros('$2')} - {_micros('$1')}) / $3", start, end, MICROSECONDS[unit])
 
     def months(early: str, late: str) -> str:
+        """Return SQL that counts month boundaries, less one if the last month is incomplete."""
         count = f"({_months(late)} - {_months(early)})"
         reached = f"{early} + CAST({count} || ' months' AS INTERVAL)"
         return f"({count} - CAST({reached} > {late} AS INT))"

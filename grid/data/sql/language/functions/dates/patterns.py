@@ -30,7 +30,7 @@ class Piece(NamedTuple):
 
     chrono: str
     wrapper: str = "$1"
-    """The SQL that adjusts what chrono writes."""
+    """The SQL that adjusts chrono's output, which is $1. An example is `upper($1)`."""
 
 
 def _table(pairs: str) -> dict[str, str]:
@@ -76,6 +76,8 @@ def postgres(pattern: str) -> Iterator[Piece]:
     # PostgreSQL would write the month here, which nobody means.
     if mistake := re.search(r"(?i)(?<=:)mm|mm(?=:ss)|mmm+", pattern):
         raise PatternError(mistake[0])
+    # Longer keys come first, so that DDD is not read as DD and D. Each match is text in quotes, a
+    # key (whose prefix FM turns padding off), or other text.
     keys = "|".join(sorted(_POSTGRES, key=len, reverse=True))
     for quoted, no_padding, word, other in re.findall(
         rf'(?is)"([^"]*)"|(FM)?({keys})|([a-z]+|.)', pattern
@@ -85,8 +87,10 @@ def postgres(pattern: str) -> Iterator[Piece]:
             continue
         directive = _POSTGRES[word.upper()]
         wrapper = _COMPUTED.get(word.upper(), "$1")
+        # A name takes the case of its key: MON gives JAN, Mon gives Jan, and mon gives jan.
         if directive in ("%b", "%B", "%a", "%A", "%p") and not word.istitle():
             wrapper = "lower($1)" if word.islower() else "upper($1)"
+        # PostgreSQL pads full names to the length of the longest, September and Wednesday.
         if directive in ("%B", "%A") and not no_padding:
             wrapper = f"rpad({wrapper}, 9)"
         if no_padding and directive[1] in "YymVjdHIMS" and wrapper == "$1":
@@ -99,6 +103,7 @@ def spark(pattern: str) -> Iterator[Piece]:
     # Spark would write the minutes here, which nobody means.
     if re.search(r"[yd]\W?mm\W?[yd]|^y+\W?mm$", pattern):
         raise PatternError("mm")
+    # Each match is text in quotes, a run of one letter such as yyyy, or another character.
     for quoted, word, _ in re.findall(r"(?s)'([^']*)'|(([a-zA-Z])\3*|.)", pattern):
         if word == "XXX":
             yield Piece("%:z", "replace($1, '+00:00', 'Z')")
@@ -115,6 +120,7 @@ def _literal(quoted: str, bare: str) -> Piece:
 
 def write(value: exp.Expr, pieces: Sequence[Piece]) -> exp.Expr:
     """Return an expression that writes the date, time or timestamp `value` as text."""
+    # Each run becomes one call of `to_char`. Neighbouring pieces without a wrapper share a run.
     runs: list[Piece] = []
     for wrapper, group in itertools.groupby(pieces or [Piece("")], lambda each: each.wrapper):
         group_pieces = list(group)
@@ -142,12 +148,14 @@ def to_char(value: exp.Expr, chrono: str) -> exp.Expr:
 
 _MONTH_NAMES = "jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec"
 _TWO_DIGITS = "([0-9]{1,2})", "lpad({}, 2, '0')"
+# Each name takes four characters of `_MONTH_NAMES`, so its position there gives its number.
 _MONTH_NAME = (
     f"({_MONTH_NAMES})[a-z]*",
     f"lpad(CAST(strpos('{_MONTH_NAMES}', lower({{}})) / 4 + 1 AS VARCHAR), 2, '0')",
 )
 _READERS: Mapping[str, tuple[str, str, str]] = {
     "Y": ("year", "([0-9]{4})", "{}"),
+    # 69 to 99 mean 1969 to 1999, and 00 to 68 mean 2000 to 2068.
     "y": ("year", "([0-9]{2})", "CAST((CAST({} AS INT) + 31) % 100 + 1969 AS VARCHAR)"),
     "m": ("month", *_TWO_DIGITS),
     "b": ("month", *_MONTH_NAME),
@@ -178,14 +186,20 @@ _DEFAULTS = _table(
 
 
 def read(text: exp.Expr, pieces: Sequence[Piece], is_day: bool = False) -> tuple[exp.Expr, ...]:
-    """Return the ISO 8601 form of `text`, which is null unless it matches, and that condition.
+    """Return two expressions: `text` in ISO 8601 form, and whether it matches `pieces`.
+
+    The first is null if it doesn't match. For '%d.%m.%Y', the regular expression has three groups,
+    for the day, the month and the year. `_DEFAULTS` supplies the other fields, so '5.1.2024'
+    becomes '2024-01-05 00:00:00.0'.
 
     With `is_day`, a time may follow what the pattern matches. Raises PatternError if a directive
     can't be read or repeats a field.
     """
+    # This has the last letter of each directive, and "" for literal text.
     letters = [each.chrono[-1] if re.match("%[^%]", each.chrono) else "" for each in pieces]
     match_sql = "regexp_match($1, $2)"
     regex = ""
+    # This maps a field such as "year" to the SQL for its text, in the order of the regex's groups.
     fields = dict[str, str]()
     for index, (piece, letter) in enumerate(zip(pieces, letters, strict=True)):
         if not letter:
@@ -195,7 +209,8 @@ def read(text: exp.Expr, pieces: Sequence[Piece], is_day: bool = False) -> tuple
         if letter not in _READERS or _READERS[letter][0] in fields:
             raise PatternError(piece.chrono)
         name, group, sql = _READERS[letter]
-        # Without a separator, a missing zero would shift digits into the wrong field.
+        # Directly beside another number, as in '%m%d', both digits are required. A missing zero
+        # would shift digits into the wrong field.
         if {*letters[max(index - 1, 0) : index], *letters[index + 1 : index + 2]} & set("YymdHIMS"):
             group = group.replace("{1,2}", "{2}")
         regex += group

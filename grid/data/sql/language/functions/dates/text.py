@@ -57,6 +57,7 @@ def _pieces(call: Call, pattern: str) -> list[Piece]:
         try:
             return list(fallback_dialect(pattern))
         except PatternError as other:
+            # Neither dialect fits. Report the likely one's error, unless YY suggests PostgreSQL.
             raise (
                 other if "YY" in pattern and fallback_dialect is patterns.postgres else error
             ) from None
@@ -97,7 +98,11 @@ def _to_char(call: Call) -> Replacement:
 
 
 def _number(call: Call, value: exp.Expr, pattern: exp.Expr) -> exp.Expr:
-    """Write a number as PostgreSQL does. Digits that don't fit the pattern all become `#`."""
+    """Write a number as PostgreSQL does. Digits that don't fit the pattern all become `#`.
+
+    In the pattern, 9 is an optional digit and 0 a required one. G and D stand for the comma and the
+    point, and FM turns padding off. For example, 'FM9,999.00' writes -1234.5 as '-1,234.50'.
+    """
     text = pattern.name.upper().replace("G", ",").replace("D", ".") if pattern.is_string else ""
     match = re.fullmatch(r"(FM)?([90]+|[90]{1,3}(?:,[90]{3})+)(?:\.([90]+))?", text)
     if not match:
@@ -109,20 +114,25 @@ def _number(call: Call, value: exp.Expr, pattern: exp.Expr) -> exp.Expr:
     integer_part = match[2]
     places = match[3] or ""
     digits = integer_part.replace(",", "")
+    # All digits from the first 0 on are required. Without a 0, one half is written as '.5'.
     min_digits = max(len(digits.lstrip("9")), 0 if places else 1)
     rounded = f"CAST(round($1, {len(places)}) AS DECIMAL(38, {len(places)}))"
     exact = f"CAST(abs({rounded}) AS VARCHAR)"
+    # `sql` grows step by step. It starts as the digits before the point, without leading zeros.
     sql = f"ltrim(split_part({exact}, '.', 1), '0')"
     fits = f"length({sql}) <= {len(digits)}"
     sql = f"lpad({sql}, greatest(length({sql}), {min_digits}), '0')"
     if "," in integer_part:
+        # Groups of three are counted from the right, so insert the commas into the reversed text.
         sql = f"ltrim(reverse(regexp_replace(reverse({sql}), '([0-9]{{3}})', '\\1,', 'g')), ',')"
     if places:
+        # With FM, trailing zeros are dropped where the pattern ends in 9s.
         optional = len(places) - len(places.rstrip("9")) if no_padding else 0
         sql += f" || '.' || regexp_replace(split_part({exact}, '.', 2), '0{{0,{optional}}}$', '')"
     overflow = re.sub("[90]", "#", text.removeprefix("FM"))
     sql = f"CASE WHEN {fits} THEN {sql} WHEN $1 IS NOT NULL THEN '{overflow}' END"
     sql = f"CASE WHEN {rounded} < 0 THEN '-' ELSE '' END || {sql}"
+    # The padded width has one more character for the sign.
     return build(sql if no_padding else f"lpad({sql}, {len(text) + 1})", value)
 
 
@@ -137,8 +147,9 @@ def _parse_time(call: Call, value: exp.Expr, pattern: exp.Expr, is_strict: bool)
         iso, matches = patterns.read(text, _pieces(call, pattern.name), "to_date" in call.name)
     if not is_strict:
         return build("TRY_CAST($1 AS TIMESTAMP(6))", iso)
-    # The failed cast shows this text. `concat` skips nulls like `coalesce`, but lets DataFusion
-    # match the regular expression only once.
+    # To raise an error, we cast a message in place of `iso`, and the failed cast shows it. `concat`
+    # skips nulls like `coalesce`, but lets DataFusion match the regular expression only once. For a
+    # null value it gives '', which `nullif` turns back into null.
     problem = f" does not match the pattern {pattern.name}"
     either = "nullif(concat($1, CASE WHEN NOT $2 THEN $3 || $4 END), '')"
     return build(f"CAST({either} AS TIMESTAMP(6))", iso, matches, text, problem)
@@ -151,6 +162,7 @@ def _strptime(call: Call) -> exp.Expr:
     *earlier_patterns, last_pattern = (
         pattern_argument.expressions if isinstance(pattern_argument, exp.Array) else None
     ) or [pattern_argument]
+    # Only the last pattern may fail the query. The others give null, so that the next is tried.
     result = _parse_time(call, value.copy(), last_pattern, call.name == "strptime")
     for pattern in reversed(earlier_patterns):
         result = build(
@@ -183,16 +195,19 @@ def _to_time(call: Call) -> Replacement:
     if not call.arguments:
         return None
     value, *rest = call.arguments
+    # `rest` has the patterns. A value that is a time already needs none.
     if not rest or is_a(value, "date", "timestamp"):
         if not is_strict:
             return build(f"TRY_CAST($1 AS {'DATE' if returns_date else 'TIMESTAMP(6)'})", value)
         if returns_date:
             return date(value) if is_a(value, "integer") else None
         return timestamp(value) if is_a(value, "date") else None
+    # We parse the value ourselves for a `try_` form, for a number with a pattern such as '%Y%m%d',
+    # and for a single pattern that chrono would misread. DataFusion gets all other calls.
     is_number = is_a(value, "number")
     is_digits_pattern = is_number and re.fullmatch("(%[YymdHMS])+", rest[0].name)
     if is_strict and not is_digits_pattern and (rest[1:] or _suits_chrono(rest[0])):
-        # DataFusion would ignore the pattern, and count days or seconds since 1970.
+        # Given a number, DataFusion would ignore the pattern, and count days or seconds since 1970.
         if is_number:
             value.replace(_as_text(value.copy()))
         return None

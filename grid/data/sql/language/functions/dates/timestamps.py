@@ -142,6 +142,9 @@ def align(sides: Sequence[exp.Expr]) -> None:
     """
     if not any(is_a(side, "timestamp") for side in sides):
         return
+    # A constant such as 9999-12-31 forces microseconds. Otherwise a side that is in nanoseconds
+    # keeps them if all columns are in nanoseconds, or if there is no column. Nanoseconds are also
+    # used if any side would lose digits without them.
     has_far_date = any(map(is_far_date, sides))
     column_units = {unit_of(side) for side in sides if not is_constant(side)}
     prefers_microseconds = bool(column_units - {"ns"}) or "ns" not in map(unit_of, sides)
@@ -178,6 +181,7 @@ def _midnight(day: exp.Expr, unit: str, zone: str) -> exp.Expr:
 
 def in_one_zone(*times: exp.Expr) -> list[exp.Expr]:
     """Return `times` converted as `align` does, if one of them is local to a zone."""
+    # `align` replaces nodes within their parent, so give them one from which to read the results.
     holder = exp.Tuple(expressions=list(times))
     _align_zoned(list(times))
     return list(holder.expressions)
@@ -185,6 +189,7 @@ def in_one_zone(*times: exp.Expr) -> list[exp.Expr]:
 
 @rule(*ALL_COMPARISONS)
 def _comparison(node: exp.Expr, context: Context) -> None:
+    # With IN, ANY or ALL of a subquery, the other sides are the first items of its SELECTs.
     right = node.args.get("query") or node.args.get("expression")
     if right and (node.args.get("query") or isinstance(right, exp.Any | exp.All)):
         rows = selects(right.this) if isinstance(right.this, exp.Query) else ()
@@ -211,6 +216,7 @@ def _align_zoned(sides: Sequence[exp.Expr]) -> None:
 def _difference(node: exp.Expr, context: Context) -> None:
     sides = node.this, node.expression
     if all(is_a(side, "date", "timestamp", "text") for side in sides):
+        # DataFusion alone would also use nanoseconds for a date or text, whose unit is "".
         node.meta["was_nanoseconds"] = any(
             unit_of(side) in ("", "ns") or side.unnest().meta.get("was_nanoseconds")
             for side in sides
@@ -287,6 +293,8 @@ def _cast(node: exp.Expr, context: Context) -> Replacement:
             node.set("this", build("arrow_cast($1, 'Duration(ns)')", value))
         elif is_a(value, "timestamp"):
             node.set("this", timestamp(value, "ns", zone_of(value)))
+    # The rest concerns a cast to a timestamp whose precision the user has left open. We choose it
+    # by changing `meta["text"]`, which is how the type is written for DataFusion.
     if not _TYPE.fullmatch(target_type.meta.get("text", "")):
         return None
     if is_try_cast and is_a(value, "text"):
@@ -306,6 +314,7 @@ def _cast(node: exp.Expr, context: Context) -> Replacement:
 
 def _in_iso_form(text: exp.Expr) -> exp.Expr:
     """Complete a time such as '2024/1/5 9:30', which DataFusion would silently turn into null."""
+    # The three steps give '2024-1-5 9:30', '2024-01-05 09:30' and '2024-01-05 09:30:00'.
     text = build(r"regexp_replace(btrim($1), '^([0-9]+)/([0-9]+)/', '\1-\2-')", text)
     text = build(r"regexp_replace($1, '([- T:])([0-9])\b', '${1}0${2}', 'g')", text)
     return build(r"regexp_replace($1, '^(.{11}[0-9]{2}:[0-9]{2})($|[-+Z ])', '\1:00\2')", text)
@@ -314,8 +323,9 @@ def _in_iso_form(text: exp.Expr) -> exp.Expr:
 def _is_local(node: exp.Expr) -> bool:
     """Return whether a cast of `node` to TIMESTAMP must keep the local time of its zone.
 
-    The exception is a time without a zone that AT TIME ZONE has placed in one. Its cast is the
-    usual way to convert to UTC.
+    That holds for a timestamp in any zone but UTC, with one exception. If `t` has no zone,
+    `(t AT TIME ZONE 'Europe/Oslo')::TIMESTAMP` is the usual way to convert it from Oslo's time to
+    UTC. `_at_time_zone` sets `meta["is_local"]` to False in that case.
     """
     node = node.unalias().unnest()
     if item := item_behind(node):
@@ -333,7 +343,8 @@ def _at_time_zone(node: exp.Expr, context: Context) -> Replacement:
     if not zone_of(value) and _is_utc(value):
         value = timestamp(value, unit, "UTC")
     result = timestamp(value, unit, zone.name)
-    # In other engines, the result has no zone, so casting it to TIMESTAMP keeps the local time.
+    # If the value had a zone, other engines return its local time in the new zone, without any
+    # zone. Our result has one, so a cast to TIMESTAMP must keep the local time (see `_is_local`).
     result.meta["is_local"] = bool(zone_of(value))
     return result
 
