@@ -12,6 +12,10 @@ The copy has the same values, but DataFusion can't deduce anything about it. All
 use the copy. ON and WHERE keep the original, so their conditions still reach the scan.
 
 ROLLUP, CUBE and GROUPING SETS pad their keys with nulls too, and get a similar treatment.
+
+The resolver has left notes in the tree (`scopes.py`): a column's `meta["field"]` says where its
+values come from, a SELECT's `meta["scope"]` has the columns of its FROM clause, and its
+`meta["fields"]` has the columns of its result, if those are known.
 """
 
 from __future__ import annotations
@@ -42,8 +46,10 @@ def rename_namesakes(tree: exp.Expr) -> None:
 
     DataFusion finds a column by its name alone when it passes a filter on through an outer join, or
     out of a correlated subquery. In `a LEFT JOIN b … WHERE b.id IS NULL`, it would skip the parts
-    of `a` in which `a.id` is never null.
+    of `a` in which `a.id` is never null. We therefore rename `b.id` to `b."id (b)"`.
     """
+    # First rename the columns in their tables, with an alias such as `AS b("id (b)", v)`. The alias
+    # names columns by position, so it also lists those that keep their names.
     renamed: set[Field] = set()
     for select in tree.find_all(exp.Select):
         if not select.meta.get("fields"):
@@ -62,6 +68,7 @@ def rename_namesakes(tree: exp.Expr) -> None:
             if confusable and (table := fields[0].relation):
                 table.args["alias"].set("columns", [identifier(each.name) for each in fields])
             renamed.update(confusable)
+    # Then update the references to those columns.
     for column in tree.find_all(exp.Column) if renamed else ():
         if column.meta.get("field") in renamed:
             column.this.set("this", column.meta["field"].name)
@@ -80,6 +87,8 @@ def _padded_keys(node: exp.Expr, context: Context) -> None:
         if field.is_padded and field.table:
             _copy(field)
         else:
+            # The outer join may be in a subquery. Go on to the fields that this one passes on
+            # (`inputs`), and to those read by the expression that computes it (`item`).
             waiting += field.inputs
             if field.item:
                 waiting += _fields(field.item)
@@ -87,7 +96,12 @@ def _padded_keys(node: exp.Expr, context: Context) -> None:
 
 @rule(exp.Select)
 def _rolled_up_keys(node: exp.Expr, context: Context) -> None:
-    """Make the items and the sort keys depend on the size of their group, which is no constant."""
+    """Keep DataFusion from taking the output of a ROLLUP, CUBE or GROUPING SETS for constant.
+
+    After `WHERE year = 2024`, `year` is still null in the total of `ROLLUP (year)`. Each selected
+    value, sort key and partition key `x` becomes `CASE WHEN count(*) >= 0 THEN x END`. That equals
+    `x`, but seems to vary by group. Values with an aggregate or a window function are left alone.
+    """
     if not is_rolled_up(node):
         return
     values = [item.this for item in node.expressions if isinstance(item, exp.Alias)]
@@ -107,9 +121,14 @@ def _keys_of_grouping_sets(node: exp.Expr, context: Context) -> None:
 
     It forgets that the other sets have null in that place, and closes a group as soon as the key
     changes. After `WHERE year = 2024`, `ROLLUP (year, month)` then yields some groups twice.
+
+    The previous rule protects the output of the grouping, and this one protects its input. Each key
+    is wrapped by `_opaque`, both in GROUP BY and wherever it is used, because DataFusion recognises
+    the use of a key only if the two expressions are equal.
     """
     if not is_rolled_up(node):
         return
+    # 1. Collect the keys. Skip nested lists, whose members are visited anyway, and positions.
     members = (
         each for part in node.args["group"].find_all(*GROUPINGS) for each in part.iter_expressions()
     )
@@ -118,7 +137,7 @@ def _keys_of_grouping_sets(node: exp.Expr, context: Context) -> None:
         for each in members
         if not isinstance(each, GROUPINGS) and not each.is_int
     }
-    # A subquery can refer to a key only if that is a column, so such a column is copied instead.
+    # 2. Set aside the keys that a subquery reads. It can do so only while they are plain columns.
     queries = (each for part in after_where(node) for each in part.find_all(exp.Query))
     keys_in_subqueries = [
         each
@@ -127,16 +146,22 @@ def _keys_of_grouping_sets(node: exp.Expr, context: Context) -> None:
         if _without_brackets(each) in keys
     ]
     keys.difference_update(map(_without_brackets, keys_in_subqueries))
+    # 3. Wrap all other keys. `after_where` includes GROUP BY itself.
     for part in after_where(node):
         for use in list(_uses(part, keys)):
             use.replace(_opaque(use.copy()))
+    # 4. Copy the keys of step 2 in their tables. A copy is opaque too, but is a plain column.
     for field in dict.fromkeys(each.meta["field"] for each in keys_in_subqueries):
         if field.relation is not None:
             _copy(field)
 
 
 def _uses(node: exp.Expr, keys: set[exp.Expr]) -> Iterator[exp.Expr]:
-    """Yield the largest expressions within `node` that stand for one of its query's `keys`."""
+    """Yield the largest expressions within `node` that stand for one of its query's `keys`.
+
+    The `k` in `sum(k)` is a value of an input row, and no use of the key. The `k` in `grouping(k)`
+    does name the key, although that function counts as an aggregate.
+    """
     if isinstance(node, exp.Query) or (in_aggregate(node) and not _is_in_grouping(node)):
         return
     if not isinstance(node, exp.Paren) and _without_brackets(node) in keys:
@@ -152,6 +177,8 @@ def _is_in_grouping(node: exp.Expr) -> bool:
 
 def _without_brackets(node: exp.Expr) -> exp.Expr:
     """Return a copy of `node` without brackets, which don't make two expressions differ."""
+    # The holder lets us replace the outermost brackets too. It stays, since results are only
+    # compared with each other.
     holder = exp.Tuple(expressions=[node.copy()])
     for each in reversed(list(holder.find_all(exp.Paren))):
         each.replace(each.this)
@@ -181,17 +208,20 @@ def _copy(field: Field) -> None:
     select = table.find_ancestor(exp.Select)
     if not select or not select.meta["scope"].is_known or isinstance(table, exp.Lateral):
         return
+    # Wrap the table in the subquery that is shown at the top, under the table's own name.
     copy = Field(f"{field.name} (copy)", field.inputs, type=field.type, table=field.table)
     value = _opaque(field.reference())
     inner = exp.Select(expressions=[exp.Star(), aliased(value, copy.name)])
     outer = derived_table(inner, field.table)
     table.replace(outer)
+    # In `(b JOIN c)`, sqlglot attaches the join to `b`. It must stay outside the subquery.
     outer.set("joins", table.args.pop("joins", None))
     inner.set("from_", exp.From(this=table))
     for part in after_where(select):
         for column in list(part.find_all(exp.Column)):
             if column.meta.get("field") is field:
                 column.replace(copy.reference())
+    # If another column of this table is copied later, its subquery must wrap this one.
     for each in select.meta["scope"].qualified:
         if each.relation is table:
             each.relation = outer
@@ -208,6 +238,8 @@ def _keys(select: exp.Select) -> Iterator[exp.Expr]:
         elif isinstance(node, exp.Group | exp.Order | exp.Distinct):
             for key in node.iter_expressions():
                 value = key.this if isinstance(key, exp.Ordered) else key
+                # `ORDER BY 2` means the second item. In `array_agg(x ORDER BY k)`, sqlglot stores
+                # `x` as the "this" of the Order node, although it is no key.
                 if node.parent is select and value.is_int:
                     yield from items[value.to_py() - 1 : value.to_py()]
                 elif key.arg_key != "this":

@@ -131,6 +131,7 @@ def parse(text: str) -> Statement | None:
     """
     words = tokens(text)
     keyword = words[0].text.lower() if words else ""
+    # `start` is the index of the first token after a prefix such as EXPLAIN ANALYZE.
     start = 0
     if keyword == "explain":
         starts = (index for index, word in enumerate(words) if word.text.lower() in _QUERY_STARTS)
@@ -141,6 +142,7 @@ def parse(text: str) -> Statement | None:
         return None
     prefix = "".join(f"{word.text} " for word in words[:start])
     words = words[start:]
+    # `DESCRIBE t` is parsed as `DESCRIBE FROM t`.
     if start and words[0].text.lower() not in _QUERY_STARTS:
         words = [Token(TokenType.FROM, "FROM"), *words]
     try:
@@ -183,6 +185,8 @@ def _check_depth(node: exp.Expr, depth: int, nesting: int, ctes: dict[str, int])
     if nesting > SUBQUERIES_MAX:
         raise _too_deep(SUBQUERIES_MAX, "nested subqueries")
     steps = ctes.get(node.name.lower(), 0) if isinstance(node, exp.Table) else 0
+    # Visit WITH first, so that `ctes` is filled before its tables are used. A WITH query adds to
+    # the chain only where it is read, not where it is defined.
     for child in sorted(node.iter_expressions(), key=lambda each: not isinstance(each, exp.With)):
         child_steps = _check_depth(child, depth + 1, nesting, ctes)
         steps = steps if isinstance(child, exp.With) else max(steps, child_steps)
@@ -223,6 +227,8 @@ def source_of(table: exp.Table, text: str) -> Source | None:
     """
     node = table.this
     if isinstance(node, exp.Identifier) and node.quoted and not table.db:
+        # The tree doesn't say which quotes were used. 'sales' is always a path, whereas a name in
+        # double quotes is one only if it has a dot or a slash.
         is_string = text[node.meta.get("start", 0)] == "'"
         if is_string or re.search(r"[./]", node.name):
             return Source(node.name, (node.name,), Reader())

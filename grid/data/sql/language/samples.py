@@ -23,7 +23,11 @@ _WRAPPERS = (exp.Alias, exp.Paren, exp.Any, exp.All, exp.Array, exp.Subquery, ex
 
 
 class Samples:
-    """Serves one query and its views. `sample` returns some values of a table's column of text."""
+    """Traces the expressions of one query and its views back to sampled values.
+
+    `sample(key, column)` returns some values of a text column. A table's or view's *key* is its
+    name in `Tables`, which may differ from the name that a view's query uses for it.
+    """
 
     def __init__(self, sample: Callable[[str, str], list[str]]) -> None:
         self._sample = functools.cache(sample)
@@ -39,7 +43,11 @@ class Samples:
         view: str,
         scope: ViewScope | None,
     ) -> None:
-        """Note where the columns of `tree` come from. `Checker.check` has the arguments."""
+        """Record where the columns of the resolved query `tree` come from.
+
+        `tables` has the columns of each table that it names. If the query defines a view, `view` is
+        the view's key, and `scope` maps those names to keys. Otherwise they are "" and None.
+        """
         self._views[view] = tree.meta.get("fields") or []
         for name, fields in tables.items():
             self._tables |= dict.fromkeys(fields or (), scope[name] if scope else name)
@@ -47,17 +55,25 @@ class Samples:
     def values(
         self, root: exp.Expr, is_constant: bool = False, is_loose: bool = False
     ) -> list[str]:
-        """Return some texts that `root` yields. With `is_constant`, return only plain strings.
+        """Return some distinct, non-empty values of the expression `root`.
 
-        A sample has single columns and no rows, so an expression of several columns yields nothing.
-        With `is_loose`, all its columns get the same value instead, and an expression that still
-        can't be computed yields those values. That suffices to look for rare characters.
+        With `is_constant`, return only the string literals that reach `root` unchanged. No table is
+        sampled then, and nothing is evaluated.
+
+        Each column is sampled by itself, so we don't know which values share a row, and `a || b`
+        yields nothing. `is_loose` accepts made-up rows: each sampled value stands in for both `a`
+        and `b`. If the expression still can't be computed, the sampled values themselves are
+        returned. That suffices to look for rare characters.
         """
         texts: list[str] = []
         waiting: list[exp.Expr | Field] = [root]
-        # The list grows during the loop. A field that is reached twice is followed only once.
+        # Walk from `root` towards the origins of its values. Each node either adds to `texts`, or
+        # appends its own sources to `waiting`. A field's sources are not appended a second time.
         for node in waiting:
             if isinstance(node, Field):
+                # A stored table's column is sampled. A view's column leads to that view's result.
+                # Others lead to the expression that computes them (`item`), or else to the fields
+                # that they pass on (`inputs`).
                 table = self._tables.get(node)
                 if table and table not in self._views and not is_constant:
                     texts += self._sample(table, node.name)
@@ -69,6 +85,7 @@ class Samples:
             elif node.is_string:
                 texts.append(node.name)
             elif isinstance(node, exp.Column | exp.SetOperation):
+                # The resolver has noted the "fields" of a UNION's result, and a column's "field".
                 waiting += node.meta.get("fields") or filter(None, [node.meta.get("field")])
             # The rules put `greatest` around some operands, and it returns one of its arguments.
             elif isinstance(node, _WRAPPERS) or node.name == "greatest":

@@ -49,6 +49,8 @@ def first(text: str, table: str) -> Shared | None:
     if statement is None or statement.prefix:
         return None
     tree = statement.tree
+    # The names of the WITH queries so far that have several right answers. A query that reads one
+    # of them has several too.
     unsteady = set[str]()
     # Sorted by their ends, the WITH queries come after those that they read.
     for cte in sorted(tree.find_all(exp.CTE), key=lambda each: _span(each, text)[2]):
@@ -56,6 +58,7 @@ def first(text: str, table: str) -> Shared | None:
             continue
         unsteady.add(name := cte.alias.lower())
         owner = cte.find_ancestor(exp.Query) or tree
+        # `owner` is the query that has this WITH clause, and so contains all uses of the name.
         # The uses within a recursive query's own body don't count.
         if _uses(name, owner) - _uses(name, cte) > 1:
             _, body, end = _span(cte, text)
@@ -79,7 +82,12 @@ def _uses(name: str, within: exp.Expr) -> int:
 
 
 def _span(cte: exp.Expr, text: str) -> tuple[int, int, int]:
-    """Return the offsets of a WITH query's name, of its opening bracket, and of its end."""
+    """Return the offsets of a WITH query's name, of its opening bracket, and of its end.
+
+    For `s(a, b) AS (FROM t)`, they point at `s`, at the bracket after AS, and past the last
+    bracket. The tree has no positions of brackets, so we count them among the tokens after AS,
+    which sqlglot calls `ALIAS`.
+    """
     start = cte.args["alias"].this.meta["start"]
     body = 0
     depth = 0
@@ -95,17 +103,28 @@ def _span(cte: exp.Expr, text: str) -> tuple[int, int, int]:
 
 
 def _alone(cte: exp.Expr, text: str) -> str:
-    """Return a query for the rows of `cte`, with all the WITH queries that it can see."""
+    """Return a query for the rows of `cte`, with all the WITH queries that it can see.
+
+    For `b` in `WITH a AS (…), b AS (…), c AS (…) …`, the result is
+
+        SELECT * FROM (WITH a AS (…), b AS (…) SELECT * FROM b)
+
+    We climb from `cte` to the root, and add one such layer for each WITH clause on the way, so
+    inner names still hide outer ones. A layer has the first `visible_count` queries of its clause.
+    """
     name = cte.args["alias"].this.meta
     query = f"SELECT * FROM {text[name['start'] : name['end'] + 1]}"
     node: exp.Expr | None = cte
     while node is not None:
         if isinstance(node, exp.CTE):
+            # We come from one of the clause's queries, which sees those that precede it. Only `cte`
+            # must be included itself.
             assert node.index is not None
             clause = node.parent
             visible_count = node.index + 1 if node is cte else node.index
         else:
-            # The WITH clause that we come from has been added already.
+            # The body of a query sees its whole WITH clause. But if `cte` lies within that clause,
+            # the branch above has already added the visible part.
             clause = node.args.get("with_")
             is_new = clause and all(each is not cte for each in clause.find_all(exp.CTE))
             visible_count = len(clause.expressions) if is_new else 0  # type: ignore[union-attr]

@@ -9,6 +9,9 @@ For example, `SELECT EXISTS (SELECT * FROM b WHERE b.k = a.k) FROM a` becomes
     SELECT (SELECT count(*) FROM b WHERE b.k = a.k) > 0 FROM a
 
 In this module, a *total* is a query that aggregates without GROUP BY, as that subquery does.
+A rule returns a replacement for its node, or None to leave it to later rules and to DataFusion.
+`decorrelate` rewrites a total in place, so that only equalities tie it to the outer query, as
+DataFusion requires.
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ _OPPOSITES: dict[type[exp.Expr], type[exp.Expr]] = {
     exp.GT: exp.LTE,
 }
 _OPPOSITES |= {other: one for one, other in _OPPOSITES.items()}
+"""The negation of each of the six comparisons."""
 
 
 def _row_sources(query: exp.Expr) -> Iterator[exp.Expr]:
@@ -64,6 +68,7 @@ def _over_totals(node: exp.Expr, context: Context) -> Replacement:
     if not totals:
         return None
     is_filtered = any(map(query.args.get, ("having", "limit", "offset", "qualify")))
+    # A row is certain if the subquery itself is the total, and no clause can drop that row.
     has_row = totals[0] is query and not is_filtered
     if has_row and isinstance(node, exp.Exists):
         return exp.true()
@@ -73,6 +78,7 @@ def _over_totals(node: exp.Expr, context: Context) -> Replacement:
             "Use it as a value, as in (SELECT count(*) …) = 0",
             totals[0],
         )
+    # There is exactly one row, so `x IN (q)` is `x = (q)`, and `ANY (q)` or `ALL (q)` is `(q)`.
     decorrelate(query, node)
     value = exp.Subquery(this=query)
     return build("$1 = $2", node.this, value) if isinstance(node, exp.In) else value
@@ -88,6 +94,7 @@ def _in_subquery(node: exp.Expr, context: Context) -> Replacement:
     query = node.args.get("query")
     if query is None or isinstance(node.this, exp.Tuple):
         return None
+    # Outside a condition, DataFusion can't run `= ANY` either, so we compute it from totals.
     if not _is_condition(node):
         return _any(node, exp.EQ, query)
     operators = list(_enclosing_operators(node))
@@ -97,8 +104,9 @@ def _in_subquery(node: exp.Expr, context: Context) -> Replacement:
     is_negation = isinstance(operators[0], exp.Not) and all(
         isinstance(each, exp.And) for each in operators[1:]
     )
-    # The optimizer may reduce any other operand to a constant, as it does with `p AND false`. The
-    # join then has no key, and overlooks the nulls of the subquery.
+    # Keep `… AND column NOT IN (uncorrelated query)`, which DataFusion gets right. The left side
+    # must be a column, because the optimizer may reduce an expression such as `p AND false` to a
+    # constant. The join then has no key, and overlooks the nulls of the subquery.
     if is_negation and not is_correlated(query) and isinstance(node.this.unnest(), exp.Column):
         return None
     return exp.EQ(this=node.this, expression=exp.Any(this=query))
@@ -115,7 +123,10 @@ def _enclosing_operators(node: exp.Expr) -> Iterator[exp.Expr]:
 
 
 def _is_condition(node: exp.Expr) -> bool:
-    """Return whether `node` is part of a condition in which DataFusion can test a subquery."""
+    """Return whether `node` is part of a condition in which DataFusion can test a subquery.
+
+    Those are WHERE, HAVING, QUALIFY and the ON of an inner join, outside aggregates and windows.
+    """
     clause = node.find_ancestor(exp.Where, exp.Having, exp.Qualify, exp.Join, exp.Query, exp.Window)
     if in_aggregate(node) or isinstance(clause, exp.Query | exp.Window):
         return False
@@ -174,11 +185,13 @@ def _any(test: exp.Expr, sign: type[exp.Expr], query: exp.Expr) -> Replacement:
         return None
 
     def beyond(bound: str) -> exp.Expr:
+        """Compare `left` with the aggregate `bound` of `query`, as in `x < (SELECT max(v) …)`."""
         return sign(this=operand(left.copy()), expression=_total(test, query, bound))
 
     if sign is exp.EQ:
         is_true = build("$1 > 0", _total(test, query, "count(*)", equal_to=left))
     elif sign is exp.NEQ:
+        # Some value differs from `left` exactly if the least or the greatest one does.
         is_true = build("$1 OR $2", beyond("min($1)"), beyond("max($1)"))
     else:
         is_true = beyond("max($1)" if sign in (exp.LT, exp.LTE) else "min($1)")
@@ -196,19 +209,25 @@ def _total(
     rows in which the column has that value are included.
     """
     select = query.unnest().copy()
+    # Duplicates change neither an extreme nor whether a count is 0, unless LIMIT or OFFSET counts
+    # them. Dropping a DISTINCT without ON may therefore make the query plain.
     is_cut = select.args.get("limit") or select.args.get("offset")
     if select.args.get("distinct") == exp.Distinct() and not is_cut:
         select.set("distinct", None)
     if is_plain(select):
-        # DataFusion can't handle a correlated condition within a subquery of FROM.
+        # The query only joins and filters, so the aggregate can replace its items. We prefer this
+        # form, because DataFusion can't handle a correlated condition within a subquery of FROM.
         value = select.expressions[0].unalias()
     else:
+        # Build `SELECT aggregate FROM (query) AS _values`. The columns can be unknown only for
+        # EXISTS, whose `count(*)` never reads the nameless stand-in.
         first = (select.meta.get("fields") or [Field("")])[0]
         value = Field(first.name, [first], table="_values").reference()
         rows = derived_table(select, "_values")
         select = exp.Select(from_=exp.From(this=rows))
     assert isinstance(select, exp.Select)
     total = build(template, value.copy())
+    # No rule is applied to a replacement, so we correct min and max for NaN and infinity here.
     is_extreme = total.name in ("min", "max")
     select.set("expressions", [(is_extreme and floats.extreme(total)) or total])
     if equal_to:

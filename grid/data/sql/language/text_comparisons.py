@@ -49,7 +49,12 @@ def _warning(name: str, odd: str, bound: str) -> str:
 
 
 def _operands(tree: exp.Expr) -> Iterator[tuple[exp.Expr, exp.Expr, list[exp.Expr]]]:
-    """Yield each node that compares, with an operand and all that this operand is compared with."""
+    """Yield each node that compares, with an operand and all that this operand is compared with.
+
+    The column may be on either side, so `x IN (a, b)` yields `x` with `[a, b]`, and then `a` and
+    `b`, each with `[x]`. So does `CASE x WHEN a … WHEN b …`. In sqlglot, `x` is "this", the WHEN
+    branches are "ifs", and ELSE is "default".
+    """
     for node in tree.find_all(*ALL_COMPARISONS, exp.Case):
         if node.this:
             rest = (e for e in node.iter_expressions() if e.arg_key not in ("this", "default"))
@@ -64,15 +69,18 @@ def _misfit(values: list[str], bound: str, is_ordered: bool) -> str:
     One such value spoils an ordering. A test for equality is in doubt only if no value fits.
     """
     if _TIME.fullmatch(bound):
-        # A value may be more precise than the bound, or be a date where the bound has a time too.
+        # Compare the spellings up to the minutes, and only as far as both texts reach. Thus
+        # '2023-11-05 10:30' fits the bound '2024-01', and '2023-11-05' fits '2024-01-01 00:00'. A
+        # value that is shorter than the bound must still be a whole date.
         form = _form(bound[: len("2024-01-01 00:00")])
         misfits = [
             v for v in values if _form(v[: len(form)]) != form[: max(len(v), len("2024-01-01"))]
         ]
     elif 2 * sum(_form(each) != each for each in values) > len(values):
-        # Text in which most values have no digit is ordinary text, and may be compared with '0'.
+        # The bound is a number, and most values contain a digit.
         misfits = [each for each in values if not _fits_number(each, bound, is_ordered)]
     else:
+        # This is ordinary text, which may well be compared with '0'.
         return ""
     return misfits[0] if misfits and (is_ordered or len(misfits) == len(values)) else ""
 
@@ -83,8 +91,10 @@ def _form(text: str) -> str:
 
 
 def _fits_number(value: str, bound: str, is_ordered: bool) -> bool:
-    """Return whether `value` is a number that, if `is_ordered`, is on the same side of `bound` as
-    text and as a number.
+    """Return whether `value` can be compared as text with the numeric `bound`.
+
+    For equality, any number can. For an ordering, the texts must compare as the numbers do. '9'
+    doesn't fit the bound '10', because it is greater as text.
     """
     if not _NUMBER.fullmatch(value):
         # A year is a valid bound for ISO dates.
