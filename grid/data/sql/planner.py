@@ -81,22 +81,28 @@ def plan_query(query: str, tables: Tables, partitions: int, frugal: bool, explai
     query is invalid.
     """
     with local.scratch() as folder, session.explaining(query):
+        # 1. Register the tables. `size` estimates the memory for the columns that are read, `huge`
+        # names the columns whose sums may overflow, and `check` prints warnings about the query.
         context = session.open_session(folder, frugal=frugal)
         paths = local.footers(files_of(tables), folder)
         size, huge, check = catalog.register(context, tables, paths, folder, query)
         session.configure(context, _sizes(size, partitions, frugal) | session.SPLIT)
-        # Keep the arguments for `check`, which prints warnings, until we know who runs the query.
+        # 2. Translate the query, under settings that allow stages (`SPLIT`). Only record the call
+        # of `check` for now, so that the user isn't warned twice (see step 4).
         checks: list[tuple[Any, ...]] = []
         frame = session.frame_of(
             context, query, tables, huge, lambda *arguments: checks.append(arguments), frugal
         )
         session.configure(context, {"optimizer.enable_physical_uncorrelated_scalar_subquery": True})
-        # The plan in `frame` has its scalar subqueries turned into joins. `whole` plans the query
-        # again, and leaves them as subqueries.
+        # `SPLIT` has turned the scalar subqueries of `frame` into joins, and the line above undoes
+        # that setting. `whole` thus plans the query with its subqueries intact. It serves to find
+        # them, and to describe a query that runs in one task.
         whole = functools.cache(
             lambda: session.frame_of(context, query, tables, huge, frugal=frugal).execution_plan()
         )
         schema = result_schema(session.schema_of(context, frame), tables)
+        # 3. Cut the plan into stages. `_describe` runs even without `explain`, because it also
+        # checks that each stage survives serialization.
         try:
             if not paths:
                 raise Unsplittable("it reads no files")
@@ -115,7 +121,8 @@ def plan_query(query: str, tables: Tables, partitions: int, frugal: bool, explai
                 else f"its plan can't be sent to workers ({str(error)[:100].splitlines()[0]})"
             )
             stages, texts = [], [f"One task runs this query: {reason}.", whole().display_indent()]
-        # A query without stages is translated again by the task that runs it, which warns then.
+        # 4. Print the warnings, unless one task will run the query. That task translates the query
+        # again, and prints them itself.
         if checks and (stages or explain):
             check(*checks[0])
         return Plan(schema, stages, _tidied("\n".join(texts), list(tables)) if explain else "")
@@ -125,6 +132,8 @@ def _sizes(size: int, partitions: int, frugal: bool) -> dict[str, object]:
     """Return DataFusion's settings for partitioning and broadcasting tables of `size` bytes."""
     pool = resources.pool_bytes()
     slots = partitions or grid.slots()
+    # Each slot processes `rounds` partitions in turn, so that one partition fits into `pool`, the
+    # memory of one core. A multiple of the slots keeps all of them busy in the last round.
     rounds = 1 if partitions else max(1, math.ceil(size / min(pool, PARTITION_BYTES) / slots))
     broadcast = 0 if frugal else min(BROADCAST_BYTES_MAX, pool // 16)
     target = slots * rounds * (FRUGAL_FACTOR if frugal else 1)
@@ -149,6 +158,8 @@ def result_schema(schema: Any, tables: Tables) -> bytes:
     columns: dict[str, Any] = {}
     for column in schema:
         name = column.name
+        # A bracket or a space suggests a name that DataFusion has generated from an expression.
+        # Only such names lose their table prefixes.
         for table in tables if re.search(r"[( \[]", name) else ():
             name = re.sub(rf"(?<![\w./]){re.escape(table)}\.(?=\w)", "", name)
         numbered_names = (
@@ -168,6 +179,8 @@ def _may_need_row_check(logical: str) -> bool:
     This is a cheap test on the plan's text. The exact test, `_scalars`, needs a second physical
     plan.
     """
+    # A subquery is scalar unless it follows IN or EXISTS. `totals` are the subqueries that
+    # aggregate without keys, and so return at most one row. If all do, no check is needed.
     is_value = re.search(r"(?<!\bIN \()(?<!\bEXISTS \()<subquery>", logical)
     totals = re.findall(
         r"Subquery:\n(?: *(?:Limit|Projection): .*\n)+ *Aggregate: groupBy=\[\[\]\]", logical
@@ -183,6 +196,7 @@ def _scalars(physical: Any) -> Iterator[Any]:
     gets an extra stage that counts its rows.
     """
     for index, child in enumerate(physical.children()):
+        # This operator's first child is the main query, and the others are its subqueries.
         if index and physical.display().startswith("ScalarSubqueryExec"):
             is_one_row = re.match(
                 r"(\s*(Projection|GlobalLimit)Exec.*\n)*"
@@ -199,6 +213,7 @@ def _stages(context: Any, physical: Any, scalars: list[Any]) -> list[Stage]:
     """
     cutter = Cutter(functools.partial(_reader, context))
     for root in (*scalars, physical):
+        # `catalog.register` has named each file after its index among the query's files.
         cutter.add(
             plan.decode(root.to_bytes(), root, lambda path: int(Path(path).stem)),
             is_scalar=root is not physical,

@@ -10,6 +10,10 @@ results of earlier tasks.
 There are two fallbacks. If a task runs out of memory, the query is planned again in "frugal" mode,
 with smaller partitions and with joins that can spill to disk. If a stage fails for a reason other
 than its data, one task runs the whole query.
+
+Planning may also find Parquet files that DataFusion can't scan with their table's types. Each
+attempt is therefore wrapped in `refit.retried`, which rewrites such files, puts them into the dict
+of tables, and tries once more.
 """
 
 from __future__ import annotations
@@ -111,7 +115,8 @@ def _with_shared_queries(text: str, found: Tables) -> tuple[str, Tables]:
                 tables[name] = replace(table, view=(query, scope | new_names))
         return _share(text, tables, None)[0], tables
     except _NotShared as error:
-        # If the query has a mistake, this points at it in the text that the user wrote.
+        # The WITH query may have failed because of a mistake. Planning the original text then
+        # raises an error that points into what the user wrote. The plan itself is not needed.
         refit.retried(lambda: _plan(text, found), found)
         tell(f"warning: {error}")
         return text, found
@@ -130,6 +135,8 @@ def _share(query: str, tables: Tables, scope: ViewScope | None) -> tuple[str, Vi
     from grid.data.sql.language import shared_queries
 
     new_names: ViewScope = {}
+    # Each round replaces the body of one WITH query with a read of the new table `key`, so `first`
+    # finds the next one. `tables` grows in each round, which makes the keys unique.
     while shared := shared_queries.first(query, quoted(key := f"with {len(tables)}")):
         cte_query = shared.alone
         cte_tables = dict(tables)
@@ -213,6 +220,7 @@ def _tables(text: str, given: Mapping[str, Any], read: bool = True) -> Tables:
     """Check the query and return its tables. Unless `read` is true, fetch no database rows."""
     _check_installed()
     _check_supported(text, given)
+    # This makes a leader of an earlier release drop the machines that lack this protocol feature.
     current().need("sql-guards")
     return gather(text, given, read)
 
@@ -277,6 +285,12 @@ def _plan(text: str, tables: Tables, frugal: bool = False, explain: bool = False
 
 
 def _run(text: str, tables: Tables, frugal: bool) -> Result:
+    """Run the query in the first of these ways that applies and succeeds.
+
+    1. In one task with all cores, if `_suits_threads` says so. Lack of memory leads on to 2.
+    2. In stages, if the planner can divide the query.
+    3. In one task with one core.
+    """
     with without_traceback():
         if not frugal and _suits_threads(tables):
             with _unless_out_of_memory():
@@ -328,6 +342,8 @@ def _run_stages(
     A stage starts once the stages that it reads have finished. Its output is discarded when no
     remaining stage needs it.
     """
+    # Each stage, by its number, moves from `waiting` (with the stages that it needs) to `running`
+    # (with the pending results of its tasks) to `outputs`.
     outputs: dict[int, Output] = {}
     running: dict[int, Iterator[Output]] = {}
     # The title and the number of tasks for each stage's progress bar.
@@ -348,6 +364,8 @@ def _run_stages(
 
     try:
         while waiting or running:
+            # 1. Submit the stages whose inputs are complete. Their sizes are known by now, so
+            # `pruned` can drop the runtime filters that have too many keys to pay off.
             ready = [number for number, needs in waiting.items() if outputs.keys() >= set(needs)]
             for number in ready:
                 del waiting[number]
@@ -360,10 +378,12 @@ def _run_stages(
                     tags=local.tags_of(split.source for split in stage.root.splits)
                 ).map(tasks.StageTask(stage.name, text, frugal), plans)
                 titles[number] = f"stage {number + 1} of {len(stages)}: {stage.name}", len(plans)
+            # 2. Wait for the stage that was submitted first. The others keep running.
             number = next(iter(running))
             outputs[number] = _output(
                 stages[number], list(progress.counted(running.pop(number), *titles[number]))
             )
+            # 3. Discard the outputs that no stage needs any more, except the query's result.
             needed_stages = {need for later in (*waiting, *running) for need in stages[later].needs}
             for done in [
                 done for done in outputs if done not in needed_stages and done != len(stages) - 1
@@ -382,6 +402,8 @@ def _output(stage: Stage, results: list[Output]) -> Output:
     A subquery that is used as a value must return at most one row. Raises SqlError if the stage
     runs such a subquery and has produced more rows.
     """
+    # In a shuffle, every task writes a share of every partition. Otherwise each task writes whole
+    # partitions, which follow those of the previous task.
     if stage.shuffles:
         return [list(itertools.chain(*shares)) for shares in zip(*results, strict=True)]
     partitions = list(itertools.chain(*results))

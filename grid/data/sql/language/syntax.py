@@ -57,6 +57,7 @@ def rewritten(tree: exp.Expr, text: str) -> exp.Expr:
 
     Raises SqlError for a form that is not supported.
     """
+    # The root needs a parent, so that a rewrite can replace it like any other node.
     holder = exp.Paren(this=tree)
     try:
         # In this order, the parts of a node are rewritten before the node itself.
@@ -69,6 +70,7 @@ def rewritten(tree: exp.Expr, text: str) -> exp.Expr:
 
 
 def _type(node: exp.Expr) -> None:
+    # `dialect.py` has kept the type's text as the user wrote it. Translate its first word.
     if spelled := node.meta.get("text"):
         node.meta["text"] = re.sub(
             r"^\w+", lambda word: TYPES.get(word[0].upper(), word[0]), spelled
@@ -79,7 +81,8 @@ def _call(node: exp.Expr) -> None:
     """Mark a call of one of our aggregates, refuse lambdas, and move IGNORE NULLS."""
     if node.name.lower() in AGGREGATES:
         node.meta["is_aggregate"] = True
-    # The parser takes `x -> x + 1` for an extraction from JSON.
+    # The parser takes `x -> x + 1` for an extraction from JSON. We recognise a lambda by the name
+    # on the left occurring again on the right.
     if node.name == "json_extract" and node.expressions:
         first, *rest = node.expressions
         if isinstance(first, exp.Column) and any(first in each.walk() for each in rest):
@@ -95,6 +98,7 @@ def _refuse_lambda(node: exp.Expr) -> None:
 
 
 def _in(node: exp.Expr) -> None:
+    # sqlglot sets "field" for `x IN tags`, which has no brackets.
     if node.args.get("field"):
         raise _RefusedError("IN needs brackets. For a list or an array, write x = ANY(list)", "")
 
@@ -115,7 +119,9 @@ def _window(node: exp.Expr) -> None:
     select = node.find_ancestor(exp.Select)
     if not select or not isinstance(node.this, exp.IgnoreNulls):
         return
-    # A window can only be based on one that is defined before it.
+    # `node.alias` is the `w` of `OVER w`. Copying the definition of `w` sets the alias to the
+    # window on which `w` is based, if any. That one is defined earlier, so one backward pass
+    # resolves the whole chain.
     for definition in reversed(select.args.get("windows") or []):
         if definition.name.lower() == node.alias.lower():
             node.set("alias", None)
@@ -156,11 +162,14 @@ def _relation(node: exp.Expr) -> None:
     sample = node.args.get("sample")
     if not pivots and not sample:
         return
+    # An empty subquery takes the item's place and its joins. Each PIVOT or UNPIVOT then wraps
+    # `node` in a SELECT, and the last result fills the subquery.
     node.replace(outer := exp.Subquery(joins=node.args.pop("joins", None)))
     node.set("pivots", None)
     node.set("sample", None)
     for pivot in pivots:
         if pivot.args.get("unpivot"):
+            # In `UNPIVOT (n FOR month IN (jan, feb))`, `field` is `month IN (jan, feb)`.
             (field,) = pivot.args["fields"]
             keeps_nulls = bool(pivot.args.get("include_nulls"))
             node = _unpivot(node, field.expressions, field.this, pivot.expressions, keeps_nulls)
@@ -195,6 +204,7 @@ def _using_sample(node: exp.Expr) -> None:
 
 def _pivot_statement(node: exp.Expr) -> None:
     """Rewrite DuckDB's forms `PIVOT t ON …` and `UNPIVOT t ON …`."""
+    # A Pivot without a table of its own follows an item of FROM, and `_relation` handles it.
     if not node.this:
         return
     if node.args.get("unpivot"):
@@ -270,7 +280,16 @@ def _unpivot(
     values: Sequence[exp.Expr],
     keeps_nulls: bool,
 ) -> exp.Select:
-    """Return a query with a row for each of the `columns`, which has its `name` and its value."""
+    """Return a query that turns each row of `source` into one row for each of the `columns`.
+
+    `name` and the only entry of `values` name the two new columns. For example,
+    `UNPIVOT t ON jan, feb INTO NAME month VALUE n` becomes
+
+        SELECT * EXCLUDE (jan, feb), unnest(['jan', 'feb']) AS month, unnest([jan, feb]) AS n FROM t
+
+    The two lists are unnested in step. A label is first written as `alias(jan)`, which a later rule
+    replaces with the column's name as its table spells it.
+    """
     plain = [each.unalias() for each in columns]
     is_plain = all(isinstance(each, exp.Column) for each in plain)
     if not is_plain or len(values) != 1 or not values[0].name:
@@ -299,6 +318,7 @@ def _unnest(node: exp.Expr) -> None:
     """Refuse to join a table with the items of one of its own lists, which DataFusion can't do."""
     is_joined = isinstance(node.parent, exp.Join | exp.Lateral) and node.arg_key == "this"
     has_column = any(isinstance(each, exp.Column) for each in own_nodes(node))
+    # "view" marks Spark's LATERAL VIEW.
     if node.args.get("view") or (isinstance(node, exp.Unnest) and is_joined and has_column):
         raise _RefusedError(
             "a table can't be joined with the items of its own list. Put unnest() among the "

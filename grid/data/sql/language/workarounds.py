@@ -95,6 +95,7 @@ def _distinct_bits(node: exp.Expr, context: Context) -> None:
         return
 
     def fits(other: Call) -> bool:
+        # `whole` differs from the bare call if a clause such as FILTER follows it.
         if other.whole is not other.node or other.order:
             return False
         if other.is_distinct:
@@ -115,6 +116,7 @@ def _lists_of_one_value(node: exp.Expr, context: Context) -> None:
     If the merged list is empty, it replaces the condition with true or false, which is wrong where
     `k` is null.
     """
+    # Handle a chain such as `a AND b AND c` once, at its topmost operator.
     if node.same_parent:
         return
     seen = set()
@@ -138,6 +140,8 @@ def _null_safe_keys(node: exp.Expr, context: Context) -> Replacement:
     and filters, it applies the flag of one key to all others.
     """
     sides = node.this, node.expression
+    # Two values match if both or neither are null, and if they are equal once each null is replaced
+    # by a zero. This needs types to which 0 can be cast.
     has_zero = all(is_a(each, *SCALARS) for each in sides)
     if not has_zero or any(map(is_constant, sides)) or is_volatile(node):
         return None
@@ -148,10 +152,12 @@ def _null_safe_keys(node: exp.Expr, context: Context) -> Replacement:
 
 @rule(exp.Having, exp.Qualify)
 def _condition_on_total(node: exp.Expr, context: Context) -> None:
-    """Make a condition that may see a grand total depend on the size of the group, as a whole.
+    """Keep DataFusion from applying a part of HAVING or QUALIFY before the rows are grouped.
 
-    DataFusion applies a term without columns before it groups, but a total exists even if no rows
-    are left. It would also draw a random key again (apache/datafusion#25415).
+    It does so with a term that has no columns. A false term then drops the input rows, but not the
+    grand total, which exists without them. It would also draw a random key again
+    (apache/datafusion#25415). The CASE makes the whole condition depend on the size of the group,
+    and `hidden` keeps the optimizer from taking the CASE apart.
     """
     select = node.parent
     assert select is not None
@@ -173,18 +179,23 @@ def _may_have_constant_term(condition: exp.Expr) -> bool:
 
 @rule(exp.Select)
 def _filtered_total(node: exp.Expr, context: Context) -> Replacement:
-    """Keep an outer filter from passing an aggregate that has a grand total, by adding a LIMIT.
+    """Protect a grand total from outer filters with a LIMIT, below which no filter is pushed.
 
     DataFusion applies a condition on constants, such as a label beside `count(*)`, to the rows
     before they are aggregated. The result then has a row with a count of 0, instead of no row. A
     subquery that is used as a value needs this too, because a plan in stages joins it as a table.
     """
+    # 1. Find out whether another query reads this one as a table: in FROM, in WITH or after IN. If
+    # `enclosing` is a SELECT, this one is within an expression. If it is None, this one is
+    # outermost.
     enclosing = node.find_ancestor(exp.From, exp.Join, exp.CTE, exp.Select)
     is_operand_of_in = node.parent is not None and node.parent.arg_key == "query"
     is_table = is_operand_of_in or (enclosing is not None and not isinstance(enclosing, exp.Select))
     group = node.args.get("group")
-    # The items of a ROLLUP are no constants (`outer_joins.py`), so few filters can pass it. Its
-    # LIMIT is too large for a staged plan, and makes one task run the query.
+    # 2. Decide whether a filter could do harm. A ROLLUP gets the LIMIT only if some WHERE may have
+    # a term without columns. Other filters can't pass it, since `outer_joins.py` hides its
+    # constants. Its LIMIT is also costly: it is too large for a staged plan, so one task runs the
+    # query.
     has_total = is_total(node) or (
         is_rolled_up(node)
         and not node.args.get("order")
@@ -195,6 +206,8 @@ def _filtered_total(node: exp.Expr, context: Context) -> Replacement:
     is_joined = is_table or (enclosing is not None and is_total(node))
     if not is_joined or not needs_limit or is_correlated(node) or node.args.get("limit"):
         return None
+    # 3. Add a LIMIT that drops nothing: a total has one row, and no query has 2**62 groups. Within
+    # a UNION, brackets keep the LIMIT from applying to the whole union.
     is_in_set_operation = isinstance(node.parent, exp.SetOperation)
     node.set("limit", exp.Limit(expression=exp.Literal.number(1 << 62 if group else 1)))
     return exp.Subquery(this=node) if is_in_set_operation else None
@@ -206,12 +219,19 @@ def _distinct_on(node: exp.Expr, context: Context) -> Replacement:
 
     DataFusion's own DISTINCT ON panics if two sort keys are equal. It also refuses subqueries,
     expressions of aliases, and an ORDER BY that doesn't begin with the keys of ON.
+
+    `SELECT DISTINCT ON (k) v FROM t ORDER BY day` becomes
+
+        SELECT _item0 AS v FROM (SELECT v AS _item0, day AS _item1, k AS _item2 FROM t)
+        QUALIFY row_number() OVER (PARTITION BY _item2 ORDER BY _item1) = 1 ORDER BY _item1
     """
     distinct = node.args.get("distinct")
     order = node.args.get("order")
     if not distinct or not distinct.args.get("on") or not node.meta.get("fields"):
         return None
     items = {item.alias: item.this for item in node.expressions}
+    # The distinct expressions that the outer query needs, with their names. `column` adds to them,
+    # so the inner items can be set only after its last call.
     inner_names: dict[exp.Expr, str] = {}
 
     def column(value: exp.Expr) -> exp.Expr:
@@ -341,6 +361,8 @@ def _columns_of_union(node: exp.Expr, context: Context) -> None:
     for select in selects(node.this):
         for item, field in zip(select.expressions, fields, strict=False):
             _widen(item.unalias(), field.reference())
+    # Rename the right side's columns with `SELECT a AS a FROM (right) AS _right(a)`. A right side
+    # that is correlated, or whose last step is to compute its items, stays as it is.
     right = node.expression.unnest()
     is_projection = isinstance(right, exp.Select) and not any(
         map(right.args.get, ("distinct", "order", "limit", "offset"))

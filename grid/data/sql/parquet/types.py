@@ -33,6 +33,8 @@ def stored_schema(footer: Any, is_literal: bool = False) -> Any:
 
     With `is_literal`, UUIDs and intervals are the bytes that hold them.
     """
+    # Parquet has one physical column for each leaf. `retyped` visits the leaves in that order, so
+    # `stored` takes the next column for each leaf.
     columns = enumerate(footer.schema)
     schema = footer.schema.to_arrow_schema()
     intervals = () if is_literal else (schema.metadata or {}).get(INTERVALS, b"").split()
@@ -131,6 +133,8 @@ def wider(one: Any, other: Any) -> Any:
         zone = zones[0] if len({*zones}) == 1 else "UTC"
         units = [each.unit for each in times]
         return pa.timestamp(max(units, key=TICKS.__getitem__), zone) if units else pa.date32()
+    # This has an entry for each integer or decimal type of the pair. Beside a float, a decimal must
+    # fit into its digits. An integer type is always accepted, and `limit` bounds its values.
     digit_counts = list(filter(None, map(_digits, pair)))
     has_decimal = any(map(pa.types.is_decimal, pair))
     if digit_counts and any(map(pa.types.is_floating, pair)):
@@ -145,6 +149,7 @@ def wider(one: Any, other: Any) -> Any:
             return None
         return (pa.decimal128 if whole + scale <= 38 else pa.decimal256)(whole + scale, scale)
     try:
+        # Arrow decides all other pairs, but offers its rules only for whole schemas.
         schemas = [pa.schema({"": each}) for each in pair]
         return pa.unify_schemas(schemas, promote_options="permissive").types[0]
     except pa.ArrowException:
@@ -154,6 +159,7 @@ def wider(one: Any, other: Any) -> Any:
 def _digits(kind: Any) -> tuple[int, int] | None:
     """Return the digits before and after the point of an integer or decimal type, or else None."""
     if pa.types.is_integer(kind):
+        # Count the digits of 2**bits, where the sign takes one bit: int32 has 10.
         return len(str(1 << kind.bit_width - pa.types.is_signed_integer(kind))), 0
     return (kind.precision - kind.scale, kind.scale) if pa.types.is_decimal(kind) else None
 
@@ -182,7 +188,9 @@ def names_in(kind: Any, target: Any) -> list[str | None]:
 def pairs(kind: Any, target: Any) -> list[tuple[Any, Any]] | None:
     """Return each leaf of the stored type `kind` with its type in `target`.
 
-    Return None if DataFusion can't convert the one to the other while it scans a file.
+    Return None if DataFusion can't convert the one to the other while it scans a file. The file
+    must then be rewritten first. Otherwise the caller checks the file's statistics against the
+    `limit` of each pair, so an empty list means that there is nothing to check.
     """
     if pa.types.is_null(kind):
         return []
@@ -193,6 +201,7 @@ def pairs(kind: Any, target: Any) -> list[tuple[Any, Any]] | None:
         if pa.types.is_interval(target):
             # A rewritten file has its intervals as plain text, which DataFusion parses.
             return [] if kind == pa.string() else None
+        # A cast would not give a UUID's 16 bytes their hexadecimal form. `uuid_texts` does that.
         is_uuid = kind == pa.uuid() or (kind, target) == (pa.binary(16), pa.string())
         return None if is_uuid or wider(queried(kind), target) is None else [(kind, target)]
     # DataFusion adds missing fields to structs, but not to those inside a map.
@@ -200,6 +209,8 @@ def pairs(kind: Any, target: Any) -> list[tuple[Any, Any]] | None:
         return None
     leaf_pairs: list[tuple[Any, Any]] = []
     target_types = {member.name: member.type for member in nested.members(target)}
+    # Members that `target` lacks are not read. A struct's other fields must be spelled as in
+    # `target`, although `names_in` matches them in any case.
     for name, member in zip(names_in(kind, target), nested.members(kind), strict=True):
         if name is not None:
             member_pairs = pairs(member.type, target_types[name])
@@ -215,8 +226,11 @@ def limit(kind: Any, target: Any) -> int | None:
     `target`, or None if all do.
     """
     if pa.types.is_floating(target) and kind in (pa.int64(), pa.uint64()):
+        # A float64 holds all integers up to this one exactly.
         return 1 << 53
     if pa.types.is_timestamp(target) and pa.types.is_timestamp(kind) and kind.unit != target.unit:
+        # A finer unit multiplies the ticks, which must still fit into an int64. From nanoseconds,
+        # the unit can only get coarser, which may round any value but 0.
         return (1 << 63) // (TICKS[target.unit] // TICKS[kind.unit]) if kind.unit != "ns" else 0
     if pa.types.is_timestamp(target) and pa.types.is_date(kind):
         return (1 << 63) // (TICKS[target.unit] * 86400)
@@ -230,6 +244,7 @@ def uuid_texts(array: Any) -> Any:
     texts = pa.Array.from_buffers(
         pa.binary(32), len(array), [validity, digits], offset=array.offset
     ).cast(pa.binary())
+    # Insert the hyphens from the right, so that the remaining offsets stay valid.
     for at in (20, 16, 12, 8):
         texts = pc.binary_replace_slice(texts, at, at, "-")
     return texts.cast(pa.string())
@@ -241,6 +256,8 @@ def interval_texts(array: Any) -> Any:
     The array has one of Arrow's three interval types, or the 12 bytes of Parquet's.
     """
     width = array.type.byte_width
+    # The width tells the type. 4 bytes hold months, and 8 hold days and milliseconds. 12 and 16
+    # hold months, days, and then milliseconds or nanoseconds respectively.
     layout = struct.Struct({4: "<i", 8: "<ii", 12: "<iiI", 16: "<iiq"}[width])
     data = array.buffers()[1]
 

@@ -14,6 +14,11 @@ file therefore also has evidence of its own (`examined_alone`). If that allows o
 comma, the file is read so (`for_file`). If it allows two readings, the user gets a warning.
 
 A *chunk* is a file or a range of its lines, and a *share* is the chunks that one task reads.
+
+The main steps are `rules_of` (what the options allow), `examined` (add a block to the evidence),
+`decided` (choose each column's `Reading`) and `typed` (parse a block by it). A `kind` is an Arrow
+type. `PLAIN` reads 1234.5 and ISO dates, `POINT` reads 1,234.5, `COMMA` reads 1.234,5, and `EITHER`
+takes both signs as decimal separators. `ORDERS` has the three orders of day, month and year.
 """
 
 from __future__ import annotations
@@ -140,8 +145,10 @@ def rules_of(name: str, options: Options) -> Rules:
     if kind is None and options.get("all_varchar"):
         kind = pa.string()
     missing = ("",) if "nullstr" in options else notations.MISSING
+    # A column that must be text has no notations. `verbatim` allows only the plain one.
     if kind == pa.string() or options.get("verbatim"):
         return Rules(() if kind else (PLAIN,), kind, missing)
+    # `as_text` is an internal option, which names the columns that the query treats as text.
     as_text = {*map(schemas.folded, options.get("as_text", ()))}
     is_used_as_text = kind is None and not as_text.isdisjoint(("*", schemas.folded(name)))
     plain = PLAIN
@@ -154,7 +161,8 @@ def rules_of(name: str, options: Options) -> Rules:
     patterns = [each for each in (own("timestampformat"), own("dateformat")) if each]
     user_calendars = [Calendar(times.order_of(each), each) for each in patterns]
     dates: tuple[Notation, ...] = () if is_used_as_text else notations.DATES
-    # If the user's pattern fixes the order of day and month, no other order is guessed.
+    # If the user's pattern fixes the order of day and month, no other order is guessed. Only the
+    # first of `DATES` remains, which reads the dates whose order is beyond doubt.
     dates = dates[:1] if any(each.order for each in user_calendars) else dates
     return Rules((*user_calendars, plain, *numbers, *dates), kind, missing, is_used_as_text)
 
@@ -211,6 +219,8 @@ class Evidence:
                 for n, k in kinds.items()
                 if n in other.kinds
             }
+            # `wider` returns text if two types have nothing else in common, which rules the
+            # notation out. So does a float, if it would round a huge integer.
             unfit = (pa.string(), pa.float64()) if has_huge else (pa.string(),)
             kinds = {notation: kind for notation, kind in wider.items() if kind not in unfit}
             if not kinds:
@@ -245,6 +255,9 @@ class Evidence:
     def rivals(self) -> list[Notation]:
         """The notations that fit equally well but give different values. There may be none."""
         fitting = [] if self.is_quoted else [*(self.kinds or ())]
+        # Notations compete in two groups: the orders of day, month and year, and the two meanings
+        # of `1,500`. A group matters only if the best notation is in it. `15` fits both POINT and
+        # COMMA, but its best notation is PLAIN, so it has no rivals.
         group = next(
             (each for each in (ORDERS, (POINT, COMMA)) if fitting[:1] and fitting[0] in each), ()
         )
@@ -289,6 +302,7 @@ def decided(evidence: TableEvidence, rules: Mapping[str, Rules]) -> Readings:
     do, provided that they agree and spell dates alike. `12/25/2023` says nothing about `10-11-12`.
     Likewise, `1.200` is 1200 if all other columns with fractions have decimal commas.
     """
+    # 1. Decide each column by itself. A column with rivals is text for now.
     readings = {
         name: column_evidence.reading(rules[name]) for name, column_evidence in evidence.items()
     }
@@ -298,6 +312,8 @@ def decided(evidence: TableEvidence, rules: Mapping[str, Rules]) -> Readings:
         cell = evidence[name].example
         return times.pattern_of(cell.text if cell else "", "dmy")
 
+    # 2. Settle ambiguous dates. `spelling` uses one fixed order for all columns, so that it
+    # compares only the separators and the forms of the parts.
     for name, column_evidence in evidence.items():
         if column_evidence.rivals:
             similar_orders = {
@@ -306,6 +322,7 @@ def decided(evidence: TableEvidence, rules: Mapping[str, Rules]) -> Readings:
             readings[name] = column_evidence.reading(
                 rules[name], similar_orders.pop() if len(similar_orders) == 1 else None
             )
+    # 3. Settle columns such as `1.200`, which are floats so far but integers under COMMA.
     floats = [name for name, each in readings.items() if each.kind == pa.float64()]
     maybe_thousands = [
         name for name in floats if (evidence[name].kinds or {}).get(COMMA) == pa.int64()
@@ -342,6 +359,8 @@ def examined_alone(
     """
     if (own.kinds, own.has_year_last) == (share.kinds, share.has_year_last):
         return own
+    # One value such as `2.5` proves that this file uses decimal points too. It can then adopt the
+    # share's evidence, with an example of its own.
     is_plain = share.best == PLAIN and is_guessed(column)
     for text in values[: notations.TRIED_ROWS].to_pylist() if is_plain else ():
         if text and _DECIMAL_POINT.search(text):
@@ -358,17 +377,23 @@ def examined(
     values in each notation that fits the block.
     """
     allowed = [each for each in rules.notations if known.kinds is None or each in known.kinds]
+    # 1. Values that come with a type, such as JSON's numbers, need no parsing. They fit each
+    # notation in which plain values of that type keep their meaning.
     if not is_guessed(column):
         if pa.types.is_null(values.type):
             return known, {}
         kind = rules.kind or schemas.wider(pa.null(), values.type)
         kinds = {each: kind for each in allowed if kind != pa.string() and each.keeps(kind)}
         return known + Evidence(kinds, has_unquoted=True, is_any_case=is_any_case(column)), {}
+    # 2. Stop early if the column is already known to be text (`kinds` is empty, as opposed to
+    # None), or if the block has no values.
     known = known if known.is_text else replace(known, is_text=True)
     if known.kinds == {} or values.null_count == len(values):
         return known, {}
     if (texts := _trimmed(values, rules)).null_count == len(texts):
         return known + Evidence(has_markers=True), {}
+    # `guessed` has set this metadata. "times" marks strings of JSON, which become numbers only if
+    # the user demands a type.
     has_unquoted = column.metadata[b"guess"] != b"times" or rules.kind is not None
     if column.metadata[b"guess"] == b"floats":
         allowed = [each for each in allowed if each.keeps(pa.float64())]
@@ -391,10 +416,12 @@ def examined(
     def cell(at: int) -> Cell:
         return Cell(texts[at].as_py(), file, None if row is None else row + at)
 
-    # This narrows the notations and widens the types. The rest of the function gathers the examples
-    # and hints from which `findings.py` writes its warnings.
+    # 3. Parse the block, which narrows the notations and widens the types.
     evidence, values_by_notation = add(texts)
     kinds = evidence.kinds or {}
+    # 4. Gather the examples and hints from which `findings.py` writes its warnings. `known.kinds is
+    # None` means that these are the column's first values, and `not kinds` that this block has made
+    # it text.
     first_index = pc.index(texts.is_valid(), True).as_py()
     if known.kinds is None:
         evidence = replace(evidence, example=cell(first_index))
@@ -404,7 +431,9 @@ def examined(
         at = pc.index(pc.match_substring_regex(values[:PADDING_ROWS], _INVISIBLE), True).as_py()
         if at >= 0:
             evidence = replace(evidence, invisible=cell(at)._replace(text=values[at].as_py()))
-    # If this block has ruled out notations, find the cell that did so.
+    # 5. If this block has ruled out notations, find the cell that did so. It ends the shortest
+    # prefix that leaves as few notations as the whole block. The search parses many prefixes, so
+    # plain columns and ordinary text skip it.
     has_narrowed = known.kinds is None or len(kinds) < len(known.kinds)
     is_notable = evidence.resembles_values or rules.kind is not None
     if has_narrowed and PLAIN not in kinds and is_notable and allowed:
@@ -415,7 +444,8 @@ def examined(
         evidence = replace(evidence, **blamed)  # type: ignore[arg-type]
     elif not kinds:
         evidence = replace(evidence, culprit=cell(first_index))
-    # For dates, check whether a two-digit year leaves the century or the order in doubt.
+    # 6. For dates, check whether a two-digit year leaves the century or the order in doubt.
+    # `25/03/01` may also begin with its year, until some date fails to parse that way.
     best = next(iter(kinds), PLAIN)
     if isinstance(best, Calendar) and not best.pattern and not evidence.old_year:
         evidence = replace(evidence, old_year=_old_year(values_by_notation[best], cell))
@@ -498,7 +528,8 @@ def _trimmed(texts: Any, rules: Rules) -> Any:
     """Strip whitespace from the values, and replace the markers of missing values with null."""
     if isinstance(texts, pa.ChunkedArray):
         texts = texts.chunk(0) if texts.num_chunks == 1 else texts.combine_chunks()
-    # Most columns have neither, and searching their bytes shows that many times faster.
+    # Most columns have neither, and searching their raw bytes (Arrow's third buffer) shows that
+    # many times faster. There is no marker if no marker's first byte occurs and no value is empty.
     data = bytes(texts.buffers()[2] or b"")
     trimmed = pc.ascii_trim_whitespace(texts) if any(c in data for c in b" \t\n\v\f\r") else texts
     has_initials = any(marker.encode()[0] in data for marker in rules.missing if marker)

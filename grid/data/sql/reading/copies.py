@@ -49,6 +49,7 @@ def remarks(
         # The original's stem may begin this name (`a.csv~`) or end this stem (`Copy of a`).
         original_stems = (base for n in range(1, len(name) + 1) for base in (name[:n], stem[-n:]))
         if kind in ("csv", "tsv", "json") or file.size <= BINARY_BYTES_MAX:
+            # Keep only the last match, which has the longest stem.
             by_name += [
                 (first_index_by_key[partition, b], at)
                 for b in original_stems

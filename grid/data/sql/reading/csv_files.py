@@ -51,12 +51,14 @@ def layout_of(chunk: Chunk) -> tuple[Layout, bool]:
         )
         layout, _ = csv_layout.guess(lines, chunk.kind, options, chunk.model)
     encoding = options.get("encoding") or csv_text.encoding_of(head) or "utf-8"
+    # LF must also end the lines below the header, since some files use CR alone. In UTF-16 and
+    # UTF-32, a line end includes zero bytes, so a cut after the LF byte could split a character.
     has_lines = head.count(b"\n") > layout.skip + layout.header.count(b"\n")
     return layout, has_lines and b"\0" not in "\n".encode(encoding)
 
 
 def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
-    """Yield the rows of `chunk` as tables of text, followed by notes."""
+    """Yield the rows of `chunk` as tables of text, with `Note`s between them."""
     options = OPTIONS_0_1_0 if chunk.options is None else chunk.options
     verbatim = options.get("verbatim", False)
     repair_examples = dict[str, bytes]()
@@ -64,6 +66,8 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     tell: Tell = repair_examples.setdefault  # type: ignore[assignment]
     encoding = options.get("encoding") or csv_text.encoding_of(data.peek(200))
     lines = csv_text.lines(data, options.get("encoding", ""), tell)
+    # 1. Get the layout. The chunk at the start of a file guesses it, and skips the title and the
+    # header. Later chunks bring it along.
     layout = chunk.layout
     if not chunk.start:
         layout, lines = csv_layout.guess(lines, chunk.kind, options, chunk.model)
@@ -74,6 +78,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
         layout, _ = csv_layout.guess(iter([header]), chunk.kind, options)
     if not layout.names:
         return
+    # 2. Choose the columns. If the query needs none, keep one, so that the rows still count.
     wanted = {*map(folded, chunk.columns)}
     kept_names = [name for name in layout.names if not wanted or folded(name) in wanted]
     kept_names = kept_names or [layout.names[0]]
@@ -94,6 +99,8 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
         names = names or kept_names
         return pa.table([table[n] for n in names], pa.schema(map(columns.guessed, names)))
 
+    # 3. Parse the rows. The notes so far precede each table, because the caller may stop once it
+    # has enough rows. Only one note of each kind is printed.
     block = b""
     for block in csv_text.rows(lines, layout.syntax, tell, bool(chunk.first_line), verbatim):
         rows = marked(_table(block, layout, kept_names, options, tell))
@@ -101,9 +108,11 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
             _check_joined(block, len(rows), layout, tell)
         yield from notes()
         yield rows
+    # A file without rows still contributes its columns.
     if not block:
         yield marked(pa.schema(map(columns.guessed, kept_names)).empty_table())
     yield from notes()
+    # 4. Report the layout once for each file, as the options that DESCRIBE prints.
     layout_options = {
         "header": bool(layout.header),
         "delim": layout.syntax.delim + (" " if layout.is_padded else ""),
@@ -128,7 +137,9 @@ def _table(block: bytes, layout: Layout, kept: list[str], options: Options, tell
     table = _parsed(block, layout, kept, options)
     if options.get("verbatim") or width == 1:
         return table
-    # Looking at each row is slow, so first check whether the block can have a row to leave out.
+    # Looking at each row is slow, so first check whether the block can have a row to leave out. The
+    # tests for an empty row go from cheap to costly: each column has a null, some row is all null,
+    # and some line is like `,"",`. Only the last test sees the columns that are not kept.
     drops_empty = not options.get("keep_empty_rows")
     if (layout.header and layout.header in block) or (
         drops_empty
@@ -139,6 +150,7 @@ def _table(block: bytes, layout: Layout, kept: list[str], options: Options, tell
         rows = []
         is_empty = re.compile(syntax.pattern(r"(?:QQ)?D(?:D|QQ)*[\r\n]*")).fullmatch
         for row in syntax.cut(block):
+            # If files were concatenated, a repeated header may begin with a byte order mark.
             if row.removeprefix(b"\xef\xbb\xbf").rstrip(b"\r\n") == (layout.header or None):
                 tell("repeated", row)
             elif not drops_empty or not is_empty(row):
@@ -167,9 +179,11 @@ def _check_joined(block: bytes, rows: int, layout: Layout, tell: Tell) -> None:
     line_count = csv_text.positions(block, line_end).true_count
     if not block.endswith(line_end):
         line_count += 1
+    # A value can span lines only if there are more lines than rows.
     if line_count <= rows:
         return
-    # Such a value holds at least as many delimiters as a row. Arrow can count up to 1000.
+    # A value that joins two rows holds at least as many delimiters as one row. Search for one
+    # before looking at each row. Arrow's regular expressions allow at most 1000 repetitions.
     value = rf"Q(?:(?:[^QD]|QQ)*D){{{min(delims_per_row, 1000)}}}"
     if delims_per_row and csv_text.matches(block, syntax.pattern(rf"(?:\A|[D\n]){value}")):
         for row in syntax.cut(block):
@@ -188,7 +202,8 @@ def _parsed(block: bytes, layout: Layout, kept: list[str], options: Options) -> 
     syntax = layout.syntax
     ragged = []
     delim = syntax.delim
-    # Arrow's delimiter is a single byte.
+    # Arrow's delimiter is a single byte, so replace a longer one with a control character. Group 1
+    # matches a quoted value, which is kept as it is.
     if len(delim.encode()) > 1:
         quoted_or_delim = syntax.pattern(
             r"((?:(?<![^\r\n])|(?<=D))Q(?:[^Q]++|QQ)*+Q)|D" if syntax.quote else "()D"
@@ -197,6 +212,7 @@ def _parsed(block: bytes, layout: Layout, kept: list[str], options: Options) -> 
         delim = _UNIT_SEPARATOR
 
     def on_ragged(row: Any) -> str:
+        # Arrow calls this for a row of the wrong width. 0x1A is the end-of-file mark of DOS.
         is_blank = not row.text.strip(f' \t\x1a"{delim}') and not options.get("verbatim")
         if is_blank or options.get("ignore_errors") or row.text.encode() == layout.header:
             return "skip"

@@ -66,16 +66,19 @@ def guess(
     """
     skip = options.get("skip", 0)
     blocks = without_lines(blocks, skip)
+    # Look at the start of the file, and put it back for the caller.
     head = _head(blocks)
     blocks = itertools.chain([head], blocks)
     if model and not skip and _is_like(head, model):
         return model, blocks
+    # 1. Find the delimiter and the quoting. A delimiter such as ", " means a comma with padding.
     sample, skipped_lines, declared_delim = _sample(head)
     delim = options.get("delim") or declared_delim or ("\t" if kind == "tsv" else "")
     is_padded = len(delim) == 2 and delim[1] == " " != delim[0]
     syntax = _syntax(sample, delim[0] if is_padded else delim, options)
     texts, rows = _rows(sample, syntax)
     doubts = _doubts_of_tabs(sample, syntax, rows, options) if kind == "tsv" else {}
+    # 2. Skip the title. A row with quotes may span several lines, and `skip` counts lines.
     title_row_count = 0 if "skip" in options else title_rows(rows, options.get("header", True))
     skipped_lines += _lines(texts[:title_row_count])
     titles = (
@@ -91,6 +94,7 @@ def guess(
     blocks = without_lines(blocks, skipped_lines)
     if not rows[title_row_count:]:
         return Layout(syntax, (), 0, b"", 0, is_padded=False, doubts={}), blocks
+    # 3. Decide whether the next row is a header. `_with_names` fills in the empty fields.
     layout = Layout(syntax, (), skip + skipped_lines, b"", 0, is_padded, doubts)
     first_line, model_names = texts[title_row_count].rstrip(b"\r\n"), model.names if model else ()
     return _with_names(layout, first_line, rows[title_row_count:], model_names, options), blocks
@@ -169,6 +173,7 @@ def _with_names(
     else:
         names = [""] * len(first_row)
     names = [*user_names, *names[len(user_names) :]]
+    # Count the empty names at the end. The first column never counts, so one column remains.
     unnamed = len([*itertools.takewhile(lambda name: not name, names[:0:-1])])
     syntax = layout.syntax
     is_padded = layout.is_padded
@@ -198,6 +203,8 @@ def _is_like(head: bytes, model: Layout) -> bool:
 
     Guessing takes longer than parsing a small file, and most files of a table begin alike.
     """
+    # The model must have a header and no peculiarities. The file must begin with that header and a
+    # row of the same width, and show no sign of quotes that are escaped with a backslash.
     second = head[len(model.header) : SAMPLE_BYTES].lstrip(b"\r\n").partition(b"\n")[0]
     return (
         bool(model.header and not model.skip and not model.syntax.escape and not model.unnamed)
@@ -238,9 +245,11 @@ def _syntax(sample: bytes, delim: str, options: Options) -> Syntax:
     quote = options.get("quote", '"')
     escape = options.get("escape")
     syntax = Syntax(delim or ",", quote, "" if escape == quote else escape or "")
+    # `verbatim` asks for the rule of release 0.1.0: take the most frequent delimiter of line 1.
     if not delim and options.get("verbatim"):
         header = _unquoted(sample, syntax).partition(b"\n")[0].decode()
         delim = max((each for each in DELIMITERS if each in header), key=header.count, default=",")
+    # Rank the delimiters that occur in the sample. If none fits, the comma or `delim` stays.
     candidates = [
         syntax._replace(delim=each)
         for each in (delim and [delim]) or DELIMITERS
@@ -252,6 +261,8 @@ def _syntax(sample: bytes, delim: str, options: Options) -> Syntax:
             filter(lambda each: fits[each][0], fits), key=fits.__getitem__, reverse=True
         )
     syntax = candidates[0] if candidates else syntax
+    # `\"` may be an escaped quote, or the end of a value such as "C:\". The backslash is an escape
+    # only if a trial repair finds a field that needs it.
     if escape is None and b'\\"' in sample and not options.get("verbatim"):
         kinds = set()
         csv_text.repaired(sample, syntax, lambda kind, text: kinds.add(kind), is_last=True)
@@ -289,18 +300,25 @@ def title_rows(rows: list[Row], has_header: bool) -> int:
     set off from a header by an empty row. The row below them must look like a header.
     """
     leading_blanks = len([*itertools.takewhile(lambda row: row == [""], rows)])
+    # The table's width is that of most rows. The greater width wins a tie.
     widths = Counter(len(row) for row in rows if any(row))
     width = max(widths, key=lambda each: (widths[each], each), default=1)
     most_filled = max((sum(map(bool, row)) for row in rows if len(row) == width), default=0)
     for index, row in enumerate(rows):
+        # Pass over the rows that may belong to a title. A spreadsheet pads its title to the full
+        # width, as in `Sales report,,,`, which makes a sparse row.
         is_sparse = not row[-1] and sum(map(bool, row)) <= most_filled / 2
         if len(row) < width or is_sparse or (row[0].startswith("# ") and len(row) != width):
             continue
+        # Even a full first row may be a title, if an empty row and a clear header follow it.
         if index == leading_blanks and _is_set_off(rows[index + 1 :], width):
             continue
+        # There is no title if no text precedes this row, or if the row is too wide for the table.
         if index == leading_blanks or len(row) != width:
             return leading_blanks
-        # This is the first full row, and there is text above it. Decide whether that is a title.
+        # This is the first full row, and there is text above it. That text is a title if an empty
+        # row follows it or it is a comment. Otherwise this row must look like names, with either
+        # values below it or only single cells above it.
         is_set_off = not any(rows[index - 1]) or rows[leading_blanks][0].startswith("#")
         is_names = not any(map(resembles_value, row)) and len({*row}) > most_filled / 2
         is_narrow = all(len(each) == 1 for each in rows[:index]) and width > 2
@@ -337,6 +355,7 @@ def is_header(first: Row, body: list[Row], known: Sequence[str]) -> tuple[bool, 
 
     `known` has the names that the user or the table's first file gives the columns.
     """
+    # 1. A row with a known name is a header, unless one of its other cells is a value.
     names = {*map(folded, known)}
     unknown_names = [cell for cell in first if folded(cell) not in names]
     if len(unknown_names) < len(first) and not any(map(_is_value, unknown_names)):
@@ -347,8 +366,10 @@ def is_header(first: Row, body: list[Row], known: Sequence[str]) -> tuple[bool, 
         if cell
     ]
     value_columns = [(cell, cells_below) for cell, cells_below in columns if _is_value(cell)]
-    # Pivot tables name their columns after years, dates or consecutive numbers. But one amount in a
-    # row of data may well look like a year.
+    # 2. Values in the row suggest data, but pivot tables name their columns after years or dates.
+    # There are two signs of that. `is_unlike_body`: the values differ in kind from the cells below
+    # them. One such value suffices unless it is a year, since an amount may look like a year. This
+    # also holds if the row has no values. `is_series`: all are years in equal steps.
     differing = [cell for cell, cells_below in value_columns if _differs(cell, cells_below)]
     is_unlike_body = len(differing) == len(value_columns) or not all(
         map(_YEAR.fullmatch, differing)
@@ -356,16 +377,19 @@ def is_header(first: Row, body: list[Row], known: Sequence[str]) -> tuple[bool, 
     years = [int(cell) for cell, _ in value_columns if _YEAR.fullmatch(cell)]
     steps = {later - earlier for earlier, later in itertools.pairwise(years)}
     is_series = len(years) == len(value_columns) and len(steps) == 1 and steps != {0}
+    # 3. A word above a column of values, such as "amount" above numbers, makes a header.
     for cell, cells_below in columns:
         is_word = any(map(str.isalpha, cell)) and not _is_value(cell) and cell not in MISSING
         if is_word and cell not in cells_below and _holds_values(cells_below):
-            # Beside values that are like those below them, the word may be one such as "unknown".
+            # Without either sign, a doubt remains: `unknown,5` above `3,7` may be data.
             return True, is_unlike_body or is_series
     if not value_columns:
-        # All is text. A name rarely recurs in its own column, or differs from file to file.
+        # 4. The row is all text. It is data if most of its cells recur in their columns. We are
+        # unsure if any does, or if there are `known` names, none of which matched in step 1.
         recurring = sum(cell in cells_below for cell, cells_below in columns)
         return recurring <= len(columns) / 2, not recurring and not known
-    # pandas writes the header 0,1,2 for columns without names.
+    # 5. The row has values, so any answer is a guess. Besides the signs of step 2, we accept 0,1,2,
+    # which pandas writes for unnamed columns, and a file's only row if it is mostly text.
     is_range = len(first) > 2 and first == [*map(str, range(len(first)))]
     is_alone = not body and len(value_columns) < len(columns) / 2
     return is_unlike_body or is_series or is_range or is_alone, False
@@ -383,4 +407,5 @@ def _shape(cell: str) -> str:
         return "date"
     if not _is_value(cell):
         return "text"
+    # The letter e is left out, because it occurs in numbers such as 1e5.
     return "with a unit or a word" if re.search(r"(?i)[%$€£¥a-df-z]", cell) else "number"

@@ -55,6 +55,8 @@ class Syntax(NamedTuple):
 
     def cut(self, rows: bytes) -> list[bytes]:
         """Split well-formed `rows` into single rows, each with its line end."""
+        # A row consists of quoted values, which start a field and may span lines, of other text,
+        # and of quotes in the middle of a field.
         quoted = r"(?:(?<![^D\r\n])Q(?:[^Q]++|QQ)*+Q|[^\r\nQ]++|Q)++" if self.quote else r"[^\r\n]+"
         return re.findall(self.pattern(rf"{quoted}(?:\r\n?|\n)?|\r\n?|\n"), rows)
 
@@ -102,11 +104,14 @@ def lines(
     size = size or readers.BLOCK_BYTES
     block = data.read(max(size, 4))
     encoding = encoding or encoding_of(block)
+    # A user's "utf-16" doesn't give the byte order, so take that from the data.
     if encoding and codecs.lookup(encoding).name == "utf-16" and encoding_of(block):
         encoding = encoding_of(block)
     decoder = codecs.getincrementaldecoder(encoding or "utf-8")()
     rest = b""
     is_first = True
+    # `rest` is the unfinished last line, and the decoder may hold an unfinished character. At the
+    # end of the file, one more round with an empty block flushes both.
     while block or rest or decoder.getstate()[0]:
         is_last = not block
         try:
@@ -152,6 +157,7 @@ def _as_utf8(block: bytes, tell: Tell) -> bytes:
 
     try:
         if not block.isascii():
+            # The cast only serves to raise an error if the block is not UTF-8.
             _as_array(block).cast("string")
     except ValueError:
         return b"".join(map(converted, block.splitlines(keepends=True)))
@@ -223,7 +229,9 @@ def _complete_rows(block: bytes, syntax: Syntax, tell: Tell, verbatim: bool) -> 
     if len(syntax.delim.encode()) == 1 and not (syntax.escape and syntax.escape.encode() in block):
         if _is_well_formed(block, syntax):
             return block, b""
-        # The block probably ends within a value of several lines. Go back to the start of its row.
+        # The block probably ends within a value of several lines. Go back to a line start with an
+        # even number of quotes before it. If all is well up to there, only the tail needs the slow
+        # repair.
         end = len(block)
         count = block.count(quote)
         while count % 2:
@@ -263,6 +271,8 @@ def _has_standard_quotes(block: bytes, syntax: Syntax) -> bool:
     before += neighbours(codes[:-1], is_quote[1:])
     after = neighbours(codes[1:], is_quote[:-1])
     allowed = f"{syntax.delim}{syntax.quote}\r\n".encode()
+    # Quotes 0, 2, 4… open a value, and the others close one. `translate` deletes the allowed
+    # neighbours, so none may remain.
     return len(after) % 2 == 0 and not (before[::2] + after[1::2]).translate(None, allowed)
 
 
@@ -291,6 +301,14 @@ def repaired(
     Returns the complete rows, and the unchanged last row if a quoted value is still open at the end
     of the block. With `is_last`, such a quote is taken literally instead. With `verbatim`, nothing
     is rewritten.
+
+    One regular expression finds these fields. It has a named group for each form:
+
+        standard   "a ""b"" c"     is kept
+        escaped    the same, with the escape character before each inner quote
+        unclosed   "a b            runs to the end of the block
+        nested     "a "b" c"       has inner quotes that were not doubled
+        stray      "a b,           is anything else, and its first quote is a part of the value
     """
     quote = syntax.quote.encode()
     if not quote:
@@ -299,17 +317,19 @@ def repaired(
     standard = rf"Q(?P<standard>(?:[^Q]++|QQ)*+)Q{'' if verbatim else end}"
     escaped = rf"Q(?P<escaped>(?:[^QE]++|E.)*+)Q{end}"
     unclosed = r"(?P<unclosed>Q(?:[^QE]++|QQ|E.)*+\Z)" if syntax.escape else ""
+    # The first form that matches wins. Without a declared escape, `escaped` is only a fallback and
+    # comes after `unclosed`, because the next block may complete a standard value.
     forms = [escaped, standard] if syntax.escape else [standard, escaped]
     if not is_last:
         forms.insert(2 if syntax.escape else 1, unclosed or r"(?P<unclosed>Q(?:[^Q]++|QQ)*+\Z)")
-    # A program that doesn't escape quotes writes "say "hi" now". Any other quote opens no value.
     forms += [
         rf"Q(?P<nested>(?:[^Q\n]*+Q[^\sQD][^Q\n]*+Q)+[^Q\n]*+)Q{end}",
         r"(?P<stray>Q.*?)" + end,
     ]
     start = rf"(?s)(?:(?<![^\r\n])|(?<=D)){'' if verbatim else ' *'}"
     pieces: list[bytes] = []
-    # The current row begins at `block[row_start]` and at `pieces[row_piece]`.
+    # `pieces` is the output for `block[:consumed]`. The current row begins at `block[row_start]`
+    # and at `pieces[row_piece]`, so that an unclosed value can take back its whole row.
     consumed = row_start = row_piece = 0
     for match in re.finditer(syntax.pattern(f"{start}(?:{'|'.join(forms)})"), block):
         between = block[consumed : match.start()]

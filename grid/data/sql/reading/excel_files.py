@@ -41,6 +41,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     options = chunk.options or {}
     content = data.read()
     sheet, cells, other_sheet = _sheet(content, options.get("sheet"))
+    # 1. Cut out the user's range. Without a right edge, 2**20 stands for all columns.
     top, left, bottom, right = _bounds(options.get("range", "A1"))
     top += options.get("skip", 0)
     rows = [row[left:right] for row in cells[top:bottom]]
@@ -50,6 +51,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
             f"has several sheets, and only {literal(sheet)} was read. To choose one, write "
             f"read_xlsx(…, sheet = {literal(other_sheet)})"
         )
+    # 2. Drop the empty columns, the title, the empty rows and the repetitions of the header.
     used_columns = [
         index for index, column in enumerate(zip(*rows, strict=True)) if any(map(_is_set, column))
     ]
@@ -73,6 +75,8 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     notes["layout"] = f"sheet = {literal(sheet)}, skip = {skip}, header = {literal(has_header)}"
     for kind, text in notes.items():
         yield Note(kind, chunk.file.name, text)
+    # 3. Build the columns. One is passed on as text if the user has chosen its type, or if it is
+    # text in `schema`, which has the whole table's types when a file is read a second time.
     text_columns = {folded(each.name) for each in schema or () if each.type == pa.string()}
     text_columns |= {
         *map(folded, names if options.get("all_varchar") else options.get("types", ()))
@@ -151,6 +155,7 @@ def _valueless(content: bytes, sheet: str, rows: range, column_range: range) -> 
     """
     try:
         with zipfile.ZipFile(io.BytesIO(content)) as book:
+            # The workbook maps a sheet's name to an id, and its relationships map that to a file.
             entries = ElementTree.fromstring(book.read("xl/workbook.xml")).iterfind(".//{*}sheet")
             (entry,) = (each for each in entries if each.get("name") == sheet)
             (key,) = (value for name, value in entry.items() if name.endswith("}id"))

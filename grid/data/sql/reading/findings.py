@@ -67,8 +67,9 @@ def explained(
     function = FUNCTIONS.get(kind, f"read_{kind}")
     why_text = {}
     remarks = [*warnings(notes)]
-    # Workers of earlier releases send a file's delimiter only in this text, and could not unpickle
-    # a `Note` with another field.
+    # Semicolons between fields suggest a country with decimal commas. We look for the delimiter in
+    # the notes' text, because workers of earlier releases send it only there, and could not
+    # unpickle a `Note` with another field.
     layouts = " ".join({note.text: None for note in notes if note.kind == "layout"})
     has_commas = "delim = ';'" in layouts or any(
         each.notation in (COMMA, EITHER) for each in readings.values()
@@ -81,11 +82,15 @@ def explained(
             raise SqlError(
                 f"the column {column} can't be {sql_type(declared_type)}, because {reason}"
             )
+        # Nothing was guessed if the user chose the type, or if the values came with one.
         if declared_type is not None or not column_evidence.is_text:
             continue
         if reading.kind != pa.string():
             per_file = [file[column] for file in files if column in file]
-            # These are the last two arguments of `_doubt`. Only the first doubt is reported.
+            # The column was parsed. Report only the first doubt: that a file by itself would be
+            # read differently (`_alone`), or else that the notation may be wrong (`_doubt`).
+            # Without a doubt the remark is empty, and is dropped at the end. `comma_hints` are
+            # `has_commas` and `is_comma_separated` for `_doubt`.
             comma_hints = has_commas or _has_other_decimals(per_file), "delim = ','" in layouts
             doubts = itertools.chain(
                 (
@@ -108,6 +113,8 @@ def explained(
                 f"the column {column} is text, because {_reason(column, column_evidence, function)}"
             )
             why_text[column] = why
+            # An ambiguous column deserves a warning on any use. One that merely looks like numbers
+            # or dates does so only where comparing it as text would mislead.
             if column_evidence.rivals or (
                 column_evidence.resembles_values and not column_evidence.sorts_as_text
             ):
@@ -202,6 +209,7 @@ def _merged(
 ) -> Iterator[Remark]:
     """Yield a warning if `reading` makes one number of distinct cells, or numbers of months."""
     if reading.kind == pa.float64() and known.cells and all(map(_MONTH.fullmatch, known.cells)):
+        # Prefer an example that visibly loses a digit, as 10.2020 does.
         cell = max(known.cells, key=lambda each: each.endswith("0"))
         yield Remark(
             f"the column {column} of {table} may hold months, but '{cell}' is read as the number "
@@ -274,6 +282,7 @@ def _doubt(
             f"otherwise dateformat = {literal(pattern)}{choice}"
         )
     kinds = known.kinds or {}
+    # All values are like `1.200`, which is either 1200 or 1.2.
     if has_commas and kinds.get(COMMA) == pa.int64() and kinds.get(PLAIN) == pa.float64():
         meaning = "thousands separators" if notation == COMMA else "decimal points"
         return (
@@ -282,6 +291,7 @@ def _doubt(
         )
     if not pa.types.is_floating(reading.kind):
         return ""
+    # Files with decimal commas rarely use commas between fields too, so "3,5" may be a list.
     if notation == COMMA and is_comma_separated and re.fullmatch(r"\d+,\d+", example.text):
         return (
             f"the column {column}, with {_quoted(example)}, was read as numbers rather than lists. "
@@ -336,6 +346,8 @@ def _reason(column: str, known: Evidence, function: str) -> str:
     example = known.example
     culprit = known.culprit
     typed_call = f"{function}(…, types = {literal({column: 'DOUBLE'})})"
+    # Only text that was parsed leaves an example. Without one, either the values came with types
+    # that conflict, or there were no values.
     if known.kinds is not None and example is None:
         return "its values have different types"
     if example is None:
@@ -362,6 +374,8 @@ def _reason(column: str, known: Evidence, function: str) -> str:
         choices = " or ".join(f"{function}(…, dateformat = {literal(each)})" for each in patterns)
         doubt = f"day and month can't be told apart in {_quoted(example)}"
         return f"{doubt}. Write {choices}"
+    # No notation fits. Quote the cell that is to blame, and choose the advice by its looks: months,
+    # codes such as 007, dates, amounts with a symbol, or anything else.
     culprit = culprit or example
     finding = f"it has {_quoted(culprit)}"
     if example != culprit:
@@ -424,6 +438,7 @@ def _calls(
     options_text = "".join(
         f", {key} = {literal(value)}" for key, value in explicit_options.items() if value != {}
     )
+    # Going backwards leaves each layout with the first file that has it.
     layouts = {note.text: note.file for note in reversed(notes) if note.kind == "layout"}
     if len(layouts) == 1:
         yield (

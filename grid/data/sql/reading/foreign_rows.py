@@ -70,10 +70,13 @@ def _ends(rows: Any, count: int) -> Any:
 def notes(chunk: Chunk, rows: Any, length: int) -> list[Note]:
     """Return the warnings about `chunk`, which has `length` rows. `rows` comes from `ends`."""
     max_rows = min(END_ROWS, max(END_CELLS // rows.num_columns, 4 * GLANCE_ROWS))
+    # Only the table's first CSV file and sheets have no `model` (see `GLANCE_ROWS`).
     skips_glance = chunk.model is None and not chunk.start
     counts = [max_rows] if skips_glance else [GLANCE_ROWS, max_rows]
     for count in counts:
         cells = [_stripped(column) for column in _ends(rows, count).columns]
+        # We see the whole file if its two ends meet, it wasn't split into chunks (`first_line`),
+        # and the reader had no limit on its `rows`.
         is_whole = length <= 2 * count and not chunk.first_line and chunk.rows is None
         row_by_suspicion = {
             "be a further header": next(_headers(rows.column_names, cells, not chunk.start), None),
@@ -104,6 +107,7 @@ def _headers(names: list[str], cells: Columns, is_start: bool) -> Iterator[int]:
     """Yield the indexes of the rows that look like headers."""
     if is_start and _begins_with_units(cells):
         yield 0
+    # A column counts as numbers or dates if at least two of its last four cells look so.
     value_columns = [column for column in cells if sum(map(resembles_value, column[-4:])) >= 2]
     name_spellings = [
         {name, name.lower(), name.upper(), name.title(), folded(name)} for name in names
@@ -121,6 +125,7 @@ def _headers(names: list[str], cells: Columns, is_start: bool) -> Iterator[int]:
         is_wordy = len(words) > (index > 0 or not is_start) and all(
             _is_word(column[index]) or not column[index] for column in value_columns
         )
+        # A row is also a header if most of its cells repeat their columns' names.
         if is_wordy or 2 * sum(map(set.__contains__, name_spellings, row)) > len(row):
             yield index
 
@@ -149,6 +154,8 @@ def _is_word(cell: str) -> bool:
 
 def _numbers(column: list[str]) -> list[int]:
     """Return the amounts in `column` in `UNITS`, with 0 for any other cell."""
+    # Cells such as `1,5` or `1.234.567` show decimal commas. Both translations drop currencies and
+    # thousands separators, and turn `(5)` into `-5`. They run once, on the joined cells.
     has_commas = re.search(r",\d\d?\b|\.\d{3}[.,]", " ".join(column))
     plain = _WITH_COMMAS if has_commas else _WITH_POINTS
     return [
@@ -159,6 +166,7 @@ def _numbers(column: list[str]) -> list[int]:
 
 def _totals(cells: Columns, is_whole: bool) -> Iterator[int]:
     """Yield the indexes of rows that look like totals. `is_whole` is false for a sample."""
+    # Convert only the columns that have a number in one of four cells near their ends.
     numbers = [_numbers(each) for each in cells if any(_numbers(each[1:3] + each[-2:]))]
     # For each row that is a sum, this has the odds against chance in each column where it is.
     odds: dict[int, list[float]] = {}
@@ -177,6 +185,7 @@ def _totals(cells: Columns, is_whole: bool) -> Iterator[int]:
             >= ODDS_MIN
         ):
             yield index
+    # Whatever its numbers, the last row (-1) counts if its first text is a word such as "Total".
     if len(cells) > 1 and _TOTAL.fullmatch(next((each[-1] for each in cells if each[-1]), "")):
         yield -1
 
@@ -208,20 +217,26 @@ def _grand_total(column: list[int], is_whole: bool) -> dict[int, float]:
     total = sum(column) // 2
     term_count = len(column) - column.count(0) - 1
     if not is_whole:
+        # A sample can't be added up. Accept the first or the last row (-1) outright if it dwarfs
+        # all others, by a factor that grows from 2 to 40 with the size of the sample.
         *_, second_largest, largest = 0, *sorted(map(abs, column))
         is_huge = term_count >= GLANCE_ROWS and largest > second_largest * max(2, len(column) / 25)
         return {index: math.inf for index in (0, -1) if is_huge and abs(column[index]) == largest}
     if term_count < 2 or not total or total not in column:
         return {}
-    # Round numbers in order, such as 10, 20, 30, add up as easily as 1, 2, 3.
+    # The odds start as the total, counted in the column's `unit`, such as 1 or 0.01. Only a sorted
+    # column may have a unit above 1, because 10, 20, 30 add up as easily as 1, 2, 3.
     unit = math.gcd(*column, 0 if _is_sorted(column) else UNITS)
-    # More numbers rarely add up to one of them, unless they cancel out by their signs.
+    # More numbers rarely add up to one of them, so 2, 3, 4 and more terms multiply the odds by 1,
+    # 3, 12 and 60. But if a term exceeds the total, signs cancel out, and more terms lower the
+    # odds. For 10, 20, 30, 60, the odds are 60 / 10 * 3 = 18.
     is_largest = abs(total) == max(map(abs, column))
     odds = (
         abs(total)
         / unit
         * (math.factorial(min(term_count, 5)) / 2 if is_largest else 1 / term_count)
     )
+    # A total of a single digit proves nothing, so it gets the neutral odds of 1.
     return {column.index(total): odds if abs(total) >= 10 * math.gcd(unit, UNITS) else 1}
 
 
@@ -229,6 +244,11 @@ def _subtotals(column: list[int]) -> dict[int, float]:
     """Return the index of a subtotal, with the odds against chance, if groups follow each other.
 
     The groups must begin at an end of the file. Each ends with its sum, as seen from that end.
+
+    A number closes a group if it equals the growth of the running sum since the group began. Take
+    10, 20, 30, 5, 7, 12. The sum before 30 is 30, and 30 - 30 = 0 is where the first group begins.
+    The next group may thus begin at the sum 60. The sum before 12 is 72, and 72 - 12 = 60, so 12
+    closes that group. Earlier beginnings are kept, since any match may be a coincidence.
     """
     # Numbers of both signs have small sums, which meet by chance far more often.
     min_subtotal = (1000 if min(column) < 0 < max(column) else 10) * math.gcd(*column, UNITS)
@@ -239,6 +259,7 @@ def _subtotals(column: list[int]) -> dict[int, float]:
         running_sum = 0
         for count, index in enumerate(index for index in order if column[index]):
             if start := starts.get(running_sum - column[index]):
+                # A group with one term or a small sum continues the chain, but is no evidence.
                 is_sum = count - start[0] > 1 and abs(column[index]) >= min_subtotal
                 subtotal_rows = [*start[1], index] if is_sum else start[1]
                 starts[running_sum + column[index]] = count + 1, subtotal_rows

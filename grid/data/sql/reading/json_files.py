@@ -88,7 +88,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
 
 
 class _Parser:
-    """Turns consecutive pieces of a file into tables. `schema` is that of `blocks`.
+    """Turns consecutive pieces of a file into tables.
 
     In the first pass, `schema` is None and the rows decide the types. In the second pass
     (`_is_final`), every table must get the columns and types of `schema`.
@@ -99,12 +99,15 @@ class _Parser:
         self._tell = tell
         self.scanner = Scanner(tell, self._options.get("ignore_errors", False))
         self._fields = {} if schema is None else {each.name: each for each in schema}
+        # The columns from folder names (`constants`) are added by the caller.
         self._fields = {n: each for n, each in self._fields.items() if n not in chunk.constants}
         self._is_final = schema is not None
+        # Errors cite line numbers, which are unknown if the chunk is only a part of its file.
         self._counts_lines = not chunk.first_line
         self._names: list[str] = [*(self._fields or self._options.get("names", ()))]
         """The columns to yield. If there are none, the rows tell."""
         self._wanted = {*map(folded, self._names or chunk.columns)}
+        """The names that the query may need, `folded` to match in any case. Empty means all."""
         self._typed = {*map(folded, self._options.get("types", ()))}
         self._known = _without_times([*self._fields.values()]) if self._is_final else None
         """The fields with which Arrow's parser is tried first."""
@@ -126,6 +129,7 @@ class _Parser:
         else:
             return None
         if not fields_and_values:
+            # Rows such as `{}` still count, so return a table with a length but no columns.
             return pa.table({"": pa.nulls(count)}).select([])
         return pa.table(
             [each for _, each in fields_and_values],
@@ -144,8 +148,12 @@ class _Parser:
 
     def _by_arrow(self, piece: bytes) -> Any:
         """Return the rows of `piece` with all strings unparsed, or None if that isn't safe."""
+        # Arrow reads only a sequence of objects, so the piece must not begin within a row or an
+        # array.
         if not self.scanner.is_between_rows or not re.match(rb"\s*{", piece):
             return None
+        # 1. Parse with the types of the previous piece, or at first with those of a short probe. If
+        # they don't fit, the first pass lets Arrow infer new ones.
         if self._known is None:
             head = _parsed(piece[: piece.find(b"\n", PROBE_BYTES) + 1], None)
             self._known = [] if head is None else _without_times([*head.schema])
@@ -154,11 +162,15 @@ class _Parser:
             table = _parsed(piece, None)
         if table is None:
             return None
-        # Arrow parses some times by itself, and drops their zones.
+        # 2. Arrow parses some times by itself, and drops their zones. If it has, parse again with
+        # those fields as text.
         if (fields := _without_times([*table.schema])) != [*table.schema]:
             table = _parsed(piece, fields)
         if not self._is_final:
             self._known = fields
+        # 3. Leave the piece to Python if a column is missing, doesn't have its final type, is
+        # needed as text for a type that the user chose, or may have lost digits. Python also
+        # handles keys that differ only in case.
         if table is None or not {*self._names} <= {*table.schema.names}:
             return None
         for name in self._kept(table.schema.names):
@@ -192,9 +204,14 @@ class _Parser:
                     f"{name} is nested more than {DEPTH_MAX} levels deep. To read it as JSON text, "
                     f"write read_json(…, types = {literal({name: 'JSON'})})"
                 )
+            # Nested times are parsed here, in one notation: the user's format if there is one, and
+            # otherwise the one for dates whose order is beyond doubt.
             allowed = columns.rules_of(name, self._options).notations
             notation = next(each for each in allowed if isinstance(each, notations.Calendar))
             values = _with_times(values, None if field is None else field.type, notation)
+        # In the second pass, the field is given. In the first, `guessed` marks text whose type
+        # `columns.py` is to decide. Typed values and the JSON text of objects or arrays are not
+        # parsed further.
         if field is not None:
             return field, values
         if values.type != pa.string() or (classes & {dict, list} and not self._is_typed(name)):
@@ -234,6 +251,8 @@ def _is_faithful(values: Any, piece: bytes) -> bool:
         return _are_distinct(names) and all(_is_faithful(each, piece) for each in values.flatten())
     if pa.types.is_list(values.type):
         return _is_faithful(values.values, piece)
+    # Floats are exact for integers below 2**53, which has 16 digits. A larger value is harmless
+    # unless the text spells it as an integer.
     if values.type == pa.float64() and (pc.max(pc.abs(values)).as_py() or 0) >= 1 << 53:
         return not _LONG_INTEGER.search(piece)
     return True
@@ -253,8 +272,10 @@ def _without_times(fields: list[Any]) -> list[Any]:
 
 
 def _with_times(values: Any, kind: Any, notation: notations.Calendar) -> Any:
-    """Parse the strings within `values` that are times by the type `kind`, or by default all those
-    that can be parsed.
+    """Return the nested `values` with their strings of dates and times parsed.
+
+    `kind` is the type that the result must have. If it is None, each member becomes a date or a
+    time if all its strings fit `notation`.
     """
     if pa.types.is_struct(values.type):
         members = {

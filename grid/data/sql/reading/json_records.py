@@ -70,6 +70,9 @@ class Scanner:
             return
         text = "".join(self._held)
         offset = 0
+        # Each round consumes a bracket of the top-level array or a row. An incomplete row ends the
+        # loop, and is held for the next piece. Anything else sets `fault`, which is raised or
+        # skipped.
         while (offset := _GAP.match(text, offset).end()) < len(text):  # type: ignore[union-attr]
             bracket = "]" if self._in_array else "["
             if text[offset] == bracket:
@@ -142,9 +145,13 @@ def members(objects: Sequence[Any], names: Sequence[str] = ()) -> dict[str, list
     """
     records = [record for record in objects if record]
     keys = dict.fromkeys(itertools.chain.from_iterable(records))
+    # 1. Group the keys that differ only in case, as in {"a": ["a", "A"]}.
     spellings: dict[str, list[str]] = {}
     for key in keys:
         spellings.setdefault(folded(_encodable(key)), []).append(key)
+    # 2. Assign each key to a column. It keeps its spelling if a column has exactly that name, or if
+    # some object has two of its variants. Otherwise it joins the first of `names` that matches, or
+    # else its first variant. With `names`, keys of other columns are dropped.
     keys_by_column: dict[str, list[str]] = {name: [] for name in names}
     names_by_folded = {folded(name): name for name in reversed(names)}
     for folded_key, variants in spellings.items():
@@ -159,6 +166,7 @@ def members(objects: Sequence[Any], names: Sequence[str] = ()) -> dict[str, list
             )
             if name in keys_by_column or not names:
                 keys_by_column.setdefault(_encodable(name), []).append(key)
+    # 3. Take each column's values from its first key, and fill in those of its other keys.
     columns = {}
     for name, (key, *others) in ((name, group or [name]) for name, group in keys_by_column.items()):
         values = [record.get(key) if record else None for record in objects]
@@ -207,6 +215,7 @@ def _scalar_type(values: list[Any], classes: set[type]) -> Any:
     if not classes <= {int, Decimal}:
         return pa.string()
     integers = [each for each in values if type(each) is int]
+    # `-1 - n` maps the least int64 to the greatest, so that one bound serves both signs.
     largest = max(max(integers, default=0), -1 - min(integers, default=0))
     if largest >= 10**DECIMAL_DIGITS - 1:
         return pa.string()

@@ -3,6 +3,10 @@
 A notation is one consistent way to read values, such as "the comma is the decimal separator" or
 "the day comes before the month". `1,5` fits one notation, `1,500` fits two that disagree, and `15`
 fits all notations of numbers. `columns.py` finds the notations that fit a whole column.
+
+Arrow can parse only the plain notation. Every notation therefore has two methods: `to_plain`
+respells its text for Arrow, and `keeps` says whether text that is already plain means the same in
+it. For example, the decimal comma keeps integers such as `15`, but not floats such as `1.500`.
 """
 
 from __future__ import annotations
@@ -39,13 +43,14 @@ class Plain:
     """The notation of programs: `1234.5`, `true` and ISO 8601."""
 
     has_floats: bool = True
+    """False if the user has chosen another decimal separator than the point."""
 
     def keeps(self, kind: Any) -> bool:
         """Return whether plain values of the type `kind` mean the same in this notation."""
         return self.has_floats or not (pa.types.is_floating(kind) or pa.types.is_decimal(kind))
 
     def to_plain(self, texts: Any) -> Any:
-        """Return `texts` in the plain notation. Raises ValueError if a value doesn't fit."""
+        """Raise ValueError. `parsed` calls this only for texts that it can't accept as plain."""
         raise ValueError("the values are not plain")
 
 
@@ -68,8 +73,8 @@ class Digits:
         number = rf"(\d*{groups})([{self.decimal}]\d+)?(e[-+]?\d+)?"
         if not pc.all(matches(rf"(?i)^[-+\x{{2212}}]?({number}|nan|inf|infinity)$")).as_py():
             raise ValueError("a value is no number")
-        # With dots, four groups may be an IP address. If both separators are decimal ones, nothing
-        # shows that the comma in `1,500` is, too.
+        # Refuse values that fit but may mean something else. With a decimal comma, 192.168.100.200
+        # would be an integer. `EITHER` would read `1,500` as 1.5, although it may be 1500.
         ambiguous_pattern = {",": _IP_ADDRESS, ".,": r"^\D?[1-9]\d?\d?,\d\d\d$"}.get(self.decimal)
         if ambiguous_pattern and pc.any(matches(ambiguous_pattern)).as_py():
             raise ValueError("a value may mean something else")
@@ -88,6 +93,7 @@ class Calendar:
     pattern: str = ""
 
     def keeps(self, kind: Any) -> bool:
+        # Such a pattern looks like ISO 8601, but swaps the day and the month.
         return bool(pa.types.is_temporal(kind)) and not self.pattern.startswith("%Y-%d")
 
     def to_plain(self, texts: Any) -> Any:
@@ -108,6 +114,7 @@ were saved in different countries.
 """
 ORDERS = (Calendar("dmy"), Calendar("mdy"), Calendar("ymd"))
 DATES = (Calendar(""), *ORDERS)
+"""The notations of dates that are guessed. The first reads those whose order is beyond doubt."""
 
 
 def parsed(texts: Any, notations: Iterable[Notation], kind: Any = None) -> ByNotation:
@@ -120,13 +127,15 @@ def parsed(texts: Any, notations: Iterable[Notation], kind: Any = None) -> ByNot
     by_notation: ByNotation = {}
     plain = _cast(texts, kind)
     for notation in notations:
-        # If one notation has read the values without any doubt, the others would agree with it.
+        # Two shortcuts avoid parsing again. Plain values serve each notation that `keeps` their
+        # meaning, and dates that need no order (`DATES[0]`) are the same in every order.
         if plain is not None and notation.keeps(plain.type):
             by_notation[notation] = plain
         elif notation in ORDERS and DATES[0] in by_notation:
             by_notation[notation] = by_notation[DATES[0]]
         else:
             with contextlib.suppress(ValueError):
+                # This call only serves to fail early (see `TRIED_ROWS`).
                 notation.to_plain(sample)
                 values = notation.to_plain(texts)
                 if (values := _cast(values, kind or _time_of_day(values))) is not None:
@@ -180,7 +189,9 @@ def _cast(texts: Any, kind: Any) -> Any:
         with contextlib.suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError):
             sample.cast(kind)
             return texts.cast(kind)
-        # Arrow parses neither `1.0` as an integer, nor a time with a zone as one without.
+        # Arrow parses neither `1.0` as an integer, nor a time with a zone as one without. So parse
+        # the text as its natural type and convert that, but never between numbers and times, or to
+        # booleans.
         values = _cast(texts, None)
         if values is not None and pa.types.is_temporal(values.type) == pa.types.is_temporal(kind):
             with contextlib.suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError):
