@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable
+from pathlib import Path
 from typing import NamedTuple
 
 import psutil
@@ -44,7 +45,7 @@ def measure(
     """Call `work`, and return how far each clock has advanced."""
 
     def read() -> Times:
-        machine = resources.machine_counters()
+        machine = resources.machine_counters(Path.cwd())
         return Times(time.monotonic(), leader_s(), helpers_s(), machine.cpu_s - machine.idle_s)
 
     before = read()
