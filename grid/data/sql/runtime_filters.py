@@ -102,14 +102,21 @@ def pruned(node: Node) -> Node:
 
 
 class _Placer:
-    """Inserts filters into its own copy of the list of stages."""
+    """Inserts filters into its own copy of the list of stages.
+
+    1. `add` checks that a join qualifies, and builds a plan for the small side's distinct keys.
+    2. `_sink` follows the large side's key column upstream, stage by stage, to choose a stage.
+    3. `_filtered` follows it down that stage's plan, and inserts the semi join where it stops.
+    """
 
     def __init__(self, stages: list[Stage]) -> None:
         self.stages = list(stages)
         self._readers = Counter(need for stage in stages for need in stage.needs)
+        """The number of readers of each stage's output, by the stage's number."""
 
     def add(self, join: Node) -> None:
         """Add a filter for `join` if possible, on the first key that can be traced to a stage."""
+        # The small side must be the stored output of a stage, so that the filter can read it too.
         scan = _stage_scan(join.inputs[0])
         if scan is None or scan.stage is None or join.join_type not in _DROPS_UNMATCHED:
             return
@@ -119,9 +126,12 @@ class _Placer:
             for number in small_side_stages
             for node in self.stages[number].root.walk()
         )
+        # A null-aware join implements NOT IN. A null key on its right side matches nothing and yet
+        # changes the result, so it must not be dropped.
         if not has_condition or get(join.settings, plan.JOIN_IS_NULL_AWARE):
             return
         for pair in every(join.settings, plan.JOIN_KEYS):
+            # The protobuf fields 1 and 2 of a pair are the left and the right key.
             left = _column(get(pair, 1))
             right = _column(get(pair, 2))
             if left is not None and right is not None and _types(scan)[left.at] in _EXACT_TYPES:
@@ -142,24 +152,27 @@ class _Placer:
         """Trace `column` of `node` back to the earliest stage that allows a filter. Add the filter
         there.
 
-        The stages in `barred` are excluded. Return whether a suitable stage was found.
+        `barred` has the stages that produce the small side, which must not wait for it. Return
+        whether some stage upstream of `node` now filters the rows.
         """
         while origin := _origin(node, column):
             node = node.inputs[origin[0]]
             # A scan of a stage's output calls its columns "0", "1" and so on. When we reach such a
             # scan, we therefore keep the previous `column`, which has the real name.
             column = origin[1] if node.stage is None else column
+        # The column can't be followed further in this plan. Unless we have reached the scan of an
+        # earlier stage's output, there is no stage to enter.
         if node.stage is None or node.stage in barred or self._readers[node.stage] > 1:
             return False
         stage = self.stages[node.stage]
-        # An operator without `text` was added by us, and not by DataFusion.
+        # `stages.Cutter` may have ended the stage with a semi join of its own, which already drops
+        # unmatched rows before the shuffle. Unlike DataFusion's joins, it has no `text`.
         is_filtered = (
             stage.body.kind == Kind.HASH_JOIN
             and not stage.body.text
             and not stage.body.is_runtime_filter
         )
-        # `stages.Cutter` may have ended the stage with a semi join of its own. That join already
-        # drops unmatched rows before the shuffle, so the stage needs no filter.
+        # Try the stages further upstream first. This stage gets the filter only if none takes it.
         if not is_filtered and not self._sink(stage.root, column, keys, barred):
             self.stages[node.stage] = replace(stage, root=_filtered(stage.root, column, keys))
         return True
@@ -180,6 +193,8 @@ def _origin(node: Node, column: _Column) -> tuple[int, _Column] | None:
 
     Return None if a filter on the column can't or shouldn't move below `node`.
     """
+    # These words mark a row limit in DataFusion's description of an operator. Filtering below a
+    # limit would change which rows it keeps.
     if "fetch=" in node.text or "lim=" in node.text:
         return None
     if node.kind in (Kind.COALESCE, Kind.REPARTITION):
@@ -189,16 +204,19 @@ def _origin(node: Node, column: _Column) -> tuple[int, _Column] | None:
             node.settings,
             plan.PROJECTION_VALUES if node.kind == Kind.PROJECTION else plan.AGGREGATE_KEYS,
         )
+        # An aggregate yields its keys first. Later columns are results such as sums.
         input_column = _column(values[column.at]) if column.at < len(values) else None
         return input_column and (0, input_column)
     if node.kind not in (Kind.FILTER, Kind.HASH_JOIN):
         return None
+    # The operator may output only some of its columns. Find the index before that selection.
     if kept := packed(node.settings, plan.KEPT_COLUMNS):
         column = column._replace(at=kept[column.at])
     # Don't move the runtime filter between a condition and its file scan. The condition is cheaper
     # than our semi join, so it should see the rows first.
     if node.kind == Kind.FILTER:
         return None if node.inputs[0].kind == Kind.PARQUET_SCAN else (0, column)
+    # A semi join yields the columns of one input: 0 for LEFT_SEMI, and 1 for RIGHT_SEMI.
     if node.join_type in (plan.LEFT_SEMI, plan.RIGHT_SEMI):
         return int(node.join_type == plan.RIGHT_SEMI), column
     if node.join_type != plan.INNER or (left := _stage_scan(node.inputs[0])) is None:
@@ -214,6 +232,8 @@ def _has_plain_groups(aggregate: Node) -> bool:
     With ROLLUP, CUBE and GROUPING SETS, a row also contributes to totals that ignore the key.
     Filtering rows by key before such an aggregate would change those totals.
     """
+    # Each grouping set has a flag for each key, which is 1 if the set leaves the key out. A plain
+    # GROUP BY has a single set that leaves out nothing.
     return packed(aggregate.settings, plan.AGGREGATE_SETS) == [0] * len(
         every(aggregate.settings, plan.AGGREGATE_KEYS)
     )

@@ -50,12 +50,15 @@ def respelled(names: Sequence[str], known: Collection[str]) -> list[str]:
 
     Names that one file uses side by side, such as `id` and `ID`, remain different columns.
     """
+    # `reversed` lets the first known spelling win, and `pop` gives it to one column at most.
     spelling_by_folded = {folded(name): name for name in reversed([*known]) if name not in names}
     return [name if name in known else spelling_by_folded.pop(folded(name), name) for name in names]
 
 
 def wider(one: Any, other: Any, any_case: bool = False) -> Any:
     """Return a type that can hold the values of both types. That is text if no other can."""
+    # Null fits any type. Against a struct or list, it becomes an empty one, so that the recursion
+    # below still visits `other` and gives each empty struct in it a `NO_MEMBER`.
     if pa.types.is_null(one) and pa.types.is_struct(other):
         one = pa.struct([])
     elif pa.types.is_null(one):

@@ -9,7 +9,14 @@ blocks, which are Arrow tables whose text has not been parsed yet.
 To read most data only once, the task guesses the types from its first block and starts writing.
 Suppose that `price` has only integers there, and a later block has `2.5`. That *overturns* the
 guess. The task reads on to complete its evidence, but returns no file. The script then submits the
-share again, with the types of the whole table.
+share again, with the types of the whole table. That second pass gathers no evidence.
+
+`_Reader` is a pipeline that Parquet's writer pulls:
+
+1. `_blocks` reads the chunks, and sets the readers' notes aside.
+2. `_runs` groups small blocks, so that they can be handled in one step.
+3. `_typed` adds the rows to the share's evidence, checks the guess, and parses them.
+4. `_review` records the spellings of numbers, and the evidence of each chunk by itself.
 """
 
 from __future__ import annotations
@@ -44,22 +51,23 @@ class Share(NamedTuple):
 
     evidence: TableEvidence
     readings: Readings
-    """The decisions by which the task began to write."""
+    """The type and notation of each column, as guessed from the first block or as given."""
     file: grid.File | None
-    """The Parquet file, or None if later rows overturned those decisions."""
+    """The Parquet file, or None if later rows overturned `readings`."""
     notes: list[Note]
 
 
 def read_share(chunks: list[Chunk], decided: Readings | None = None, given: Any = None) -> Share:
-    """Store the rows of `chunks` as one Parquet file, with the columns that were `decided`.
+    """Store the rows of `chunks` as one Parquet file.
 
-    `given` is the schema for the readers, which goes with `decided`. Without a decision, the first
-    block makes one. If a later block overturns it, the task stops writing but keeps gathering
-    evidence. Raises SqlError if a file can't be read.
+    In the second pass, `decided` has the type and notation of each column, and `given` is the
+    matching Arrow schema for `blocks.read`. Without `decided`, the types are guessed from the first
+    block. Raises SqlError if a file can't be read.
     """
     with local.scratch() as folder:
         reader = _Reader(chunks, decided, given)
         tables = reader.tables()
+        # The writer needs its schema up front, and reading the first block sets `reader.readings`.
         head = [*itertools.islice(tables, 1)]
         schema = pa.schema({name: each.kind for name, each in (reader.readings or {}).items()})
         batches = (
@@ -92,7 +100,8 @@ class _Block(NamedTuple):
 def _runs(blocks: Iterator[_Block]) -> Iterator[list[_Block]]:
     """Group consecutive blocks that have the same schema, until a group has `RUN_BYTES`.
 
-    The first block stays alone, because it always adds to the evidence.
+    The first block stays alone. It always adds to the evidence, so `_Reader.tables` would have to
+    process its group twice.
     """
     yield from ([first] for first in itertools.islice(blocks, 1))
     run: list[_Block] = []
@@ -117,8 +126,10 @@ class _Reader:
 
     def __init__(self, chunks: list[Chunk], decided: Readings | None, given: Any) -> None:
         self.readings = decided
+        """The types in which the file is written. Once set, they stay, even if overturned."""
         self.evidence: TableEvidence = {}
         self.notes: dict[tuple[str, str], Note] = {}
+        """One note for each kind of note and file name."""
         self._own: dict[tuple[str, int], Evidence] = {}
         """The evidence of single chunks, by the column's name and the chunk's index."""
         self._cells: dict[str, Any] = {}
@@ -127,6 +138,7 @@ class _Reader:
         """True as long as `readings` suits all blocks, so that the written file is complete."""
         first = chunks[0]
         self.file = first.file.name
+        """The name of the file that is being parsed, for error messages."""
         self._chunks = chunks
         self._given = given
         self._is_final = decided is not None
@@ -139,7 +151,8 @@ class _Reader:
         """Yield the typed rows. After a decision is overturned, only gather evidence."""
         for run in _runs(self._blocks()):
             # Typing a block has a high fixed cost, so the blocks of small files are typed together.
-            # If that adds to the evidence, we need to know the file and the row of each cell.
+            # But new evidence quotes cells with their file and row, which the joined block doesn't
+            # know. If the evidence changes, we therefore roll back and take the blocks one by one.
             if len(run) > 1:
                 saved_state = dict(self.evidence), self.readings, self.is_whole
                 table = self._typed(run[0]._replace(rows=pa.concat_tables(b.rows for b in run)))
@@ -171,11 +184,15 @@ class _Reader:
     def _review(self, run: list[_Block]) -> None:
         """Update `_cells` and `_own` from blocks that `_typed` has added to the evidence.
 
-        The combined evidence doesn't show whether two spellings become the same number, nor which
-        notations one file would allow by itself.
+        They answer two questions that the share's combined evidence can't:
+
+        - `_cells`: would two different texts become one number, like the codes 250.1 and 250.10?
+        - `_own`: which notations does each file allow by itself? One file may have decimal commas
+          and another decimal points.
         """
         rows = pa.concat_tables(block.rows for block in run)
-        # Integers have few spellings, so a sample serves in case floats follow.
+        # These are the numbers of distinct cells to collect. Integers have few spellings, so we
+        # keep only a small sample, in case later rows turn the column into floats.
         limits = {pa.int64(): columns.RETURNED_CELLS_MAX, pa.float64(): columns.CELLS_MAX}
         for index, (name, field) in enumerate(zip(self._names(rows), rows.schema, strict=True)):
             share_evidence = self.evidence.get(name) or Evidence()
@@ -185,8 +202,9 @@ class _Reader:
             )
             if columns.is_guessed(field) and len(cells) < limit:
                 self._cells[name] = pa.chunked_array([cells, *rows.column(index).chunks]).unique()
+            # A chunk needs its own evidence only if the column's spelling may vary by country.
             for block, file, row, chunk in run if share_evidence.is_regional else ():
-                # As long as only the first chunk was read, its evidence is that of the share.
+                # While the run ends in chunk 0, that chunk's evidence equals the share's.
                 chunk_evidence = (
                     self._own.get((name, chunk), Evidence()) if run[-1].chunk else share_evidence
                 )
@@ -201,10 +219,13 @@ class _Reader:
                 )
 
     def _names(self, block: Any) -> list[str]:
+        """Return the block's column names as earlier blocks spell them, such as `id` for `ID`."""
         known = (self.evidence or self.readings or ()) if self._matches_names else ()
         return schemas.respelled(block.schema.names, known)
 
     def _blocks(self) -> Iterator[_Block]:
+        """Yield the blocks of all chunks, and then add notes about columns that some files lack."""
+        # Each chunk has its file's name, and an ordered set of the column names seen in it.
         files_and_columns: list[tuple[str, dict[str, None]]] = [
             (c.file.name, {}) for c in self._chunks
         ]
@@ -222,9 +243,13 @@ class _Reader:
         }
 
     def _typed(self, source: _Block) -> Any:
-        """Add a block to the evidence, and return its rows with the types that were decided."""
+        """Add a block to the evidence, and return its rows parsed by `readings`.
+
+        If `is_whole` is false afterwards, the rows are returned unparsed and must not be written.
+        """
         block, self.file, row, _ = source
         names = self._names(block)
+        # Examining a column parses it. Keep the results, so that it needn't be parsed again below.
         parsed_values: dict[str, Any] = {}
         fields = [*zip(names, block.schema, block.columns, strict=True)]
         if not self._is_final:
@@ -236,6 +261,8 @@ class _Reader:
             new_readings = columns.decided(
                 self.evidence, {n: self._rules(n) for n in self.evidence}
             )
+            # The first block fixes the guess. It is overturned if the evidence so far calls for
+            # other types, or if only reading the file again can give a column its type.
             self.readings = new_readings if self.readings is None else self.readings
             self.is_whole = self.is_whole and new_readings == self.readings
             self.is_whole = self.is_whole and not any(
@@ -245,6 +272,7 @@ class _Reader:
         self.is_whole = self.is_whole and self.readings.keys() >= {*names}
         if not self.is_whole or not names:
             return block
+        # A "guessed" field is text that awaits parsing. The reader has already typed the others.
         return pa.table(
             {
                 name: columns.typed(
@@ -260,7 +288,8 @@ class _Reader:
 def _needs_reader(field: Any, kind: Any) -> bool:
     """Return whether a cast can't be trusted to give the values of `field` the type `kind`.
 
-    A cast would respell a number or a time that becomes text, and drop a member of another case.
+    A number or a time that is cast to text loses the file's spelling. A cast between structs drops
+    the member `ID` if `kind` calls it `id`. In both cases, the file must be read again as `kind`.
     """
     if columns.is_guessed(field) or field.type in (kind, pa.null()):
         return False

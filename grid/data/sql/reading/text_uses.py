@@ -3,10 +3,16 @@
 A query may parse a column by itself, as in `to_date(day, '%m/%d/%Y')` or `replace(n, '.', '')`. It
 then needs the column as the file spells it. If the reader had turned `1.234,56` into a number, the
 query would fail or compute with 123456. The readers therefore leave such a column as text, unless
-its values are in the plain notation of programs, which no query needs to parse.
+its values are *plain*, like `1234.56` and `2023-12-25`, which no query needs to parse.
 
-No schema is known yet, so columns are matched by name alone. A name that stands for another, such
-as an alias, is linked to it. If one name is treated as text, so are all that are linked to it.
+No schema is known yet, so columns are matched by name alone. A name counts as text if:
+
+1. It is passed to a function or operator for text, as in `upper(a)`.
+2. It must have the same type as a string that isn't plain, as in `a = '12/25/2023'`.
+3. It is *linked* to a name that counts as text. Names are linked if they must have the same type,
+   as in `a AS b` or `a = b`.
+
+In `SELECT upper(b) FROM (SELECT a AS b FROM t)`, rule 1 finds `b`, and rule 3 then finds `a`.
 """
 
 from __future__ import annotations
@@ -32,6 +38,7 @@ _RETURNS_ARGUMENT = re.compile(
     r"coalesce|nullif|ifnull|nvl2?|min|max|greatest|least|lag|lead|(any|first|last|nth)_value"
     r"|array_agg|make_array|unnest"
 )
+"""Matches the functions that pass the values of their arguments through unchanged."""
 _TEXT_OPERATORS = (
     *(exp.DPipe, exp.Like, exp.ILike, exp.SimilarTo, exp.RegexpLike, exp.RegexpILike),
     *(exp.Substring, exp.Trim, exp.StrPosition, exp.Overlay),
@@ -43,18 +50,23 @@ _WRAPPERS = (
 _PLAIN = re.compile(
     r"-?\d+(\.(?!\d{3}$)\d+)?|\d{4}-\d\d-\d\d([ T][\d:.]+(Z|[-+][\d:]+)?)?|\d\d:\d\d[\d:.]*"
 )
-"""Matches strings that can be compared with a typed column. `1.500` may be a file's 1500."""
+"""Matches plain numbers, dates and times, which can be compared with a typed column.
+
+Numbers with exactly three decimals are excluded, because `1.500` may be how a file spells 1500.
+"""
 
 
 def find(queries: Sequence[str]) -> tuple[str, ...]:
     """Return the lower-case names of the columns that any of `queries` may treat as text.
 
-    The name "*" stands for all columns, because a query can rename columns without naming them.
+    The name "*" stands for all columns. If `FROM t AS u(a, b)` uses `a` as text, for example, we
+    can't tell which column of `t` that is.
     """
     text_names: list[str] = []
     links: dict[str, list[str]] = defaultdict(list)
     for query in queries:
         if (statement := parsing.parse(query)) is None:
+            # Without a syntax tree, any word of the query may be such a column.
             text_names += [token.text.lower() for token in parsing.tokens(query)]
             continue
         for node in statement.tree.walk():
@@ -65,7 +77,7 @@ def find(queries: Sequence[str]) -> tuple[str, ...]:
                 names = _names(values)
                 if any(_is_spelled(each, node) for each in values):
                     text_names += names
-                # A range says nothing about spelling, and needs the typed values.
+                # `a < b` and BETWEEN link nothing, because only typed values are ordered correctly.
                 if not isinstance(node, ORDERINGS):
                     for name in names:
                         links[name] += names
@@ -76,6 +88,7 @@ def find(queries: Sequence[str]) -> tuple[str, ...]:
 
 
 def _takes_text(node: exp.Expr) -> bool:
+    # `Anonymous` is sqlglot's node for a function call that it keeps as a name and arguments.
     if not isinstance(node, exp.Anonymous):
         return isinstance(node, _TEXT_OPERATORS)
     name = node.name.lower()
@@ -84,7 +97,10 @@ def _takes_text(node: exp.Expr) -> bool:
 
 
 def _is_spelled(value: exp.Expr, user: exp.Expr) -> bool:
-    """Return whether `value` is a string that only a column of text can meet in `user`."""
+    """Return whether `value` is a string literal that can't be matched with a typed column.
+
+    `user` is the expression that matches them, such as `day = '12/25/2023'`.
+    """
     # `coercions.py` lets a typed column be compared with the empty string.
     is_accepted = not value.name and isinstance(user, exp.EQ | exp.NEQ)
     return value.is_string and not is_accepted and not _PLAIN.fullmatch(value.name)
@@ -97,12 +113,16 @@ def _same_type(node: exp.Expr) -> Iterator[Sequence[exp.Expr]]:
     elif isinstance(node, exp.Alias):
         yield [node.this, node.args["alias"]]
     elif isinstance(node, exp.Case | exp.Anonymous):
+        # `_values` expands this to the branches of a CASE, or the arguments of `coalesce` etc.
         yield [node]
         if isinstance(node, exp.Case) and node.this:
+            # These are `x`, `a` and `b` in `CASE x WHEN a THEN … WHEN b THEN … END`.
             yield compared_by(node)
     elif isinstance(node, exp.SetOperation):
         yield from zip(node.this.selects, node.expression.selects, strict=False)
     elif isinstance(node, exp.TableAlias) and node.parent:
+        # `(SELECT x, y …) AS u(a, b)` pairs `a` with `x`, and `b` with `y`. A table or `SELECT *`
+        # doesn't show the old names, so each new name is paired with "*".
         inner = node.parent.this
         items = inner.selects if isinstance(inner, exp.Query) else []
         is_unnamed = isinstance(node.parent, exp.Table) or any(each.is_star for each in items)

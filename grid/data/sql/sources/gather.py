@@ -9,6 +9,17 @@ that only the necessary data is fetched:
 2. A task plans the query with an empty table in place of the database table. From the plan, it
    derives a SELECT statement that fetches only the needed data.
 3. A task runs that statement and stores the rows.
+
+The result is one flat dict, although each view has its own table names. A *name* is what a query
+calls a table, and a *key* is its entry in that dict. The keys have these forms:
+
+    sales              a table or view that the user's query names
+    sales of report    the table `sales` in the definition of the view `report`
+    view totals        the view `totals`, which only other views use
+    part 1 of sales    those files of `sales` that store its columns under other names
+
+Only the first form is visible to the user's query. Each view has a *scope*, which maps the names
+in its query to keys.
 """
 
 from __future__ import annotations
@@ -56,18 +67,23 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
 
     tables: Tables = {}
     database_tables: dict[str, databases.Described] = {}
+    # A name in the query that the user has not given as a table may be a view.
     direct_names = views.named(query, given)
     used_views = _call(read_views, direct_names) if direct_names else {}
     # These are the columns that the queries treat as text, whatever their values look like.
     as_text = text_uses.find([query, *(view.query for view in used_views.values())])
 
     def add(key: str, name: str, source: Any, reader: Reader, within: str, is_own: bool) -> None:
-        """Add `source` to `tables` under `key`. The query `within` calls it `name`."""
+        """Add `source` to `tables` under `key`. The query `within` calls it `name`.
+
+        `is_own` is true if `within` is the user's query, and false if it is a view's.
+        """
         reader = replace(reader, as_text=as_text, takes_parts=True)
         try:
             found = _open(name, source, reader, within, is_own)
         except FileNotFoundError as error:
             raise errors.at_word(str(error), within, name) from None
+        # Describing a column may scan its values, so say which columns the query can read.
         if isinstance(found, Postgres | Sqlite):
             found = replace(found, used=text.columns(within) or None)
         # This is step 1. An empty table with the same columns takes the place of a database table.
@@ -79,7 +95,11 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
         keep(key, found, is_own)
 
     def keep(key: str, found: Table, is_own: bool) -> None:
-        """Store `found` under `key`. A table with `parts` becomes a UNION ALL view of them."""
+        """Store `found` under `key`. A table with `parts` becomes a UNION ALL view of them.
+
+        An Iceberg table has parts if columns were renamed. UNION ALL matches columns by position
+        and takes their names from part 0, which has the files with the current names.
+        """
         if parts := found.parts:
             scope = {f"part{index}": f"part {index} of {key}" for index in range(1 + len(parts))}
             for part_key, part in zip(
@@ -87,7 +107,8 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
             ):
                 keep(part_key, part, is_own=False)
             found = Table((), view=(" UNION ALL ".join(f"FROM {each}" for each in scope), scope))
-        # `part()` makes a file lazy, so that a task downloads only the bytes that it reads.
+        # `File.part()` is unrelated to those parts. It makes a file lazy, so that a task downloads
+        # only the bytes that it reads.
         tables[key] = replace(
             found,
             files=[file.part() for file in found.files],
@@ -97,12 +118,9 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
 
     for key, (name, source, reader) in _named(query, given).items():
         add(key, name, source, reader, query, is_own=True)
-    # A view's tables get keys of the form "TABLE of VIEW". A view that the query uses only
-    # indirectly gets the key "view NAME". Such keys can't clash with a table of the same name that
-    # the query uses directly.
+    # Add each view, together with the tables in its definition.
     view_keys = {name: name if name in direct_names else f"view {name}" for name in used_views}
     for name, view in used_views.items():
-        # The scope maps each table name in the view's query to its key in `tables`.
         scope = {other: view_keys[other] for other in view.uses if other in view_keys}
         view_sources = {
             key: each[0] if len(each) == 1 else each for key, each in view.tables.items()
@@ -125,6 +143,7 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
             if read
         }
         for key, statement in statements.items():
+            # If no rows were fetched, the table keeps its empty file from step 1.
             files = reads[key].result() if read else []
             tables[key] = replace(
                 tables[key], files=files or tables[key].files, asked=statement.text
@@ -135,11 +154,13 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
 def _named(query: str, given: Mapping[str, Any]) -> dict[str, tuple[str, Any, Reader]]:
     """Return the name, source and reader of each table of `query`, by its key in `Tables`.
 
-    `given` has the user's named tables. It may also say where the query's paths really are.
+    `given` has the user's named tables. A path in the query, as in `FROM 'a.csv'`, is its own
+    source, unless `given` maps that path to another location.
     """
     tables = {name: (name, given[name], Reader()) for name in text.used(query, given)}
     for key, paths, reader in text.sources(query):
         sources = [given.get(path, path) for path in paths]
+        # `read_csv(['a.csv', 'b.csv'])` is one table, whose source is a flat list.
         if len(sources) > 1:
             merged = []
             for source in sources:
@@ -234,6 +255,8 @@ def _matching(pattern: str) -> tuple[str, list[grid.File]]:
     nothing matches, both results are empty.
     """
     is_relative = not os.path.isabs(pattern) and not fs.is_url(pattern)
+    # `grid.files` resolves a pattern against the script's folder. To search the working directory,
+    # the first candidate is therefore rewritten relative to that folder.
     for base, candidate in (
         (".", os.path.relpath(pattern, script_folder()) if is_relative else pattern),
         (script_folder(), pattern),

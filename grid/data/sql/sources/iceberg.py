@@ -34,9 +34,11 @@ from grid.data.sql.sources.places import Place
 from grid.data.sql.table import Table
 
 _RENAMED = b"renamed"
-"""A key in the metadata of the schema that `read_iceberg_metadata` returns. Its value maps the
-index of each file of the second kind, among those of the second and third, to the result of
-`_stored_names`. Scripts of earlier releases ignore it, and rewrite these files too.
+"""A key in the metadata of the schema that `read_iceberg_metadata` returns. Its value is JSON.
+
+For example, `{"2": ["id", "town"]}` says that `other_files[2]` needs no rewriting, and has the
+table's columns under these names. Scripts of earlier releases ignore the key and rewrite all of
+`other_files`, so such a file stays in that list.
 """
 STRAYS_MAX = 8
 """The number of metadata files outside the current one's history that are read to see whether
@@ -50,7 +52,8 @@ def snapshot(place: Place, files: Files, takes_parts: bool) -> Table:
     This function runs in the script. If `takes_parts` is false, the table gets no `parts`, and
     their files are rewritten instead. Raises SqlError if the table can't be read.
     """
-    # A keyword would keep the call from matching one that an earlier release has recorded.
+    # `True` is `marks_uuids`. As a keyword, it would keep this call from matching the same call in
+    # the record of a job that an earlier release has started.
     schema, ready_files, other_files = grid.submit(
         read_iceberg_metadata,
         place,
@@ -60,6 +63,7 @@ def snapshot(place: Place, files: Files, takes_parts: bool) -> Table:
     stored_names = json.loads((schema.metadata or {}).get(_RENAMED, "{}") if takes_parts else "{}")
     schema = schema.remove_metadata()
     rewrites = []
+    # Files that store the columns under the same names form one part.
     files_by_names: dict[tuple[str, ...], list[grid.File]] = {}
     for index, (input_files, work) in enumerate(other_files):
         if names := stored_names.get(str(index)):
@@ -79,9 +83,13 @@ def read_iceberg_metadata(
 ) -> tuple[Any, list[grid.File], list[tuple[Any, ...]]]:
     """Read the table's metadata. This function runs as a task.
 
-    Return the table's Arrow schema, the files that can be queried as they are, and the arguments of
-    `rewrite_iceberg_file` for each remaining file. The schema tells UUIDs from other bytes only
-    with `marks_uuids`, which the scripts of earlier releases don't pass.
+    Return three things:
+
+    - The table's Arrow schema, with `_RENAMED` in its metadata. It tells UUIDs from other bytes
+      only with `marks_uuids`, which the scripts of earlier releases don't pass.
+    - `ready_files`, which can be queried as they are.
+    - `other_files`, which has the arguments `(files, work)` of `rewrite_iceberg_file` for each
+      remaining data file.
     """
     with reading(place):
         from pyiceberg.table import DataScan
@@ -97,6 +105,7 @@ def read_iceberg_metadata(
         trimmed_metadata = metadata.model_copy(
             update={"snapshots": [], "snapshot_log": [], "metadata_log": []}
         )
+        # A `task` here is PyIceberg's `FileScanTask`: a data file together with its delete files.
         file_scans = sorted(scan.plan_files(), key=lambda task: task.file.file_path)
         schema = _arrow(columns, marks_uuids)
         ready_files = []
@@ -108,6 +117,7 @@ def read_iceberg_metadata(
             """Return the file's names for the table's columns, or None if it needs rewriting."""
             if task.delete_files or task.file.file_format.name != "PARQUET":
                 return None
+            # The table's history may prove that the names match, which saves opening the file.
             if is_read_by_name and not in_metadata:
                 return list(schema.names)
             return _stored_names(file, columns, in_metadata)
@@ -131,7 +141,10 @@ def read_iceberg_metadata(
 
 
 def _kept_in_metadata(metadata: Any, columns: Any) -> set[int]:
-    """Return the ids of the columns that have a value even if a data file leaves them out."""
+    """Return the ids of the columns that have a value even if a data file leaves them out.
+
+    The metadata supplies the value of a partition column, and of a column added with a default.
+    """
     partitions = (field for spec in metadata.partition_specs for field in spec.fields)
     partition_ids = {field.source_id for field in partitions if str(field.transform) == "identity"}
     return partition_ids | {
@@ -148,6 +161,7 @@ def _stored_names(file: grid.File, columns: Any, in_metadata: set[int]) -> list[
 
     with file.open("rb") as data:
         fields_by_id = {_id(field): field for field in pq.read_schema(data)}
+    # The file was imported without column ids.
     if None in fields_by_id:
         return None
     names = []
@@ -157,8 +171,10 @@ def _stored_names(file: grid.File, columns: Any, in_metadata: set[int]) -> list[
         if stored_field is not None and _members(stored_field.type) == _members(table_field.type):
             names.append(stored_field.name)
         elif stored_field is not None or _id(table_field) in in_metadata:
+            # Renaming can't help: nested members have changed, or the value is in the metadata.
             return None
         else:
+            # The column is absent, but the file may use its name for a dropped or renamed one.
             is_free = table_field.name.lower() not in names_in_file
             names.append(table_field.name if is_free else f"absent {_id(table_field)}")
     return names
@@ -229,7 +245,12 @@ def _metadata(files: Files, path: str) -> Any:
 def _current(files: Files) -> Any:
     """Return the current metadata, which is in the file with the highest number.
 
-    Raises ValueError if the numbers don't identify one file.
+    Each commit writes a file such as `metadata/00007-UUID.metadata.json` with the next number.
+    Raises ValueError in two cases where the highest number can't be trusted:
+
+    - Two commits raced, so two files have that number.
+    - The table was dropped and created again in the same folder. If the old table left the files
+      0 to 7 and the new one has written 0 to 2, then file 7 belongs to the dropped table.
     """
     numbers = {
         path: int(match[1])
@@ -238,12 +259,11 @@ def _current(files: Files) -> Any:
     }
     highest_number = max(numbers.values(), default=0)
     latest_paths = [path for path, number in numbers.items() if number == highest_number]
-    # Two metadata files can have the same number if two commits raced, or if the table was created
-    # again.
+    # Two files with the number 0 show that a table was created twice.
     if len(latest_paths) == 1 and list(numbers.values()).count(0) <= 1:
         current = _metadata(files, latest_paths[0])
-        # A dropped table leaves its files, and a new one counts from 0 again. Its files are then
-        # missing from the history of the highest number, and are later than that file.
+        # One of those may have been deleted, so also look for a newer table directly. Its files
+        # would be outside the history of `current`, with another table UUID and a later time.
         names_in_history = {os.path.basename(each.metadata_file) for each in current.metadata_log}
         paths_outside_history = [
             path for path in numbers if os.path.basename(path) not in names_in_history
@@ -289,6 +309,7 @@ def _is_read_by_name(metadata: Any) -> bool:
     fields = [field for schema in metadata.schemas for field in schema.fields]
     forms = {(field.field_id, field.name, str(field.field_type)) for field in fields}
     return (
+        # The counts are equal only if each id and each name occurs in exactly one form.
         len(forms)
         == len({field.field_id for field in fields})
         == len({field.name for field in fields})

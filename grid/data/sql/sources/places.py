@@ -35,6 +35,7 @@ _SQLITE = re.compile(r"(.*\.(?:sqlite3?|db3?))(?:/([^/]+))?", re.IGNORECASE)
 _TRAVEL = re.compile(r"(.*)\?(version|snapshot|as_of)=(.*)")
 """Matches a lake table's path followed by an option that selects an older version."""
 _PASSWORD = re.compile(r"\w://[^/:\s']*:[^\s']*@|\w://[^\s']*[?&]\w*password=", re.IGNORECASE)
+"""Matches a URL with `USER:PASSWORD@`, or with an option such as `password=` or `sslpassword=`."""
 
 
 @dataclass(frozen=True)
@@ -76,6 +77,8 @@ class Place:
         path, _, query = self.path.partition("?")
         if self.is_remote and path.endswith(".metadata.json"):
             return {self.kind, "iceberg"}
+        # A lake table's folder has no wildcard, no file extension that we know, and no options
+        # except those that select a version.
         may_be_folder = (
             self.is_remote
             and "*" not in path

@@ -3,6 +3,12 @@
 Two kinds of column don't declare enough for an Arrow type: a `numeric` may have any number of
 digits, and an array any number of dimensions. For those, `measuring_sql` gives SQL that measures
 all rows on the server, and `column` chooses the type from the result.
+
+A value is converted in up to three places:
+
+1. On the server, by the SELECT expression that `column` writes. Decimals are sent as text.
+2. In `converted`, which removes NaN from decimals and restores the dimensions of arrays.
+3. In `databases.read_table`, which casts each batch to the chosen Arrow types.
 """
 
 from __future__ import annotations
@@ -61,8 +67,10 @@ class Measured(NamedTuple):
     """The extremes among a column's values. The defaults describe a column without values."""
 
     depth_min: int = 1
+    """The fewest dimensions that an array has. `depth_max` is the most."""
     depth_max: int = 1
     whole_digits: int = 0
+    """The most digits before the decimal point. `scale` is the most after it."""
     scale: int = 0
     has_non_finite: bool = False
 
@@ -80,6 +88,7 @@ def measuring_sql(declared: Declared, measures_digits: bool) -> dict[str, str]:
             "scale": "scale({0})",
             "has_non_finite": "({0} IS NOT NULL AND scale({0}) IS NULL)::int",
         }.items():
+            # For an array, measure each element `e.e`. `Postgres.describe` calls the table `t`.
             aggregates[field] = (
                 f"max((SELECT max({measure.format('e.e')}) FROM unnest(t.{name}) AS e(e)))"
                 if declared.is_array
@@ -114,6 +123,7 @@ def column(declared: Declared, measured: Measured, knows_digits: bool, table: st
     name = quoted(declared.name)
     if measured.depth_min != measured.depth_max:
         return Column(pa.string(), f"{name}::text")
+    # Reduce a type such as "timestamp(3) without time zone" to its key in `arrow_types`.
     base = re.sub(r"\(.*\)", "", declared.type).removesuffix(" without time zone")
     base = base.replace("character varying", "text")
     arrow_types = {
@@ -133,6 +143,7 @@ def column(declared: Declared, measured: Measured, knows_digits: bool, table: st
     array_suffix = "[]" if declared.is_array else ""
     # The database driver doesn't know arrays of domains, so every array is cast to its base type.
     select_sql = f"{name}::{base}[]" if array_suffix and base in arrow_types else name
+    # A WHERE clause tests `filter_sql`, which is the unconverted column unless changed below.
     filter_sql = name
     if base in arrow_types:
         arrow_type = arrow_types[base]
@@ -193,6 +204,8 @@ def converted(batch: Any, schema: Any, with_nan: dict[str, None]) -> Any:
 
     A decimal can't be NaN, so NaN becomes null, and the column's name is added to `with_nan`.
     """
+    # An array of several dimensions takes two of the driver's columns: a flat list of its elements,
+    # and its bounds. Every other field takes one.
     driver_columns = iter(batch.columns)
     columns = []
     for field in schema:
@@ -202,6 +215,7 @@ def converted(batch: Any, schema: Any, with_nan: dict[str, None]) -> Any:
         while pa.types.is_list(kind):
             kind = kind.value_type
             depth = depth + 1
+        # Work on the elements of all rows as one flat array, and then wrap them in lists again.
         values = array.values if depth else array
         if pa.types.is_decimal(kind):
             is_nan = pc.is_in(values, pa.array(_NOT_FINITE))
@@ -220,6 +234,10 @@ def _nested(values: Any, bounds: list[str | None], depth: int, is_null: Any) -> 
     """Group the elements `values` into one array of `depth` dimensions for each row.
 
     `bounds` has each row's dimensions, such as "[1:2][1:3]", or None if it has no elements.
+    `is_null` marks the rows whose array is null rather than empty.
+
+    The lists are built from the inside out. That row has the shape [2, 3], so level 1 groups its
+    six elements into two lists of three, and level 0 groups those into one list of two.
     """
     shapes = [
         [int(high) - int(low) + 1 for low, high in re.findall(r"(-?\d+):(-?\d+)", row or "")]

@@ -231,6 +231,7 @@ class _StatementWriter:
         if kind == "InList":
             return self._comparison(node.expr(), "NOT IN" if node.negated() else "IN", node.list())
         if kind == "Like":
+            # Pass on only a simple LIKE: not negated, case-sensitive, and without escapes.
             is_plain = (
                 not node.negated()
                 and node.escape_char() is None
@@ -239,7 +240,7 @@ class _StatementWriter:
             return self._comparison(node.expr(), "LIKE", [node.pattern()]) if is_plain else ""
         column = self._column(node.expr())
         if column and kind == "IsNull":
-            # PostgreSQL's NaN is null in a decimal column.
+            # We read PostgreSQL's NaN in a decimal column as null, so fetch those rows too.
             declared = self.table.columns[node.expr().to_variant().name()].kind
             if str(declared).startswith("decimal"):
                 return f"({column} IS NULL OR {column} = 'NaN')"
@@ -253,7 +254,11 @@ class _StatementWriter:
         )
 
     def _comparison(self, subject: Any, sign: str, constants: list[Any]) -> str:
-        """Translate the comparison of `subject` with `constants` by the operator `sign`."""
+        """Translate the comparison of `subject` with `constants` by the operator `sign`.
+
+        Return "" if it is unsafe to pass on. Only IN and NOT IN have several constants. Tests of
+        `sign[0]` treat ">" and ">=" alike, and likewise "<" and "<=".
+        """
         column = self._column(subject)
         values = list(map(_value, constants))
         if not column or not values or None in values:
@@ -265,6 +270,8 @@ class _StatementWriter:
         if self.has_clock and not (isinstance(first, datetime.date) and sign[0] == ">"):
             return ""
         if isinstance(first, float):
+            # Widen the test, so that `x = 0.1` becomes a narrow range around 0.1. The term 1e-30
+            # gives zero a margin too. Doubling rules out constants whose bounds might overflow.
             slack = abs(first) * FLOAT_SLACK + 1e-30
             low = f"{column} >= {first - slack!r}"
             high = f"{column} <= {first + slack!r}"

@@ -31,7 +31,11 @@ _CLASS = """CASE typeof({0})
     WHEN 'text' THEN CASE WHEN trim({0}) COLLATE BINARY = '' THEN 'blank' ELSE 'text' END
     WHEN 'integer' THEN CASE WHEN {1} THEN 'integer huge' ELSE 'integer' END
     ELSE typeof({0}) END"""
-"""Classifies a value. A huge integer is one that no float equals."""
+"""SQL that names the storage class of a value in the column {0}, with two additions.
+
+Text that is empty or all spaces is 'blank'. An integer that a float would round is 'integer huge',
+and {1} is the test for that, `_IS_HUGE`.
+"""
 _IS_HUGE = "{0} COLLATE BINARY != CAST({0} AS real)"
 _CUSTOM_COLLATION = re.compile(r"(?i)\bcollate\b\W*+(?!(binary|nocase|rtrim)\b)")
 _SAMPLES = {"binary": "x'00'", "string": "'a'", "double": "0.5"}
@@ -75,6 +79,14 @@ class Sqlite:
         return dbapi.connect(f"file:{urllib.parse.quote(path)}?{mode}")
 
     def describe(self, cursor: Any) -> TableDescription:
+        """Choose an Arrow type for each column. Raises SqlError if the table doesn't exist.
+
+        1. Find the table and the declared types of its columns.
+        2. Scan all rows for the storage classes that each column really holds.
+        3. Choose the types (`_column`). If a column that the query uses turns numbers into text or
+           rounds integers, fetch an example cell for the message.
+        """
+
         def rows(statement: str) -> Any:
             cursor.execute(statement)
             return cursor.fetchall()
@@ -112,13 +124,15 @@ class Sqlite:
         )
         (classes_by_column,) = rows(f"SELECT {aggregates} FROM {quoted(table)}")
         ((encoding,),) = rows("PRAGMA encoding")
-        # SQLite refuses to pass on a column whose collation only the file's own program has.
+        # The program that wrote the file may have defined a collation that we lack, and SQLite
+        # fails wherever it needs that one. COLLATE BINARY overrides it, here and in `_CLASS`.
         schema = rows("SELECT CAST(sql AS text) FROM sqlite_master WHERE sql LIKE '%collate%'")
         has_own_collation = any(_CUSTOM_COLLATION.search(sql) for (sql,) in schema)
         collation = " COLLATE BINARY" if has_own_collation else ""
 
         def cell(name: str, condition: str) -> str:
             """Return the start of the first value in the column `name` that meets `condition`."""
+            # Fetch it as hex, because the stored bytes may be invalid in their encoding.
             ((data,),) = rows(
                 f"SELECT hex(substr({quoted(name)}, 1, {CELL_CHARS})) FROM {quoted(table)} "
                 f"WHERE {condition.format(quoted(name))} LIMIT 1"
@@ -172,7 +186,11 @@ def _column(name: str, declared_type: str, held: str, is_utf8: bool) -> Column:
     """Return the Arrow type and SQL expressions for the column `name`.
 
     `declared_type` is the column's declared type, and `held` lists the classes of its values, as
-    `_CLASS` names them.
+    `_CLASS` names them. The widest class decides, so "integer,real" gives floats and "integer,text"
+    gives strings. A column without values follows its declared type.
+
+    `is_utf8` is false for a UTF-16 file. Its text sorts by other bytes than in DataFusion, so
+    filters on its text columns are not passed to SQLite.
     """
     hints = {
         "integer": "int|bool",
@@ -182,8 +200,10 @@ def _column(name: str, declared_type: str, held: str, is_utf8: bool) -> Column:
     }
     # "Affinity" is SQLite's term for the storage class that a declared type suggests.
     affinity = next((kind for kind, words in hints.items() if re.search(words, declared_type)), "")
+    # This list is ordered from the widest class to the narrowest.
     classes = [kind for kind in _CLASSES if kind in held]
-    # Blank strings are null among numbers. Otherwise they are text, which ranks after blob.
+    # Blank strings are null among numbers. Otherwise they count as text, which goes first in
+    # `classes`, or at index 1 (True) if "blob" is there.
     if "blank" in held:
         if (classes or [affinity])[0] in ("integer", "real"):
             name = f"CASE typeof({name}) WHEN 'text' THEN NULL ELSE {name} END"

@@ -39,7 +39,8 @@ def size_and_version(place: Place, url: str) -> tuple[int, str] | None:
             # The answer to a HEAD request would not say why it failed.
             metadata = client.get(key, options={"range": (0, 1)}).meta
         except (FileNotFoundError, BaseError) as error:
-            # The client library gives S3's error code only as a part of its text.
+            # The client library gives S3's error code only as a part of its text. An object
+            # whose first byte is an invalid range is empty.
             if "InvalidRange" in str(error):
                 return 0, ""
             # A user who may list only some folders is denied every name that has no object.
@@ -85,7 +86,8 @@ def download(place: Place, url: str, version: str, start: int, end: int, out: IO
         try:
             out.writelines(response.stream(failures.CHUNK_BYTES))
         except BaseError:
-            # The library resumes a broken response unless the ETag has changed, but doesn't say so.
+            # The library can't resume a broken response if the object has changed, and its error
+            # doesn't name that cause. Request one byte, so that `get` reports a changed ETag.
             get(start + 1)
             raise
 

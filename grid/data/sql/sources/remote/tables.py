@@ -34,15 +34,17 @@ _LOG = "_delta_log/"
 
 
 class Folder(dict[str, grid.File]):
-    """The files of a table by their relative paths. A path that is not listed is looked up.
+    """The files of a table by their relative paths. The dict fills itself on demand.
 
-    That also finds a file which a writer added while the folder was being listed.
+    `files[path]` asks the server for an unknown path, and adds the file or raises KeyError. That is
+    how files on a web server are found. In S3, it finds files that were added after the listing.
     """
 
     def __init__(self, place: Place, url: str) -> None:
         self.place = place
         self.url = url
         self.tags = objects.tags(place)
+        """The tags that a machine needs to read the files, such as that of their secret."""
         self.pattern = glob.escape(url)
         """The pattern that the files match."""
 
@@ -90,9 +92,12 @@ def open_table(name: str, given: list[Place], query: str, reader: Reader) -> Tab
 
 def _snapshot(kind: str, place: Place, files: Folder, takes_parts: bool) -> Table:
     """Return the version of a Delta or Iceberg table that `place` names."""
+    # An S3 place has `?version=3` in its options. A web place still has it in its path, because it
+    # could have been a parameter for the server.
     url, _, query = place.path.partition("?")
     options = place.options | urls.options_of(query.split("&"))
     time_travel = {key: options[key] for key in urls.TRAVEL if key in options}
+    # The part of `url` below the table's folder is empty, or names an Iceberg metadata file.
     lake = checked_lake(Place(kind, files.url, url[len(files.url) :].strip("/"), time_travel))
     try:
         if kind == "delta":
@@ -128,13 +133,15 @@ def _list_bucket(place: Place) -> tuple[str, Folder]:
     metadata_match = _METADATA.fullmatch(place.path)
     files = Folder(place, url := metadata_match[1] if metadata_match else place.path.rstrip("/"))
     if "*" not in url:
-        # A bare bucket, a URL with a final slash and Iceberg metadata are not single data files.
+        # 1. Try a single object. The condition excludes a bare `s3://bucket`, and a URL that was
+        # shortened above because it ends in a slash or names Iceberg metadata.
         if url.count("/") > 2 and url == place.path:
             with contextlib.suppress(FileNotFoundError):
-                # Some programs mark a folder with an empty object.
+                # An empty object that has others below it only marks a folder.
                 if (file := _file(place, url)).size or not any(s3.below(place, url)):
                     files[file.name] = file
                     return "files", files
+        # 2. Try a folder. Its metadata files show whether it is a lake table.
         _add_matches(files, url, "**")
         if metadata_match or any(
             _METADATA.fullmatch(f"/{path}") and path.count("/") == 1 for path in files
@@ -142,6 +149,7 @@ def _list_bucket(place: Place) -> tuple[str, Folder]:
             return "iceberg", files
         if any(path.startswith(_LOG) for path in files):
             return "delta", files
+    # 3. Try a pattern, by listing the folder before its first wildcard.
     if not files and has_magic(url):
         files.pattern = url
         _add_matches(files, *split_pattern(url))
@@ -162,7 +170,12 @@ def _add_matches(files: Folder, folder: str, pattern: str) -> None:
 
 
 def _probe_server(place: Place) -> tuple[str, Folder]:
-    """Return the kind of table at a web URL, and its file or else the files of its metadata."""
+    """Return the kind of table at a web URL, and the files that were found so far.
+
+    The URL is first requested as a data file. If the server refuses or sends a web page, it may be
+    a folder, so we look for a Delta log and then for Iceberg's version hint below it. If neither
+    exists, the first request's error is raised.
+    """
     url = place.path.partition("?")[0]
     if metadata_match := _METADATA.fullmatch(url):
         return "iceberg", Folder(place, metadata_match[1])
@@ -175,6 +188,7 @@ def _probe_server(place: Place) -> tuple[str, Folder]:
     try:
         file = _file(place, place.path)
     except web.Unavailable:
+        # `kinds` has "delta" and "iceberg" if the URL could name a folder, unlike `…/a.csv`.
         if "delta" not in place.kinds:
             raise
         if _add_delta_log(files):
@@ -190,7 +204,12 @@ def _probe_server(place: Place) -> tuple[str, Folder]:
 
 
 def _add_delta_log(files: Folder) -> bool:
-    """Add a Delta table's log to `files`, and return whether there is one."""
+    """Add a Delta table's log to `files`, and return whether there is one.
+
+    The log has a numbered JSON file for each commit. A checkpoint sums up the commits up to some
+    version, in one or more Parquet files, and `_last_checkpoint` names the newest. We add that
+    checkpoint and the commits from its version on, or all commits if there is no checkpoint.
+    """
     start = 0
     if pointer := _optional(files, f"{_LOG}_last_checkpoint"):
         try:
@@ -215,7 +234,8 @@ def _add_delta_log(files: Folder) -> bool:
 def _add_series(files: Folder, template: str, start: int) -> bool:
     """Add the files with the numbers from `start` on, and return whether there are any.
 
-    Only the status 404 ends the series. After any other, we might silently read an old version.
+    The series ends when the server says that a file doesn't exist (404 or 410). Any other failure
+    within the series is raised, because stopping there would silently read an old version.
     """
     if not _optional(files, template.format(start)):
         return False
@@ -231,6 +251,7 @@ def _add_series(files: Folder, template: str, start: int) -> bool:
 
 
 def _optional(files: Folder, path: str) -> grid.File | None:
+    """Add the file at `path` to `files` and return it. Return None if it is absent or refused."""
     with contextlib.suppress(KeyError, web.Unavailable):
         return files[path]
     return None

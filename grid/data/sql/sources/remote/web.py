@@ -99,7 +99,7 @@ def download(place: Place, url: str, version: str, start: int, end: int, out: IO
 def _version(response: Any) -> str:
     """Return the file's ETag or modification time with its size, or "" if it has neither."""
     tag = response.headers.get("ETag", "W/")
-    # A weak ETag doesn't promise equal bytes.
+    # A weak ETag ("W/…") doesn't promise equal bytes, so it is treated like a missing one.
     version = response.headers.get("Last-Modified") if tag.startswith("W/") else tag
     size = response.headers.get("Content-Range", f"/{response.length}").rpartition("/")[2]
     return f"{version} {size}" if version else ""
@@ -143,8 +143,10 @@ def _get(place: Place, url: str, span: str, use: Callable[[Any], T]) -> T:
     Both steps are repeated after a transient failure, but no sooner than the server asks. Raises
     SqlError.
     """
+    # These are the pause that the last response asked for, and the sum of earlier such pauses.
     retry_after_s = waited_s = 0.0
     for attempt in range(failures.RETRIES_MAX + 1):
+        # Our own backoff is 0, 1, 2, 4, … times `PAUSE_S`.
         time.sleep(max(retry_after_s, failures.PAUSE_S * (2**attempt // 2)))
         retry_after_s, waited_s = 0.0, waited_s + retry_after_s
         try:
@@ -153,7 +155,8 @@ def _get(place: Place, url: str, span: str, use: Callable[[Any], T]) -> T:
         except urllib.error.HTTPError as error:
             error.close()
             if error.code == 416:
-                # The file is empty, or has become shorter.
+                # The range lies beyond the file's end. If we asked for the first byte, the file is
+                # empty, so retry without a range. Otherwise it has shrunk since `look_up`.
                 if span != "0-0":
                     raise failures.changed(url) from None
                 span = ""
