@@ -87,6 +87,7 @@ class Listings:
             rest = _rows(state, asked.path, asked.depth, knows_packs)
         # Reading one row more than fits shows whether there is another page.
         rows.extend(islice(rest, PAGE_ROWS + 1 - len(rows)))
+        # Only a packed file has a `part`. Replace the page with one dummy file named `UPGRADE`.
         if not knows_packs and any(row.part for row in rows):
             advice = f"{asked.path}/{UPGRADE}".lstrip("/")
             return Page([Row(advice, Content(BlobId(bytes(BLOB_ID_BYTES)), 1))], b"", stale)
@@ -112,7 +113,7 @@ def _rows(state: Catalogue, path: str, depth: int, knows_packs: bool) -> Iterato
     if all(map(_is_single_file, entries)):
         return iter(sorted(_expand(entries, contents, path, depth), key=lambda row: row.path))
     if depth < 0 and not knows_packs:
-        # An earlier release must get the advice on the first page, and not after some of the files.
+        # Put the blocks first, so that an earlier release gets `UPGRADE` on the first page.
         entries.sort(key=_is_single_file)
     return _expand(entries, contents, path, depth)
 

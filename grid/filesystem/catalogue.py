@@ -29,6 +29,16 @@ incoming file goes to `lost+found`. The incoming catalogue may come from a peer 
 run tasks but not to submit jobs. Such a peer is less trusted and could invent a history. A merge of
 such a peer's catalogue is therefore not allowed to destroy files. Any file that would be removed or
 replaced goes to `lost+found` too.
+
+An *entry* of the table is one file or one block, and its *key* is its first path. Decompressing a
+block is slow, so there are two ways to look into an entry:
+
+- `origins(entry)` is a cheap summary without paths. It has one (record, number of files, size) for
+  each group of files with the same blob, time and dot.
+- `files_of(key, entry)` decompresses the entry, and gives each file's path and record.
+
+Changing a path within a block expands the block into single entries. `table.close()` compresses
+them again, and the table remains usable.
 """
 
 from __future__ import annotations
@@ -158,6 +168,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
             case Confirmed():
                 self.awaited = ()
         self.table.close()
+        # Record the dot as seen if the event affected files. `dot` is (history and term, index).
         if outcome.files:
             self.clock[dot[0]] = max(dot[1], self.clock.get(dot[0], 0))
         self.outcomes[event.id] = outcome
@@ -166,6 +177,8 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         return outcome
 
     def _write(self, write: Write, dot: Dot) -> Outcome:
+        # Record the copies before any check. If the write is refused, they are then known as
+        # garbage and get deleted.
         for content in write.contents:
             self._add_holders(content)
         files = dict(write.files)
@@ -216,15 +229,21 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         return Outcome(files=sum(map(self.table.unlink, remove.paths)))
 
     def _rename(self, rename: Rename, dot: Dot) -> Outcome:
+        """Move or copy a file or folder. No path changes until all checks have passed.
+
+        The files get the new `dot`, so a merge sees them as newly written at the target.
+        """
         source = rename.source
         target = rename.target
         table = self.table
         is_file = table.get(source) is not None
+        # This only computes the entries that the target would get.
         new_entries = table.moved(source, target, dot)
         if not new_entries:
             return Outcome(Errno.ENOENT, source)
         if source == target:
             return Outcome()
+        # The root ("") can't be moved or replaced, and a folder can't move into itself.
         if not source or not target or target.startswith(source + "/"):
             return Outcome(Errno.EINVAL, target)
         fault = self._obstacle(target, rename.overwrite)
@@ -241,6 +260,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
             for key, entry in new_entries.items()
         ):
             return Outcome(fault or Errno.ENAMETOOLONG, target)
+        # A copy adds whole entries, while a move only changes the lengths of their paths.
         growth = (
             sum(map(cost, new_entries, new_entries.values()))
             if rename.copy
@@ -352,8 +372,10 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         conflicts = 0
         for key, entry in self.table.entries():
             seen_by_other = [covers(other.clock, [file.dot]) for file, _, _ in origins(entry)]
+            # `other` can't have removed files that it never saw, or a block that it still has.
             if not any(seen_by_other) or other.blocks.get(key) == entry:
                 continue
+            # If it saw the whole block and no longer has the folder, it removed all those files.
             if not keep and all(seen_by_other) and other._lacks_folder_of(key, entry):
                 self.table.unlink_block(key)
                 continue
@@ -375,7 +397,13 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         return conflicts
 
     def _merge_additions(self, other: Catalogue, dot: Dot, keep: bool) -> int:
-        """Add the files of `other` that our clock doesn't cover. Return the number of conflicts."""
+        """Add the files of `other` that our clock doesn't cover. Return the number of conflicts.
+
+        A block can't conflict if all its files are new and we lack its folder, so it is taken
+        without being decompressed. Other entries are merged file by file.
+        """
+        # Classify all entries before adding any. Adding a folder's first block creates the folder,
+        # and its other blocks would then no longer qualify.
         whole_blocks = []
         entries_to_expand = []
         for key, entry in other.table.entries():
@@ -431,6 +459,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
 
 def decode(snapshot: bytes | bytearray) -> Catalogue:
     """Return the catalogue that `Catalogue.encode` wrote. Raises CodecError."""
+    # Skip the first byte if it is `PACKED` (True counts as 1).
     return codec.decode(memoryview(snapshot)[snapshot.startswith(PACKED) :], Catalogue)
 
 

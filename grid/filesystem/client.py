@@ -108,6 +108,13 @@ class CatalogueClient:
 
         With `anyway`, a new catalogue is also created if all replicas of the existing catalogue are
         unreachable. With `anyway` or `few`, it doesn't matter how few members answer.
+
+        Otherwise, if no peer has heard of a catalogue:
+
+        1. If the survey was conclusive, the reachable peer with the lowest id is asked to found it.
+        2. If not, we keep surveying for `ELECTION_WAIT_S`, in case more members appear.
+        3. Then we dial the absent members. If one is running but unreachable (`cut_off`), we fail,
+           since it may have a catalogue. If none is, we go ahead as in step 1.
         """
         began_s = trio.current_time()
         forced = anyway or few
@@ -117,6 +124,7 @@ class CatalogueClient:
                 if forced or self.is_conclusive:
                     with suppress(NoAnswer):
                         await self._peers.ask(min(await self._peers.survey()), Found(anyway))
+                        # Force only once. The next round checks that a catalogue exists.
                         anyway = forced = False
                     await trio.sleep(RETRY_S)
                 elif trio.current_time() < began_s + ELECTION_WAIT_S:
@@ -153,6 +161,7 @@ class CatalogueClient:
         reaches a majority, so `VOTERS` answers are always enough.
         """
         members = self._peers.members
+        # `beyond` maps members to those of our neighbours that are connected to them.
         covered = statuses.keys() | {
             peer
             for peer, neighbours in members.beyond().items()
@@ -164,7 +173,11 @@ class CatalogueClient:
         )
 
     async def ask(self, request: Commit | List | Locate | Count, kind: Any) -> Any:
-        """Send `request`, retrying as necessary, and return the answer decoded as the type `kind`.
+        """Send `request`, and return the answer decoded as the type `kind`.
+
+        Each attempt goes to the local replica's leader, or else to the leader from the last survey.
+        Without either, a query may go to `_stale_source`. If there is nobody to ask or no answer,
+        we pause, survey the peers and try again.
 
         Returns None if no reachable peer has heard of a catalogue. Raises OSError if there is no
         answer in time.
@@ -231,12 +244,14 @@ class CatalogueClient:
         for stale answers while enough replicas are reachable to elect a leader.
 
         Returns False if no peer has heard of a catalogue. Raises OSError if no replica is reachable
-        and `patient` is not set.
+        and `patient` is not set. True only means that the caller should try again: `leader` or
+        `_stale_source` is set if one was found.
         """
         statuses = await self._peers.survey()
         all_standings = [status.standing for status in statuses.values() if status.standing]
         # A standing is one replica's report on its log and its Raft group. `end[1]` is the index of
-        # its last entry, so this leaves out the replicas with empty logs.
+        # its last entry, so this leaves out the replicas with empty logs. `believed` leaves out any
+        # self-declared leader with too little support, and its followers.
         credible_standings = [
             each for each in leader_claims.believed(statuses, self._peers.may_submit) if each.end[1]
         ]
@@ -248,7 +263,8 @@ class CatalogueClient:
             # them. So wait until there is a confirmed leader, which can merge the files.
             pass
         elif credible_standings:
-            # An election is possible if a majority of some group has answered.
+            # There are replicas but no leader. Settle for stale answers if the wait is over, or if
+            # no group has a reachable majority that could elect one.
             if not patient or not any(
                 2 * sum(each.node in group_view.members for each in all_standings)
                 > len(group_view.members)
@@ -263,13 +279,16 @@ class CatalogueClient:
                 )
                 self._stale_source = PeerId(best.node.peer), trio.current_time() + STALE_S
         elif not any(status.knows_files for status in statuses.values()):
+            # No replica has answered, and nobody remembers a catalogue.
             self.is_conclusive = self._is_conclusive(statuses)
             if self.is_conclusive or len(statuses) > 1 or self._peers.members.creator() in statuses:
                 return False
-            # This machine has joined and is alone. It may be about to meet the others.
+            # Only this machine has answered, and it is not the grid's creator. So other members
+            # exist, and it may be about to connect to them.
             if not patient:
                 raise self._too_few_error()
         elif not patient:
+            # Some peer remembers a catalogue, but none of its replicas has answered.
             raise OSError(
                 errno.EHOSTUNREACH,
                 "the machines that store the catalogue of grid:// don't answer. "

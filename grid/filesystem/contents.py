@@ -83,6 +83,8 @@ class Contents:
         blobs = {}
         outcome = None
         try:
+            # Move each local file into the store, pinned until the write ends. `guard` copies it
+            # instead, because a job's process may still have it open and could change it.
             for source in dict.fromkeys(source for _, source in files):
                 blob = blobs[source] = await store.adopt(source, owner=pin_owner, guard=bool(job))
                 contents[blob] = Content(blob, store.size(blob) or 0)
@@ -111,6 +113,8 @@ class Contents:
                 await self._copy(contents, path_blobs)
             return outcome, min((len(each.holders) for each in contents.values()), default=0)
         finally:
+            # Delete the local blobs from which the holders have fetched. `discard` spares a blob
+            # that something else has pinned, as when this peer is a holder itself.
             store.unpin(pin_owner)
             for blob in contents:
                 store.discard(blob)
@@ -128,8 +132,12 @@ class Contents:
     async def _copy(self, contents: dict[BlobId, Content], named: list[tuple[str, BlobId]]) -> None:
         """Have peers store copies of the blobs, and record the holders in `contents`.
 
-        Peers that already hold a blob are asked first. If a peer fails, the next one is tried, but
-        no peer is asked twice for the same blob. Raises OSError if a file got no copy on another
+        This works in rounds. Each round plans the copies that every blob still needs to reach
+        `COPIES`, and requests them in parallel. No peer is asked twice for the same blob, so the
+        rounds end when each blob has enough copies or no candidates are left. If `contents` has
+        holders from an earlier call, the first round asks those.
+
+        `named` pairs each path with its blob. Raises OSError if a file got no copy on another
         machine. If no other connected machine stores files, a copy on this machine is enough.
         """
         peers = self._node.peers
@@ -156,12 +164,13 @@ class Contents:
                     or plan.targets(content, tried_peers[blob])[: COPIES - len(content.holders)]
                 ):
                     tried_peers[blob].append(peer)
+                    # This fills `plan.fetch[peer]`, and names this peer as the source.
                     plan.add(peer, Content(blob, content.size, (peers.me,)))
             if not plan.fetch:
                 break
             await each(plan.fetch, send)
             plan.fetch.clear()
-        # `mesh.hello` is None unless there is a connection to the peer.
+        # `mesh.hello` is None unless there is a connection to the peer, which excludes ourselves.
         is_only_store = not any(
             status.stores and peers.mesh.hello(peer) for peer, status in statuses.items()
         )

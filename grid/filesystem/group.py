@@ -184,8 +184,9 @@ class Group:
         The connected peer may be able to join the group, or may hold another history.
         """
         if self.replica is not None:
-            # Writes wait until a survey has looked for new members (`complete`). On a provisional
-            # branch, reads also wait until it has looked for other histories (`united`).
+            # Writes wait until a survey has looked for new members and has set `complete`. On a
+            # provisional branch, where `awaited` lists the old group's voters, reads also wait
+            # until a survey has found no other history and has set `united`.
             self.replica.complete = False
             self.replica.united &= not self.replica.state.awaited
             self.wake()
@@ -209,6 +210,7 @@ class Group:
         deleted.
         """
         self.replica = None
+        # The flag stays set if we return early, and `run` then calls this method again.
         self._has_unopened_log = True
         for log_folder in reversed(self._places()):
             try:
@@ -238,6 +240,7 @@ class Group:
                     f"this copy of the grid:// catalogue can't be opened ({error})",
                 )
                 return
+            # The log has opened, so withdraw any earlier report to the user that it could not.
             aside.withdraw(self.home, log_folder)
             if (
                 self.replica is None
@@ -318,14 +321,18 @@ class Group:
         If `state` is given, the replica is the only voter of a new history that begins with that
         state. Otherwise the replica joins `history` with an empty log.
         """
+        # A random incarnation number tells this replica from earlier ones on the same peer.
         node = NodeId(self._peers.me, int.from_bytes(self._entropy(8)) >> 2)
         old_folders = self._places()
         # A history's name starts with its creation time, so that older histories sort first and win
         # a merge.
         history = history or int(time.time()).to_bytes(5) + self._rng.randbytes(5)
+        # The new log gets the next number after "raft-". The old logs are deleted only at the end,
+        # so that a crash in between leaves one for `load`.
         log_folder = (
             self._folder / f"raft-{int(old_folders[-1].name[5:]) + 1 if old_folders else 0:09}"
         )
+        # Journals are designed for jobs. The catalogue has no job spec, so it gives an empty one.
         journal = await Journal.create(
             log_folder,
             ReplicaInfo(CATALOGUE, Branch(history), node, SignedSpec(b"", b"", ())),
@@ -384,14 +391,22 @@ class Group:
             self._leaderless_s = (
                 0.0 if replica.loop.hears_leader() else self._leaderless_s + waited_s
             )
+            # A follower that hears its leader surveys only when woken.
             if woken or self._leaderless_s or replica.leads():
                 await self._survey_and_act(replica)
 
     async def _survey_and_act(self, replica: CatalogueReplica) -> None:
-        """Run one survey, and then reload, merge, delete or branch the replica if necessary.
+        """Run one survey, and act on the first of these cases that applies:
 
-        A leader also adds or removes members. If its history is a provisional branch, it confirms
-        the branch once enough of the old voters answer.
+        1. The replica was replaced during the survey: do nothing.
+        2. The replica has stopped: load it again from disk.
+        3. Another history has a credible leader, and either outranks ours or our own leader is not
+           credible: merge into that history.
+        4. There has been no leader for `ALONE_S`: delete the replica if it is useless, or open a
+           branch if it is the best survivor of a group that has lost its majority.
+
+        A leader then adds or removes members, and confirms a provisional branch once enough of the
+        old voters answer. If it can't reach some running member (`cut_off`), it may resign.
         """
         statuses = await self._peers.survey(replica.standing if replica.leads() else None)
         our_standing = replica.standing
@@ -412,9 +427,11 @@ class Group:
                 and (doubted or leader_standing.rank < our_standing.rank)
             ):
                 await self._merge(replica, PeerId(leader_standing.node.peer))
-            # There has been no leader for `ALONE_S`. The replica is useless if its log is empty
-            # (`end[1]` is its last index), or if a leader's group doesn't include it.
+            # Both measures must agree. `_leaderless_s` leaves out suspends, but is only sampled
+            # before each survey. `heard_s` is exact, but its clock runs on during a suspend.
             elif min(self._leaderless_s, boot_time_s() - replica.loop.heard_s) >= ALONE_S:
+                # The replica is useless if its log is empty (`end[1]` is its last index), or if
+                # the leader's group doesn't include it.
                 if not our_standing.end[1] or (
                     leader_standing is not None and our_standing.node not in leader_standing.members
                 ):
@@ -440,6 +457,7 @@ class Group:
             "Nothing needs to be done: the changes are merged when they return"
         )
         await replica.stop()
+        # Without a leader we can't tell which entries were committed, so `latest` applies them all.
         state = replica.latest()
         # A branch of a provisional branch still waits for the voters of the original group.
         state.awaited = state.awaited or peers_of(replica.raft.log.config.voters)
@@ -514,6 +532,7 @@ def _should_branch(replica: CatalogueReplica, standings: list[Standing]) -> bool
     same_history = [each for each in standings if each.history == replica.history]
     if not same_history:
         return False
+    # Standings show replica ids in a hashed form, so ours must be `masked` to compare with them.
     verdict = survey.decide(
         masked(replica.raft.node),
         [masked(node) for node in replica.raft.log.config.voters],
@@ -537,6 +556,14 @@ async def _repair_members(replica: CatalogueReplica, peers: Peers, statuses: Sta
     """Make the next change of members, if one is due. Return True if the group is complete.
 
     A group is complete when it has `VOTERS` voters, or when no further peer is willing to join.
+
+    Raft allows one change at a time, so nothing happens until the last one is committed. The first
+    of these steps that applies is then taken:
+
+    1. Remove a member that is leaving or silent, or promote a learner that has caught up.
+    2. Wait for a learner that is still catching up.
+    3. Fill a vacancy by enlisting the best candidate as a learner.
+    4. Resign if this peer is leaving, so that the next leader can remove it.
     """
     raft = replica.raft
     config = replica.raft.log.config

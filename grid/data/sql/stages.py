@@ -121,7 +121,14 @@ class Cutter:
         self.stages.append(Stage(self._cut(root), is_scalar=is_scalar))
 
     def _cut(self, node: Node) -> Node:
-        """Move the lower parts of `node` into stages, and return the plan that remains."""
+        """Move the lower parts of `node` into stages, and return the plan that remains.
+
+        The inputs are cut first. `node` itself then causes a cut in two cases:
+
+        - A hash repartition becomes the root of a stage.
+        - An operator *collects* if each of its partitions needs all partitions of its first input,
+          like a merge of sorted partitions or a broadcast join. That input becomes a stage.
+        """
         node = replace(node, inputs=tuple(map(self._cut, node.inputs)))
         if node.kind == Kind.REPARTITION:
             is_hashed = get(get(node.settings, plan.PARTITIONING), plan.HASH)
@@ -129,11 +136,13 @@ class Cutter:
             # order. A repartition that must keep the order therefore does not end a stage.
             keeps_order = "_order=true" in node.text
             return self._end(node, shuffles=True) if is_hashed and not keeps_order else node
-        # An operator "collects" if each of its partitions needs all partitions of its first input.
+        # The last input is a join's large side, or another operator's only input. If it has one
+        # partition, the operator stays in one stage with its inputs.
         if not node.collects or node.inputs[-1].partitions == 1:
             return node
         node = replace(node, inputs=(self._stored(node.inputs[0]), *node.inputs[1:]))
         # Merge many sorted partitions in several levels, with at most `MERGED_MAX` for each task.
+        # For example, 64 partitions get a stage of 4 merges, and `node` merges their 4 results.
         while node.kind == Kind.MERGE and (runs := node.inputs[0]).partitions > MERGED_MAX:
             shares = _shares(runs, math.ceil(runs.partitions / MERGED_MAX))
             merges = tuple(replace(node, inputs=(share,)) for share in shares)
@@ -184,6 +193,8 @@ class Cutter:
 
     def _stored(self, node: Node) -> Node:
         """Return a plan that reads the rows of `node` from a stage, adding that stage if needed."""
+        # If `node` only reads a stage's output, another stage would merely copy the rows. That also
+        # holds under a plain COALESCE, which combines all partitions into one.
         below = node.inputs[0] if node.kind == Kind.COALESCE and not node.settings else node
         return node if below.stage_read is not None else self._end(node)
 

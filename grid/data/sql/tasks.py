@@ -126,10 +126,13 @@ def whole_query(query: str, tables: Tables, frugal: bool, cores: int = 1) -> Res
         external = [file for file in dict.fromkeys(files) if local.is_external(file)]
         sparse_paths = dict(zip(external, local.footers(external, folder), strict=True))
         paths = [sparse_paths.get(file) or os.path.abspath(file) for file in files]
+        # `huge` names the integer columns whose sums might overflow, and `check` warns of doubtful
+        # comparisons of text.
         _, huge, check = catalog.register(context, tables, paths, folder, query)
         frame = session.frame_of(context, query, tables, huge, check, frugal)
         physical = frame.execution_plan()
         plan_text = physical.display_indent() if sparse_paths else ""
+        # `local.parquet` fetches the columns whose names occur in the plan's text.
         calls = [(file, folder, (0, file.size), plan_text) for file in sparse_paths]
         for path, copy in zip(
             sparse_paths.values(), local.call_each(local.parquet, calls), strict=True

@@ -93,6 +93,7 @@ class _Finder:
             loader = spec.loader
 
             def exec_module(module):
+                # Remove this wrapper, so that the next line calls the real method.
                 del loader.exec_module
                 loader.exec_module(module)
                 _register(module)

@@ -7,7 +7,9 @@ once, with the task's result.
 
 Logs are rotated, so a position doesn't refer to files but to generations, which are the texts
 written between two rotations. `generations.py` explains this, and `log_files.py` lists and reads
-the files.
+the files. For the source `app.log`, that file is `named`, because the source matches its name.
+`app.log.1` is not, but it is `wanted` as a rotated version. A stream starts with the named files,
+and skips the text that was rotated out of them before it began.
 
 Lines are grouped into partitions, and are in order within each partition. If the source is a single
 file, all its generations form one partition. Otherwise each generation is a partition.
@@ -157,7 +159,14 @@ class _Poll:
         )
 
     def run(self) -> Batch:
-        """List the files, match them to generations, read a batch, and check that none moved."""
+        """Return the next batch. Raises MovedError if a rotation interfered.
+
+        1. List the files. The inodes from the last poll help to find those that were renamed.
+        2. Decide which files hold which generation, and read on in each generation.
+        3. Confirm that no file has moved meanwhile.
+        4. Report lost and damaged files. Before step 3, a file that was renamed during the listing
+           could have been mistaken for a lost one.
+        """
         self._check_machine()
         state = self._state
         paths_by_inode = {
@@ -211,7 +220,11 @@ class _Poll:
         self._state.generations = []
 
     def _check_presence(self, files: list[File]) -> None:
-        """Wait for a source that has not appeared, or raise FileNotFoundError."""
+        """Note when the source appears, and raise FileNotFoundError if its absence is an error.
+
+        A source that has never appeared is awaited only with `follow`. One that has appeared may
+        be absent during a rotation, so it is an error only if its folder is gone too (inode 0).
+        """
         state = self._state
         if any(file.named for file in files) or (self._follow and os.path.isdir(self._source)):
             state.waiting = False
@@ -265,6 +278,7 @@ class _Poll:
             if generation.behind:
                 behind.append(partition)
             generation.sightings = [generations.sight(generation, each) for each in holding_files]
+            # This mark is needed only if the next poll runs on release 0.1.0.
             self._after.marks[file.inode] = Mark(
                 file.path,
                 min(generation.offset, file.known_length or 0),
@@ -283,9 +297,11 @@ class _Poll:
         """Return the next whole lines of `generation`, up to `room` bytes, and move its offset."""
         if generation.offset == SKIPPED:
             return b""
+        # Finding the length would decompress the whole file, so assume that lines are left.
         if file.compressed and not room:
             generation.behind = True
             return b""
+        # Skip the NUL bytes that a writer leaves if it keeps its offset after a truncation.
         start = file.after_hole(generation.offset)
         data = file.text(start, max(0, min(room, file.length - start)))
         generation.behind = start + len(data) < file.length
@@ -299,6 +315,7 @@ class _Poll:
             )
         if data:
             generation.offset = start + len(data)
+            # `carried` is the start of the first line, if a rotation cut that line in two.
             data = generation.carried + data
             generation.carried = b""
         if not file.compressed:
@@ -325,8 +342,10 @@ class _Poll:
     def _predates_stream(self, file: File, began_ns: float) -> bool:
         """Return whether a new generation was rotated out of the source before the stream began.
 
-        Release 0.1.0 listed a single file's plain rotated versions, and no others. All others
-        seem new after one of its polls, and only their age tells whether they are.
+        In the first poll, that is true of every file that is not `named`. The question comes up
+        again after a poll by release 0.1.0, which lists rotated files only if they are uncompressed
+        and the source is a single file (`was_listed`). An unknown file of that kind is really new.
+        Any other may just have been overlooked, so its modification time decides.
         """
         was_listed = self._before is not None and self._single and not file.compressed
         return not file.named and not was_listed and file.mtime_ns <= began_ns
@@ -349,7 +368,8 @@ class _Poll:
                 log_files.originals(sighting.path, follow=True)
             ):
                 continue  # The file was rotated earlier, so its removal is routine.
-            # Files may be removed from a folder all the time, so that is reported only once.
+            # Files may be removed from a folder all the time, so that is reported only once. The
+            # loss of a single-file source, or an overwritten file, is reported each time ("").
             self._tell(
                 "" if self._single or sighting.path in paths else "removed",
                 f"warning: {sighting.path} was removed or overwritten, so any lines that it got "

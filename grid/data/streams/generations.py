@@ -50,6 +50,9 @@ in the other, which gives the same lines.
 One case can't be decided. If a whole generation is the beginning of the next one, the files look
 exactly like a copy that awaits its truncation. They are taken for that, and `files.py` warns if no
 truncation follows.
+
+In the code, `file.originals` are the paths that a file's name may be derived from, such as
+`app.log` for `app.log.1.gz`. `a.agrees_with(b)` says that the shorter text begins the longer one.
 """
 
 from __future__ import annotations
@@ -162,6 +165,7 @@ def assign(known: list[Generation], files: list[File]) -> Holders:
     _continue_sightings(holders, free_files)
     _find_short_copies(holders, free_files)
     _add_other_files(holders, free_files, by_path, inodes)
+    # These are the paths that other files are named after, and so those that writers append to.
     live_paths = current_paths(files)
     for holding_files in holders.values():
         if len(holding_files) > 1:
@@ -198,12 +202,15 @@ def _continue_sightings(holders: Holders, free_files: _Files) -> None:
                 and sighting.is_unchanged(file)
                 and file.compressed == sighting.compressed
             ):
+                # Reuse the measured length, which saves decompressing the file again.
                 file.known_length = (sighting.length or None) if file.compressed else file.size
                 if len(inode_matches) == 1:
                     holding_files.append(file)
                     del free_files[file]
                     continue
             unmatched_sightings.append((generation, sighting))
+    # Match the other sightings by their text, longest first. A file must also agree with those that
+    # the generation already has, to keep the invariant.
     descendants = _Descendants(free_files)
     for generation, sighting in sorted(unmatched_sightings, key=lambda each: -each[1].length):
         holding_files = holders[generation]
@@ -248,7 +255,9 @@ def _find_short_copies(holders: Holders, free_files: _Files) -> None:
         for file in () if holding_files else free_files:
             if sighting.path not in file.originals or not 0 < file.length < sighting.length:
                 continue
-            # Without the head, the time decides: a later generation can't be the older file.
+            # The copy is too short to match the fingerprint, so compare the first bytes (`head`).
+            # A settled sighting has none. Then accept a file that is no newer than the sighting,
+            # because a later generation would have been written after it.
             if (
                 sighting.head.startswith(file.text(0, len(sighting.head)))
                 if sighting.head
@@ -266,6 +275,8 @@ def _add_other_files(
 
     `inodes` has the inode that each path had at the last poll.
     """
+    # Collect (copy, original) pairs and assign them afterwards, because an original may itself be
+    # a free file that has no generation yet.
     copies: list[tuple[File, File]] = []
     for file in free_files:
         for original in (by_path[path] for path in file.originals if path in by_path):
@@ -279,6 +290,7 @@ def _add_other_files(
                 copies.append((file, original))
                 break
         else:
+            # It is no copy. It starts a generation if its name makes it a part of the source.
             if file.wanted:
                 holders[Generation()] = [file]
     group_by_file = {file: group for group in holders.values() for file in group}
@@ -295,6 +307,9 @@ def carry_cut_lines(known: list[Generation], holders: Holders) -> None:
 
     A writer that buffers its output writes blocks instead of lines, and doesn't notice a
     truncation. The copy then ends with one part of a line, and the log begins with the other.
+
+    For example, `app.log.1` ends with "GET /in" and `app.log` begins with "dex.html". The newer
+    generation gets "GET /in" as `carried`, which `files.py` puts before its first line.
     """
     previous_by_file = {
         (sighting.path, sighting.inode): candidate
@@ -306,6 +321,7 @@ def carry_cut_lines(known: list[Generation], holders: Holders) -> None:
         for path in files[0].originals if files else ():
             rotated_by_log.setdefault(path, []).append(generation)
     for newest, files in holders.items():
+        # A truncated log keeps its path and inode. `previous` is what it held at the last poll.
         if not files or (previous := previous_by_file.get((files[0].path, files[0].inode))) is None:
             continue
         # These generations were rotated out of this log since the last poll, oldest first: the one
@@ -337,7 +353,8 @@ def sight(generation: Generation, file: File) -> Sighting:
         )
     length = file.length
     if length and file.text(length - 1, 1) == b"\0":
-        # The writer may have reserved this space, and will then overwrite it.
+        # Trailing NUL bytes may be space that the writer has reserved. Overwriting them would
+        # change the fingerprint, so it covers only the text that the stream has read.
         length = min(length, generation.offset)
     settled = age_s(file) > SETTLED_S
     head = b"" if settled else file.text(0, min(length, FINGERPRINT_BYTES))

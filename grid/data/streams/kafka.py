@@ -109,6 +109,7 @@ def read(url: str, follow: bool, position: Offsets | None) -> Batch:
     except BaseException:
         connection.close()
         raise
+    # Keep the connection for the next read, in place of any that was stored meanwhile.
     _close_idle(url)
     timer = threading.Timer(IDLE_S, _close_idle, [url])
     timer.daemon = True
@@ -188,6 +189,7 @@ class _Connection:
         deadline_s = time.monotonic() + retry_limit_s
         pause_s = RETRY_S
         refusals = 0
+        # `poll` delivers queued errors to `_reports`. Discard those from before this read.
         self._consumer.poll(0)
         self._reports.clear()
         while True:
@@ -221,6 +223,7 @@ class _Connection:
         topic = self._consumer.list_topics(self._topic, timeout_s).topics[self._topic]
         if topic.error is not None:
             raise self._kafka.KafkaException(topic.error)
+        # Every partition that was read before must still exist. A first read needs partition 0.
         for number in position or [0]:
             if number not in topic.partitions:
                 raise self._kafka_error(
@@ -247,6 +250,7 @@ class _Connection:
                 silent_count = len(backlog.silent)
                 if messages := consumer.consume(MESSAGES_MAX, POLL_S):
                     self._add(backlog, messages)
+                    # Stop fetching the partitions whose further messages can't fit the batch.
                     if full_partitions := backlog.trim():
                         consumer.incremental_unassign(
                             [self._at(number) for number in full_partitions]

@@ -88,7 +88,8 @@ class Backlog:
         if not runs:
             self.silent.discard(partition)
             self._spans[partition] = offset, max(1, self._end_of(partition) - offset)
-        # The first runs are short, so that a slow partition doesn't get far ahead of the others.
+        # The nth run has at most n messages. `trim` keeps one extra run of each partition, and a
+        # long one would take a partition with few messages far ahead of the others in time.
         if not runs or runs[-1].size >= RUN_BYTES or len(runs[-1].values) >= len(runs):
             first, length = self._spans[partition]
             timestamp = message.timestamp()[1]

@@ -65,7 +65,7 @@ class File:
         self.damage = ""
         """The reason why the file can't be decompressed, once `length` has found one."""
         self._pieces: dict[tuple[int, int], bytes] = {}
-        """The bytes that were read, by offset and size."""
+        """The bytes that were read, by offset and size, for `is_as_read` to check."""
 
     @property
     def length(self) -> int:
@@ -116,6 +116,7 @@ class File:
             # This only saves time, and not every file system can do it.
             with contextlib.suppress(OSError), open(self.path, "rb") as file:
                 offset = os.lseek(file.fileno(), offset, os.SEEK_DATA)
+        # A hole can be huge, so bypass `stored`, which would keep every block in `_pieces`.
         read = self.text if self.compressed else self._read
         while offset < self.length:
             block = read(offset, min(BLOCK_BYTES, self.length - offset))
@@ -144,6 +145,11 @@ class _Decompressor:
     It keeps the text's head and the last batch, and the state of the decompression. Reading a file
     batch by batch in one process therefore takes linear time. The file is open only during a read,
     so that a worker doesn't keep a deleted log on the disk.
+
+    `_end` is the offset up to which the text has been decompressed, and `_recent` is a sliding
+    window of the text just before it. A read beyond the window decompresses further, and a read
+    before it starts again from 0. Every fingerprint needs the text's first bytes, so they are kept
+    in `_head` to avoid such restarts.
     """
 
     def __init__(self, path: str, inode: int) -> None:
@@ -156,6 +162,7 @@ class _Decompressor:
     def measure(self) -> tuple[int, str]:
         """Return the length of the text and "", or 0 and the reason why it can't be read."""
         if self._measured is None:
+            # No text is this long, so this decompresses to the end.
             self._advance(1 << 62)
             self._measured = (0, self._damage) if self._damage else (self._end, "")
         return self._measured
@@ -180,8 +187,7 @@ class _Decompressor:
     def _advance(self, end: int, keep: int = 0) -> None:
         """Decompress up to the offset `end`, unless the text ends or is damaged before it.
 
-        `_end` is the offset reached, and `_recent` is the text just before it. It retains at least
-        `keep` bytes before `end`.
+        `_recent` retains at least `keep` bytes before `end`.
         """
         while self._end < end and not self._damage:
             try:
@@ -197,6 +203,7 @@ class _Decompressor:
             self._head = self._head or block[:FINGERPRINT_BYTES]
             self._recent += block
             self._end += len(block)
+            # Trim the window, with a margin because the last block may reach beyond `end`.
             del self._recent[: -max(keep, BATCH_BYTES) - 2 * BLOCK_BYTES]
 
 
@@ -271,9 +278,14 @@ def _unrotated(name: str) -> list[str]:
 def listing(source: str, follow: bool, known: dict[int, str]) -> list[File]:
     """Return the files that may hold lines of `source`.
 
-    These are the files that the source names, their rotated versions, and the files in the same
-    folders that may continue one of the `known` paths, which are given by inode. A file with
-    several names is listed once.
+    `known` maps the inode of each file of the last poll to its path. For the source `app.log`:
+
+    1. `matching_paths` has the files that the source names: `app.log`.
+    2. `rotated_paths` has their rotated versions, such as `app.log.1` and `app.log.2.gz`.
+    3. `_relatives` adds files in the same folders that may continue a known one, such as `app.old`
+       if it has the inode that `app.log` had.
+
+    A file with several names is listed once.
     """
     pattern = source
     if is_single(source):
@@ -281,6 +293,7 @@ def listing(source: str, follow: bool, known: dict[int, str]) -> list[File]:
     elif os.path.isdir(source):
         pattern = os.path.join(glob.escape(source), "**")
     matching_paths = dict.fromkeys(glob.glob(pattern, recursive=True))
+    # The glob also finds names such as `app.log.1st-try`, so check for a real rotation suffix.
     rotated_paths = dict.fromkeys(
         path
         for path in glob.glob(pattern + "[.-][0-9]*", recursive=True)
@@ -319,7 +332,10 @@ def oldest_first(files: list[File]) -> list[File]:
 
 
 def current_paths(files: Iterable[File]) -> set[str]:
-    """Return the paths from which any of `files` may have been rotated."""
+    """Return the paths from which any of `files` may have been rotated.
+
+    If there is an `app.log.1`, then `app.log` is the current log, which has the newest lines.
+    """
     return {path for file in files for path in file.originals}
 
 
@@ -365,6 +381,8 @@ def confirm(files: list[File], source: str, follow: bool, known: dict[int, str])
             or current_file.size < file.size
         ):
             raise MovedError
+    # Only new paths remain in `new_listing`. A known inode suggests a rename, and a name derived
+    # from a known path suggests a copy.
     paths = {file.path for file in files} | set(known.values())
     if any(
         file.inode in known or not paths.isdisjoint(file.originals) for file in new_listing.values()

@@ -114,7 +114,8 @@ def aggregate(rules: Rules, records: list[bytes]) -> Partial:
                 # However its time is rounded, each event is in the same number of windows.
                 first_window = last_window - int(overlap) + 1
             else:
-                # Subtracting first is exact for whole seconds, while 4/3 - 7/3 is less than -1.
+                # Subtract before dividing, to avoid rounding. For time 4, size 7 and slide 3,
+                # (4 - 7) / 3 is exactly -1, but 4/3 - 7/3 is slightly less and would floor to -2.
                 last_ended = math.floor((event_s - rules.size_s) / rules.slide_s)
                 first_window = min(last_window, last_ended + 1)
         except Exception as error:
@@ -157,6 +158,8 @@ class OpenWindows:
 
     def add(self, rules: Rules, partition: Hashable, partial: Partial) -> None:
         """Merge the aggregate of the next chunk of `partition` into the windows."""
+        # The task knew only its own chunk. If earlier chunks had already closed a window, all of
+        # this chunk's events in that window are late.
         previous_latest_s = self._partitions_s.get(partition, -math.inf)
         closed_until_s = max(self.watermark_s, previous_latest_s - rules.lateness_s)
         self.late += partial.late
