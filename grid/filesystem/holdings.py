@@ -140,6 +140,8 @@ class Holdings:
         self._unwanted: dict[BlobId, None] = {}
         """The released blobs that are still in the store, because they were in use."""
         shutil.rmtree(folder / "tmp", ignore_errors=True)
+        # Recover the copies of the previous run. Leases are not saved, so each copy gets a new one.
+        # A `checked_s` of `-TRUST_S` has already expired, so each copy is hashed before use.
         for path in sorted(folder.glob("held/*")):
             with suppress(ValueError, OSError):
                 status = path.stat()
@@ -173,11 +175,19 @@ class Holdings:
         Return the blobs that are safely on the disk. All others are left out. With `strict`, a
         failed download raises NoAnswer instead, after the other blobs have been stored, so that the
         caller doesn't blame this peer's disk for it. Raises OSError.
+
+        The work is a pipeline, so that downloads continue while the disk flushes:
+
+        1. Several `fetch` calls reserve quota, and download blobs into the store.
+        2. One `secure` task flushes the downloaded files, and links them into `held/`.
+        3. Finally `held/` itself is flushed, which makes all the new links durable.
         """
         failures: list[Exception] = []
         stored_blobs: list[BlobId] = []
+        # A temporary pin protects each download from eviction until `_add` pins it as a copy.
         pin_owner = f"hold:{self._rng.getrandbits(64)}"
         is_bulk = sum(content.size for content in contents) > BULK_BYTES
+        # This call's part of `_reserved_bytes`, for each blob that is between steps 1 and 2.
         reservations: dict[BlobId, int] = {}
         send_channel, receive_channel = trio.open_memory_channel[_Fetched](SYNCS_MAX)
 
@@ -185,12 +195,14 @@ class Holdings:
             """Download one blob and queue it for `secure`, unless a good copy is here already."""
             blob = content.blob
             if (copy := self.copies.get(blob)) is not None:
+                # Renew the lease before the first await, during which `release` could run.
                 copy.wanted_s = boot_time_s()
             if await self.check(blob):
                 stored_blobs.append(blob)
                 return
             # Replacing a damaged copy needs no further room.
             needed_bytes = 0 if blob in self.copies else allocated(content.size)
+            # Skip a blob that the request lists twice, or that would exceed the quota.
             if blob in reservations or (
                 needed_bytes
                 and self.used_bytes + self._reserved_bytes + needed_bytes > self.quota_bytes
@@ -198,6 +210,7 @@ class Holdings:
                 return
             reservations[blob] = needed_bytes
             self._reserved_bytes += needed_bytes
+            # A blob that was here before may be in use, so it stays in the page cache.
             cold = is_bulk and not self.store.has(blob)
             sources = [peer for peer in content.holders if peer != self._me]
             self._rng.shuffle(sources)
@@ -235,6 +248,7 @@ class Holdings:
                 nursery.start_soon(secure)
                 await each(contents, fetch, FETCHES_AT_ONCE)
         finally:
+            # The remaining reservations are for blobs whose flush failed or was cancelled.
             self._reserved_bytes -= sum(reservations.values())
             self.store.unpin(pin_owner)
         await self.store.disk.run(files.sync_folder, self.store.disk, self.folder / "held")
@@ -288,6 +302,7 @@ class Holdings:
                 temp.unlink(missing_ok=True)
 
     def _add(self, blob: BlobId, copy: Copy) -> None:
+        """Record a new or replaced copy. `_account` comes first, as it reads the old size."""
         self._account(blob, copy.size)
         self.copies[blob] = copy
         self._unwanted.pop(blob, None)
@@ -324,6 +339,7 @@ class Holdings:
                 self._account(blob, 0)
                 del self.copies[blob]
                 self.store.unpin(OWNER, blob)
+            # Even without a copy, the store may have the blob because this peer has read it.
             if not self.store.discard(blob):
                 self._unwanted[blob] = None
 
@@ -377,8 +393,11 @@ class Holdings:
                 if blob in self.damaged:
                     self._account(blob, copy.size)
                 return True
+        # The hash was wrong, or the check failed. That counts as damage unless the copy was
+        # released or replaced while we waited for the disk.
         if self.copies.get(blob) is copy:
             self.damaged[blob] = None
             self.version += 1
+            # This makes the store hash its own file, and delete it if it is damaged.
             await store.intact(blob, again=True)
         return False

@@ -2,7 +2,14 @@
 
 The file system consists of the catalogue, which lists the files, and of copies of the files'
 contents. A few peers replicate the catalogue in a Raft group. Every peer has one `FileNode`, which
-checks each request's permission and passes the request to the responsible part.
+checks each request's permission and passes the request to the responsible part. The requests are
+defined in `messages.py`, which is imported as `asked`:
+
+    Survey                      this peer's status (`_status`)
+    Found, Enlist               create the catalogue, or join its Raft group (`Group`)
+    Commit, Query               change or read the catalogue (`_commit`, `_query`)
+    Hold, Release, Inventory    store, delete or list copies (`Holdings`)
+    Check, Chunk                find and repair damaged copies (`Scrubber`)
 
 A grid that never uses files should pay nothing for them. The node therefore starts asleep, with no
 background tasks and no folder. It wakes when the catalogue's leader contacts it, when it is asked
@@ -59,7 +66,15 @@ log = logging.getLogger(__name__)
 
 
 class FileNode:
-    """The parts of the file system on one peer."""
+    """The parts of the file system on one peer.
+
+    `group` runs this peer's replica of the catalogue, if it has one. `catalogue` is the client that
+    sends this peer's own requests to the leader.
+
+    A peer without the right to submit jobs may still change files for a job. `grants` returns this
+    peer's proof that it works for a job, and `works_for` checks another peer's proof. A peer that
+    `is_borrowed` will leave at a set time, which makes it the last choice for copies.
+    """
 
     def __init__(
         self,
@@ -105,6 +120,8 @@ class FileNode:
         folder = self.holdings.folder
         for name in ("held", "sums", "tmp"):
             (folder / name).mkdir(parents=True, exist_ok=True)
+        # The folder and its parent may both be new. A new name survives a power cut only if the
+        # folder that holds it is flushed, so go up two levels.
         for each in (folder, *folder.parents[:2]):
             sync_folder(self.fetcher.store.disk, each)
         self.awake = True
@@ -158,6 +175,7 @@ class FileNode:
                 case asked.Inventory(after):
                     return self.holdings.inventory(after)
                 case asked.Check(blob) if blob is not None:
+                    # With 0, the copy is hashed however recently it was verified.
                     await self.scrubber.check(blob, 0)
                     await self.scrubber.repair(blob)
                 case asked.Check() if self.awake:
@@ -192,6 +210,7 @@ class FileNode:
         replica = self.group.replica
         return asked.Status(
             replica.standing if replica is not None else None,
+            # This is `knows_files`. True keeps `peer` from creating a second catalogue.
             self.awake or self.group.expects_other_founder(peer, founding=founding),
             self.leaving,
             holdings.used_bytes,
@@ -221,13 +240,17 @@ class FileNode:
             # catalogue is left to merge. A merge must not wait for itself.
             lambda: replica.complete and (replica.united or isinstance(operation, Merge))
         )
-        # In a merge, the first byte of the first piece shows whether the other catalogue has packs.
+        # Packed files are refused while some peer can't read them (see `_unfit_for_packs`). A merge
+        # sends the other catalogue in pieces. Its very first byte, at offset 0, shows whether it
+        # has such files.
         brings_packs = isinstance(operation, WritePacked) or (
             isinstance(operation, Merge) and not operation.offset and operation.data[:1] == PACKED
         )
         if brings_packs and (outdated_peers := self._unfit_for_packs(replica)):
             return Outcome(Errno.ENOTSUP, self.peers.names(outdated_peers))
         if isinstance(operation, Merge):
+            # `source` is the sender's role, which limits what the merge may change. The leader
+            # fills it in, because the sender could claim any role.
             event = Event(event.id, replace(operation, source=self._access.source(peer, replica)))
         try:
             outcome = await replica.commit(event)
@@ -263,7 +286,11 @@ class FileNode:
                 await trio.sleep(CHANGING_S)
 
     async def _query(self, peer: PeerId, query: asked.Query) -> Any:
-        """Answer a read of the catalogue. Raises NoAnswer if this peer's replica may not."""
+        """Answer a read of the catalogue. Raises NoAnswer if this peer may not answer it.
+
+        Normally only the leader answers. If `query.stale` says that an outdated answer will do, any
+        replica answers, once it has applied some of the log.
+        """
         statuses = await self.peers.survey() if isinstance(query, asked.Count) else {}
         replica = self.group.replica
         await self._settle(
@@ -273,7 +300,8 @@ class FileNode:
         if replica is None or not replica.applied or not (query.stale or replica.leads()):
             raise NoAnswer("this peer does not lead the catalogue")
         state = replica.state if replica.leads() else replica.latest()
-        # `awaited` is not empty while the catalogue continues without a majority of its old voters.
+        # The answer is flagged as possibly outdated if it comes from a follower, or if the
+        # catalogue has split off without a majority. `awaited` then lists its old voters.
         stale = bool(state.awaited) or not replica.leads()
         match query:
             case asked.List():
@@ -281,6 +309,7 @@ class FileNode:
             case asked.Locate():
                 return state.contents.get(BlobId(query.blob))
             case asked.Seen():
+                # `dots` identify log entries, and `clock` summarizes those that `state` includes.
                 return covers(state.clock, query.dots)
             case asked.Count():
                 return answers.health(state, statuses, peer, stale, frozenset(query.cut_off))

@@ -47,6 +47,9 @@ class PlacementPlan:
         self.drop: defaultdict[PeerId, list[BlobId]] = defaultdict(list)
         self._statuses = statuses
         self._used = {peer: status.used_bytes for peer, status in statuses.items() if status.stores}
+        """The bytes that each peer will use after this plan. Only the peers that accept copies have
+        an entry, so the keys also serve as the set of those peers.
+        """
         self._fetch_bytes: Counter[PeerId] = Counter()
         self._kept: dict[tuple[PeerId, ...], tuple[PeerId, ...]] = {}
 
@@ -128,6 +131,8 @@ class PlacementPlan:
             # The bound of 1 makes a holder that exceeds its quota always give up copies.
             worth_it = self.fill(source) > min(1, IMBALANCE * self.fill(target, size))
             if worth_it and not self._statuses[target].is_borrowed and self._copy(target, content):
+                # A later plan drops the surplus copy. Count it as gone already, so that this plan
+                # doesn't move too much away from `source`.
                 self._used[source] -= size
 
     @property

@@ -103,18 +103,26 @@ class Repair:
         """
 
     async def round(self) -> bool:
-        """Run one round, and return whether it made copies. Raises NoAnswer if leadership ends."""
+        """Run one round, and return whether it made copies. Raises NoAnswer if leadership ends.
+
+        The steps are numbered as at the top of this file. The catalogue learns of the new and the
+        deleted copies only in step 2 of the next round.
+        """
         state = self._replica.state
+        # Step 1. The catalogue's entries are copied before the survey (see `_reconcile_holders`).
         contents_before = list(state.contents.values())
         applied = self._replica.applied
         statuses = await self._peers.survey(self._replica.standing)
         now_s = trio.current_time()
+        # These peers fell silent less than `GONE_S` ago, and may only be restarting.
         expected_back = {
             peer: at_s
             for peer, at_s in self._seen_s.items()
             if peer not in statuses and now_s - at_s < GONE_S
         }
         self._seen_s = expected_back | dict.fromkeys(statuses, now_s)
+        # `applied` changes with the catalogue, and a peer's `version` with its copies. The quotient
+        # changes every `IDLE_S`, which forces a full round.
         round_inputs = (
             applied,
             expected_back,
@@ -123,7 +131,10 @@ class Repair:
         )
         if round_inputs == self._idle_inputs:
             return False
+        # Step 2. A peer that fails to send its list is left out of the rest of the round.
         inventoried_peers = await self._reconcile_holders(contents_before, statuses)
+        # Step 3. `state.contents` has all known blobs, and `state.links` those that have a path. A
+        # plan limits what each peer fetches, so the blobs nearest to being lost come first.
         plan = PlacementPlan(inventoried_peers)
         live_contents = sorted(
             (state.contents[blob] for blob in state.links),
@@ -140,14 +151,18 @@ class Repair:
             async for batch in _Batches(live_contents):
                 for content in batch:
                     plan.balance(content)
+        # Step 4.
         if not state.awaited:
             await self._free(plan, inventoried_peers, now_s)
+        # Step 5.
         copied_blobs: list[BlobId] = []
 
         async def fetch(peer: PeerId) -> None:
             copied_blobs.extend(await hold(self._peers, peer, plan.fetch[peer]))
 
         await each(plan.fetch, fetch)
+        # Failed requests and the ageing of garbage don't show in `round_inputs`. The next round
+        # must therefore run in full if this one had any work, has garbage waiting or missed a list.
         has_more_work = (
             plan.fetch
             or (not state.awaited and (plan.drop or self._garbage_waits(now_s)))
@@ -237,12 +252,16 @@ class Repair:
             for blob, since_s in self._garbage_s.items()
             if now_s - since_s >= GARBAGE_S
         ]
-        # A blob's record is removed once no holder is left, or after `ORPHAN_S` if one stays away.
+        # Expired garbage goes away in two rounds. In the first, the peers delete their copies. The
+        # second finds that no holder is left, and removes the blob's record from the catalogue. If
+        # a holder stays away, the record is removed after `ORPHAN_S`.
         blobs_to_forget = [
             each.blob
             for each in expired_contents
             if not each.holders or now_s - self._garbage_s[each.blob] > ORPHAN_S
         ]
+        # The peers are asked to delete these blobs. One whose remaining holders are all absent is
+        # left out, or it would be requested in vain in every round.
         garbage = [
             each.blob
             for each in expired_contents
@@ -257,6 +276,8 @@ class Repair:
 
         async def release(peer: PeerId) -> None:
             async for blobs in _Batches(plan.drop[peer]):
+                # A deposed leader's plan may be outdated. `at_s` is the time of the survey on the
+                # peer's clock, which lets the peer keep a copy that a writer has asked for since.
                 if self._replica.leads():
                     await self._peers.ask(peer, Release(blobs, statuses[peer].at_s))
 

@@ -88,15 +88,18 @@ class CatalogueReplica:
             journal.info.node, journal.durable, rng, boot_time_s()
         )
         self._batch = Batch()
+        """The queue of new events, which `loop` combines into log entries."""
         self.loop = RaftLoop(self.raft, initial_effects, journal, self._batch, post, boot_time_s)
         self.closed = trio.Event()
         self._journal = journal
         self._own_term = 0
         """The term in which this replica leads and has applied an entry of its own, or else 0."""
         self._compact = False
+        """True while Raft waits for a snapshot, with which it can shorten its log."""
         self._latest: tuple[tuple[int, int], Catalogue] | None = None
         """The log's last (term, index), and the result of `latest` that is cached for it."""
         self._progress = trio.lowlevel.ParkingLot()
+        """Calls of `commit` wait here until entries are applied or the leadership ends."""
         self._running = trio.CancelScope()
 
     def leads(self) -> bool:

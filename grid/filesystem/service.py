@@ -65,6 +65,7 @@ class FileService:
         self._contents = Contents(node, membership)
         self._grid = membership.grid
         self.relinked = self._contents.relinked
+        """Call this after changing a blob's hard links, so that the blob isn't hashed again."""
 
     async def answer(self, job: bytes, staging: Exchange, request: bytes) -> str:
         """Perform an encoded request, and return the answer as a JSON object.
@@ -98,8 +99,16 @@ class FileService:
             )
 
     async def _do(self, job: bytes, staging: Exchange, request: file_requests.Request) -> Any:
+        """Perform a request, and return the answer that its class in `file_requests` describes.
+
+        The requesting process can change the staging folder at any time. The peer therefore works
+        on files in a private folder: `staging.taking` moves a file there, and `staging.give` moves
+        one out to the process.
+        """
         match request:
             case file_requests.List(path, depth, cursor):
+                # `ask` returns None if no reachable peer knows of a catalogue. The listing is then
+                # empty, and is marked as stale if too few members answered to be sure.
                 page = await self.node.catalogue.ask(
                     List(stale=False, path=path, depth=depth, cursor=bytes.fromhex(cursor)), Page
                 ) or Page(stale=not self.node.catalogue.is_conclusive)
@@ -110,6 +119,8 @@ class FileService:
                     page.stale,
                 )
             case file_requests.Read(blob, size, offset, length, into):
+                # `read` either downloads just the range to `range_path`, or returns the path of the
+                # whole blob. Only the former is moved to the process.
                 range_path = staging.private_path() if into else None
                 data_path = await self._contents.read(
                     blob_id_from_hex(blob), size, offset, length, range_path
@@ -119,6 +130,7 @@ class FileService:
                 self._check_role(job)
                 parts = request.parts if isinstance(request, file_requests.WritePacked) else None
                 with ExitStack() as stack:
+                    # Small files may share one staged file, a pack, which must be taken only once.
                     names = dict.fromkeys(name for _, name in files)
                     staged_paths = {
                         name: stack.enter_context(staging.taking(name)) for name in names
@@ -156,6 +168,7 @@ class FileService:
             )
         await self.node.catalogue.ensure(accept_loss, few=True)
         if accept_loss:
+            # A catalogue that split off without a majority now stops waiting for its old voters.
             await self._commit(Confirmed(), b"")
 
     def _unreachable(self) -> list[CutOff]:
@@ -178,6 +191,7 @@ class FileService:
             text = "an unreachable machine may have a file of this name. "
             text += self.node.peers.explain(IF_LOST)
         if number == errno.ENOTSUP:
+            # With this error, `outcome.path` names the machines that may be too old for packs.
             text = f"upgrade peergrid on {outcome.path}, or start it there if it is not running"
             raise OSError(number, text)
         raise OSError(number, text, outcome.path)
@@ -240,6 +254,7 @@ class FileService:
             return
         node.leaving = True
         try:
+            # If the catalogue can't be reached, assume that no other peer has any of our files.
             only_here_count = len(node.holdings.copies)
             alone = True
             with suppress(OSError):
@@ -267,6 +282,10 @@ class FileService:
     async def _hand_over(self, note: SendNote) -> tuple[int, bool]:
         """Wait until the handover is complete or has stalled.
 
+        This method moves nothing itself. The catalogue's leader sees `leaving` in this peer's
+        status. It then has the files copied (`repair.py`), and removes this peer from the Raft
+        group (`group.py`).
+
         Return (count, alone). `count` is the number of files that still exist only on this peer.
         `alone` is true if no other peer is available to take them.
         """
@@ -287,6 +306,7 @@ class FileService:
             is_member = not standings or any(
                 peers.me in peers_of(each.members) for each in standings
             )
+            # `last_usage` is None only in the first pass, so each note is sent at most once.
             if last_usage is None and is_member and standings:
                 await note(
                     "handing over the catalogue of grid://. If the other machines can't reach "
@@ -295,6 +315,7 @@ class FileService:
             health = await self._health()
             if last_usage is None and health.only_here and other_statuses:
                 await note(f"handing over {health.only_here} of the files in grid://")
+            # Any change in the other peers' disk usage counts as progress.
             if (usage := [status.used_bytes for status in other_statuses]) != last_usage:
                 last_usage = usage
                 last_progress_s = trio.current_time()

@@ -52,7 +52,11 @@ DECODED_MAX: Final = 32
 """The number of blocks that are kept decoded, because lookups tend to hit the same block."""
 
 Dot: TypeAlias = tuple[bytes, int]
-"""The identity of a log entry: its history and Raft term as one byte string, and its index."""
+"""The identity of a log entry: its history and Raft term as one byte string, and its index.
+
+A file carries the dot of the change that gave it its path. If only one of two merging catalogues
+has the file, the dot tells whether the other has removed the file or has never seen it.
+"""
 _Columns: TypeAlias = tuple[list[str], list[int], list[int], list[Offset]]
 """The four lists of `Block.columns`: path endings, positions in `origins`, gaps and sizes."""
 
@@ -81,6 +85,16 @@ class Block(msgspec.Struct, array_like=True, frozen=True, gc=False):
     `columns` is four compressed lists: each file's path without the beginning that all the paths
     share, its position in `origins`, the gap between it and the previous file in the pack, and its
     size. A folder can thus be renamed without decompressing anything.
+
+    For example, d/a.txt (5 bytes at offset 100) and d/b.txt (7 bytes at offset 105) were written to
+    one pack together. Their block has the key "d/a.txt" and these fields:
+
+        last      "d/b.txt"
+        origins   ((File(pack, time, dot), 2, 12),)
+        columns   ["a.txt", "b.txt"], [0, 0], [100, 0], [5, 7]
+
+    The shared beginning "d/" follows from the key and `last`. Gaps are stored in place of offsets
+    because most of them are 0, which compresses well.
     """
 
     last: str
@@ -121,6 +135,8 @@ class Table:
     def is_folder(self, path: str) -> bool:
         """Return whether `path` is the root or has files below it."""
         lo, hi = self._span(path)
+        # Either an entry starts in the folder, or the folder's files lie inside a block that starts
+        # before it.
         return not path or lo < hi or self._next_in_block(path + "/")[0].startswith(path + "/")
 
     def entries(self, folder: str = "", *, shallow: bool = False) -> list[tuple[str, Entry]]:
@@ -165,6 +181,7 @@ class Table:
 
     def _next_in_block(self, path: str) -> tuple[str, File | None]:
         """Return the first file at or after `path` in the block around `path`, or ("", None)."""
+        # The tuple `(path,)` sorts just before `(path, file)`, so no records are compared.
         at = bisect_left(files := self.neighbours(path), (path,))
         return files[at] if at < len(files) else ("", None)
 
@@ -183,6 +200,7 @@ class Table:
             self._files[key] = entry
             self._opened.add(key)
         else:
+            # Only a path for SQL views keeps a signature, and only there does `cost` allow for one.
             self._files[key] = entry if is_view(key) else replace(entry, signature=b"")
             self._opened.discard(key)
         self._count(key, entry, 1)
@@ -196,7 +214,10 @@ class Table:
         self._cut(at := bisect_left(self._keys, key), at + 1)
 
     def moved(self, source: str, target: str, dot: Dot) -> dict[str, Entry]:
-        """Return the entries that a file or folder would have under the name `target`."""
+        """Return the entries that a file or folder would have under the name `target`.
+
+        No path changes yet: the caller links the result. `dot` identifies the rename or copy.
+        """
         new_entries: dict[str, Entry] = {}
         for key in self._keys[slice(*self._isolate(source))]:
             entry = self._entry(key)
@@ -265,7 +286,11 @@ class Table:
         )
 
     def _count(self, key: str, entry: Entry, sign: int) -> int:
-        """Add an entry to `links` and `bytes`, or subtract it. Return its number of files."""
+        """Add an entry to `links` and `bytes` if `sign` is 1, or subtract it if `sign` is -1.
+
+        Return the entry's number of files.
+        """
+        # A single packed file is temporary. It is counted when `close` links its new block.
         if isinstance(entry, PackedFile):
             return 1
         self.bytes += sign * cost(key, entry)
@@ -345,8 +370,10 @@ def _decompress(key: str, block: Block) -> Sequence[tuple[str, File]]:
     prefix = shared_start(key, block.last)
     files = [file for file, _, _ in block.origins]
     try:
+        # The limit stops a decompression bomb. It is twice what the paths of a full block can take.
         data = zlib.decompressobj().decompress(block.columns, 2 * BLOCK_FILES_MAX * PATH_BYTES_MAX)
         names, origin_indexes, gaps, sizes = msgspec.msgpack.decode(data, type=_Columns)
+        # The running total of gaps and sizes is the offset at which each file ends in its pack.
         ends = accumulate(map(sum, zip(gaps, sizes, strict=True)))
         rows = zip(names, map(files.__getitem__, origin_indexes), ends, sizes, strict=True)
         return [

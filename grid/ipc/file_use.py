@@ -19,6 +19,9 @@ The approach is to compare only the files that tasks have accessed, as a build s
 For example, a script writes `config.json` and `run-0915.log`, and its tasks read only the former.
 Their results remain valid if the restarted script writes `run-0920.log` instead.
 
+Each of the script's files is described by an `OwnFile`: (name, version, is_always_used). The
+version is a checksum. The flag makes the file count as accessed even if no worker has marked it.
+
 A worker that may have missed an access marks the whole folder. A result without a fingerprint needs
 the full identity to match. Readers of segments ignore the bytes after the last buffer, so earlier
 releases don't notice a fingerprint. This module does no I/O.
@@ -39,8 +42,8 @@ from grid.ipc.segment_format import ALIGNMENT, BUFFER, CHUNK, HEAD
 from grid.ipc.wire import Buffer, OwnFile
 
 STATE: Final = "own files"
-"""The key of the entry in a function's states that has its loose identity, its `OwnFile` list and
-the names of the script's log files.
+"""A function is sent with *states*, a dict with the parts of the script's process that workers need.
+The entry with this key is (loose identity, list of `OwnFile`, names of the script's log files).
 """
 EXISTENCE: Final = "\0/"
 """The name `EXISTENCE + "a.csv"` stands for the fact that a.csv exists, whatever its content.
@@ -56,15 +59,18 @@ SEARCHED_BYTES_MAX: Final = 1 << 20
 """Arguments are searched for names only if their pickles, without large buffers, are this small."""
 UNTOUCHED: Final = 128
 UNTOUCHED_MASK: Final = 4 | UNTOUCHED
-"""The segment flag `UNTOUCHED` replaces an empty fingerprint, which most jobs have.
+"""In most jobs, tasks access none of the script's files. Their segments have the flag `UNTOUCHED` in
+place of an empty fingerprint.
 
-`--verify` uses the same bit for `NUMERIC`, but only together with `PROBED` (4). The test is
-therefore `flags & UNTOUCHED_MASK == UNTOUCHED`.
+The bit has a second meaning. If `--verify` has set its flag `PROBED` (4), then 128 is its flag
+`NUMERIC`. The test `flags & UNTOUCHED_MASK == UNTOUCHED` therefore also requires 4 to be clear.
 """
 LOOSE_BYTES: Final = 8
 """A fingerprint holds this many bytes of the loose identity."""
 KEY_BYTES: Final = 64
-"""The size of the digests for `--reuse` at the start of a stage's key. A `KeyTail` may follow."""
+"""The job's log stores a byte string, the *key*, with each stage. It begins with this many bytes of
+digests, by which `--reuse` recognizes the stage. An encoded `KeyTail` may follow.
+"""
 # An encoded fingerprint consists of padding, the marks and samples (4 bytes each), and this tail:
 # the loose identity, the digest, the numbers of marks and of samples, and `_MAGIC`.
 _TAIL: Final = struct.Struct(f"<{LOOSE_BYTES}sQHH8s")
@@ -128,7 +134,11 @@ def _last_part(name: str) -> bytes:
 
 
 def pickles_of(segment: Buffer) -> bytes | None:
-    """Return the pickles at the start of a segment, or None if they are too large to search."""
+    """Return the pickles at the start of a segment, or None if they are too large to search.
+
+    This is the text in which to look for arguments that name files. A segment consists of a `HEAD`,
+    its `CHUNK` records, its `BUFFER` records, the pickles and the buffers (`segment_format.py`).
+    """
     try:
         _, _, _, chunk_count, buffer_count, size = HEAD.unpack_from(segment)
         start = HEAD.size + CHUNK.size * chunk_count

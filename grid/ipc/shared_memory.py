@@ -163,6 +163,8 @@ class _Block:
                     helper.start()
             with open(self._fd, "wb", closefd=False) as file:
                 file.seek(0)
+                # `_copy_from_end` shortens the list, even during this call, so this writes only the
+                # pieces that it has not copied. For a reused block, that is normally none.
                 file.writelines(pieces)
         finally:
             pieces.clear()

@@ -17,6 +17,15 @@ working folder, and the projects whose code is sent. Two rules apply:
 
 The strings may contain markers from `path_literals`. `UNKNOWN` stands for any characters. A leading
 `ROOTED` marks an absolute path that was built from `__file__` or the working folder.
+
+A string passes through three steps, each of which has a section in `FileCollector`. Take
+`f"data/{name}.csv"` in /p/job.py, with `?` for `UNKNOWN`:
+
+1. Finding. `_search` turns the string into the absolute pattern /p/data/?.csv. Its *fixed prefix*,
+   the part before the first component with a wildcard, is /p/data. That must exist and be sendable.
+2. Measuring. `_build_group` lists the files with their sizes. The group is all of /p/data, and its
+   fallback is /p/data/*.csv.
+3. Choosing. When all strings have been taken, `choose` fills the tarball from the groups.
 """
 
 from __future__ import annotations
@@ -66,7 +75,9 @@ OWN_FOLDER_PREFIX = re.compile(r"\$(?:\w+|\{[^{}/]*\}|\([^()]*\))/")
 refer to their own folder.
 """
 NAME = re.compile(r"[\w.+-]+")
+"""Matches a word, or one component of a path."""
 SUFFIXED = re.compile(r"\.\w{1,10}\Z")
+"""Matches a final extension such as ".csv", which makes a string look like a file name."""
 
 
 @dataclass
@@ -155,7 +166,8 @@ class FileCollector:
     def take(self, text: str, near: Path, is_input: bool = False) -> bool:
         """Add the files that `text` refers to as candidates, and return whether there are any.
 
-        If there are none, record the reason, so that the user can be warned.
+        If there are none, record the reason, so that the user can be warned. `is_input` is true if
+        the script passes `text` to `grid.files` or `grid.sql`.
         """
         self._note_words(text)
         paths = self._search(text, near)
@@ -164,6 +176,8 @@ class FileCollector:
             # A single mention outside `grid.files` and `grid.sql` clears the flag.
             group.is_input &= is_input
             group.is_listed |= text.startswith(ROOTED) and patterns.has_magic(text)
+        # Nothing can be sent. The cause may be a link out of the base folders, a location outside
+        # them, or a leading dot. `checks.py` reports these from `links`, `outside` and `hidden`.
         if not paths:
             for path in self._places(text, near):
                 prefix = fixed_prefix(path)
@@ -172,6 +186,7 @@ class FileCollector:
                     self.outside[prefix] = None
                 elif self._matches_above(path):
                     self.outside[path] = None
+            # The text may name an output, such as "out/new.csv", whose folder the job will need.
             self._take_folder(os.path.dirname(text), near)
             if is_hidden(text.lstrip(ROOTED), is_file=True):
                 self.hidden.update(
@@ -187,6 +202,8 @@ class FileCollector:
         group = self.groups.get(path)
         if group is None:
             group = self.groups[path] = self._build_group(path, is_input)
+            # `_read` calls `take` in turn. The group is registered first, so that files which
+            # mention each other don't recurse forever.
             self._read(path)
         return group
 
@@ -242,12 +259,16 @@ class FileCollector:
         # The path may be the whole argument, or the value in one such as `--data=a.csv`.
         for word in dict.fromkeys((text, text.partition("=")[2])):
             path = os.path.normpath(os.path.join(self.cwd, word))
+            # An absolute or hidden path gets no exception. Like a pattern or a missing file, it is
+            # treated as if it were a string in the source.
             is_barred = os.path.isabs(word) or is_hidden(word, os.path.isfile(path))
             if not word or is_barred or not os.path.exists(path):
                 self.take(word, self.cwd)
                 continue
             self.argument_paths.append(Path(path))
             if os.path.isdir(path):
+                # For an argument such as ".", the job has the folder even if its files are not
+                # sent. The script would list it without an error, which is what `is_listed` means.
                 self._add(f"{path}/**").is_listed |= self._contains_base(path)
             else:
                 self._add(path)
@@ -255,7 +276,11 @@ class FileCollector:
     # ---- finding ----
 
     def _places(self, text: str, near: Path) -> list[str]:
-        """Return the absolute paths that `text` might refer to, in the order to try them."""
+        """Return the absolute paths that `text` might refer to, in the order to try them.
+
+        There are none for a literal absolute path, which is never sent automatically, or for text
+        that has several lines or is too long for a path.
+        """
         if text.startswith(ROOTED):
             return [os.path.normpath(text[1:])]
         if (
@@ -309,11 +334,15 @@ class FileCollector:
         if not os.path.isdir(prefix):
             return False
         pattern = os.path.relpath(path, prefix)
+        # A pattern in a subfolder sends that whole subfolder, so it needn't match any file. The
+        # remaining tests are for patterns that start directly in a base folder.
         if not self._contains_base(prefix):
             return True
         # The unknown parts of an f-string act as wildcards, so almost any f-string would match some
-        # file in a base folder. A string with unknown parts therefore counts only if it has some
-        # literal text and looks like a file name.
+        # file in a base folder. Such a string must therefore pass three tests. Its first component
+        # has literal text, unlike in f"{a}/{b}.csv". (After `ANYWHERE`, the marker for "**", any
+        # component will do.) It is known to be a path or has an extension, unlike f"run {n}". And
+        # it does not name Python files. For example, f"run{n}.csv" passes.
         if UNKNOWN in pattern:
             deciding_part = pattern if pattern.startswith(ANYWHERE) else pattern.split("/")[0]
             if (
@@ -337,6 +366,8 @@ class FileCollector:
 
     def _note_link(self, path: str) -> None:
         """Record the symbolic link in `path`, if any, that prevents the path from being sent."""
+        # Walk down from each base folder, and stop at the first link that leads out of it. The link
+        # is not to blame if the path is hidden anyway.
         for folder in self.bases if os.path.exists(path) else ():
             for step in reversed((Path(path), *Path(path).parents)):
                 if (
@@ -492,6 +523,7 @@ class FileCollector:
                     candidate.path.replace(UNKNOWN, "*"), packed_paths
                 ):
                     break
+                # Groups may overlap, so each one pays only for the files that it adds.
                 new_paths = [path for path in candidate.files or () if path not in packed_paths]
                 size = sum(map(os.path.getsize, new_paths))
                 if (
@@ -507,13 +539,15 @@ class FileCollector:
                     break
                 candidate = candidate.fallback
             else:
+                # Neither the group nor its fallback fits.
                 omitted.append(group)
         return chosen, included, omitted
 
 
 def _is_covered(pattern: str, sent: Collection[str]) -> bool:
     """Return whether all files of a folder or an absolute pattern are in `sent`."""
-    # The search ends at the first file that is not sent, which may take long if none matches.
+    # `all` stops at the first match that is not sent. If a pattern has no match, though, it would
+    # walk the whole tree. So require first that the pattern matches some sent file.
     is_likely = os.path.isdir(pattern) or any(map(patterns.matcher(pattern), sent))
     return is_likely and all(path in sent for path in inputs.expand(pattern, Path("/"), []))
 

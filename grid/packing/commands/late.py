@@ -103,6 +103,7 @@ def _plan(lines: list[str]) -> list[str]:
         return plan_path.read_text().splitlines(keepends=True)
     lines = [*map(plan.line_of, _calls(recipe, plan.read_call(lines[0])))]
     if setup.in_place:
+        # Save the plan atomically, so that a later leader finds all of it or none.
         with (temporary_path := plan_path.with_suffix(".new")).open("w") as file:
             file.writelines(lines)
             file.flush()
@@ -147,6 +148,8 @@ def _calls(recipe: Recipe, sample: plan.Call) -> Iterator[plan.Call]:
     )
     template = Template(program.words, command.headings)
     has_shell_lines = recipe.sources[0][0].option == "--commands"
+    # `unsent` has the files that stayed on the user's machine. Their names are relative to the root
+    # of the unpacked tarball, `setup.code`.
     working_folder = os.path.relpath(os.getcwd(), current().setup.code)
     unsent = set(unsent_hooks.names())
     for number, row in enumerate(all_items.rows, 1):

@@ -106,7 +106,22 @@ def pack_command(
 
     The other arguments are as for `pack`, and `options` must include the job's "name". Raises
     PackError.
+
+    1. Choose the packages, and find the shared files.
+    2. Divide the shared files between the tarball and the packs.
+    3. Build each item's command, find its own files, and write the plan.
+    4. Write the tarball, and the list of the files that stay here.
+    5. Copy all other inputs into packs.
+
+    Each of the user's files travels in one of three collections:
+
+        in_tarball        shared, and unpacked on every machine
+        linked            shared, sent in packs, and linked into the job's folder
+        own_files.files   sent in packs, and fetched only for the commands that name it
+
+    The first two hold absolute paths, and the third holds paths from the working folder.
     """
+    # Step 1. `collector` gathers the files that texts mention, and `specs` are those of `--file`.
     _, collector, script_imports, code_files, specs, submission, has_conda, _ = prepare(
         command, options, staging, recipient
     )
@@ -120,18 +135,20 @@ def pack_command(
     varies = template.varies if has_items else lambda word: False
     scripts = _collect(command, collector, varies)
     if command.lines_file:
+        # With `--commands`, each item is itself a line of shell code.
         scripts += [row[0] for row in command.items or ()]
     notes += _about_conda("\n".join(scripts), has_conda)
     if code_files:
         misplaced = [word for word in program.words if word in option_names]
         checks.check_misplaced(misplaced, code_files, notes)
 
-    # Divide the shared files between the tarball and the packs (`linked` and `copied`).
+    # Step 2. `sent_labels` describes what is sent unasked, for a message to the user.
     sent_labels = [*command.sent]
     in_tarball, large = _choose(
         collector, specs, code_files, sent_labels, notes, template.own_paths
     )
-    # A single command gets real copies of its large files, in place of read-only links.
+    # A job without items has a single command, which gets real copies of its large files in place
+    # of read-only links. To that end, step 3 adds `copied` to that command's own files.
     linked, copied = (large, []) if has_items else ([], [*map(os.path.relpath, large)])
     sizes = tarball.sizes_of(in_tarball + large)
     # The whole tarball is sent again after any change, so bulk data goes into packs even if it
@@ -139,19 +156,25 @@ def pack_command(
     bulky = inputs.bulky(sizes, cwd) - {*map(str, code_files)}
     linked += [path for path in in_tarball if path in bulky]
     in_tarball = [path for path in in_tarball if path not in bulky]
+    # With `--as-is`, the rest of the user's project is sent too.
     project = add_project(collector, in_tarball, [*large, *bulky], submission)
     in_tarball += project
     checks.check_outside(collector, sizes | project, notes)
-    # Build each item's command, and find its own files.
+    # Step 3. A call is one entry of the plan. `own_files.call` fills in the call's files and
+    # folders, and also adds them to the totals in `own_files`.
     own_files = _OwnFiles({*in_tarball, *linked}, collector.hidden)
     calls = [*calls_of(command, lambda call, words: own_files.call(call, [*words, *copied]))]
     if "after" in job_options:
-        # The earlier jobs may replace or remove any file, so all files lie in the job's folder.
+        # With `--after`, the earlier jobs may replace or remove any file in the job's folder. All
+        # own files therefore become shared, so that commands see those changes.
         linked += map(os.path.abspath, own_files.files)
         own_files.files.clear()
         calls = [call._replace(files={}) for call in calls]
-        # The items of a list that is yet to be written will need these folders too.
+        # An earlier job may still have to write the list of items. Passing the unfilled paths
+        # records the folders that any item will need, such as `out` for `out/{}.txt`.
         own_files.call(calls[0], template.own_paths)
+    # An SQLite database with a log is sent as one consistent copy. Its auxiliary files, such as
+    # NAME-wal, are then `superseded`: they are not sent, so no command may ask for them.
     database_copies = databases.Copies(
         [*in_tarball, *linked, *map(os.path.abspath, own_files.files)], staging
     )
@@ -166,26 +189,32 @@ def pack_command(
     generated = write_plan(command, calls, submission, staging)
     notes += _about_absolute(own_files.absolute, program.words[1:])
 
-    # List the files that are not sent, and write the tarball.
+    # Step 4. `snapshot` lists the tarball's contents. A database whose copy is too large for it
+    # moves to the packs.
     snapshot = _snapshot(collector, script_imports, own_files, in_tarball, "after" in job_options)
     linked += database_copies.into_tarball(snapshot)
     outside_tarball = [*linked, *map(os.path.abspath, own_files.files), *database_copies.superseded]
     own_folders = map(os.path.abspath, own_files.folders)
+    # The job carries the names of the files that stay here, so that it can tell when it misses one.
     scan = unsent.Scan(snapshot, [cwd], outside_tarball, folders=own_folders, logs=command.logs)
     submission.unsent = scan.write(staging)
     item_lists = {os.path.abspath(source.file) for source, _ in command.sources}
     notes += sent_line.describe(sent_labels, scan, collector, submission, item_lists)
     add_script(snapshot, staging)
+    # A plan that is rebuilt when the job starts lists no folders, so the tarball must create them.
     if plan.RECIPE in generated:
         snapshot.folders.update(Path(os.path.abspath(path)) for path in own_files.folders)
     if program.file in in_tarball and (runnable := runnable_copy(program, staging, notes)):
         snapshot.substitutes[snapshot.name(collector.script)] = runnable
+    # Let a Python program import the user's code from other folders, as it does here.
     job_path.add(snapshot, collector, script_imports, staging)
     if program.is_python:
+        # URLs in the script's header may hold passwords, and every member can read the tarball.
         snapshot.hide_header_urls(collector.script, staging)
     snapshot.write(staging / TARBALL)
 
-    # Copy all other inputs into packs.
+    # Step 5. `input_paths` maps names in the job's manifest to local paths. A linked file is named
+    # relative to the folder of `SCRIPT`, from which "../" leads to the tarball's root.
     input_paths = {plan.input_name(path): os.path.abspath(path) for path in own_files.files}
     input_paths |= generated
     input_paths |= {
@@ -193,6 +222,7 @@ def pack_command(
     }
     submission.cwd = snapshot.name(cwd)
     submission.models = inputs.models(specs)
+    # Each machine must put the linked files in place before its first command.
     submission.lay_out = True
     add_inputs(submission, database_copies.among_inputs(input_paths), staging, recipient)
     return submission
@@ -276,7 +306,11 @@ def _snapshot(
     in_tarball: list[str],
     has_dependencies: bool,
 ) -> tarball.FolderSnapshot:
-    """Return the tarball's contents, under a root that is above every file of any command."""
+    """Return the tarball's contents, under a root that is above every file of any command.
+
+    The root is a common ancestor of the given folders. Files in packs need a place below it too, so
+    `parents` adds their folders. With an item ../in/a.fq, the root lies above the working folder.
+    """
     empty = _folders(collector)
     above = [path for path in (*own.files, *own.folders) if path.startswith("..")]
     parents = {os.path.dirname(os.path.abspath(path)) for path in (*own.shared, *above)}
@@ -296,6 +330,8 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     """
     program = command.program
     cwd = Path.cwd()
+    # The collector needs a script, and may send files from its folder. An installed program such as
+    # `gzip` has no file to send, so a made-up name in the working folder stands in.
     script = Path(program.file) if program.file else cwd / SCRIPT.replace("/", "-")
     collector = FileCollector(cwd, script)
     script_imports = imports.Imports()
@@ -325,6 +361,7 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
         package_request, staging, peers_index=recipient.peers_index, show=recipient.show
     )
 
+    # In a batch job, `argv` lists the programs that a machine must have. The plan has the commands.
     argv = _required_by(command)
     submission = assemble(str(job_options["name"]), SCRIPT, argv, job_options, shipment, staging)
     submission.notes += [*script_imports.notes, *_about_environment(program, shipment.lock)]
@@ -341,15 +378,16 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
 def _collect(
     command: Command, collector: FileCollector, varies: Callable[[str], bool]
 ) -> list[str]:
-    """Give the collector all text that may name shared files, which is the text that is fixed.
+    """Find the shared files, by passing all text that is the same for each item to `collector`.
 
-    Return the texts of the command's shell scripts.
+    That text comes from the command's words, from `command.named`, and from its shell scripts:
+    those after `sh -c`, and the program if it is one. Return the texts of these scripts.
 
-    The collector finds the files that a text mentions. `varies` is true for a word with a
-    placeholder, which differs among the items.
+    `varies` is true for a word with a placeholder. Such a word names own files, and is skipped.
     """
     program = command.program
     scripts = [*shells.scripts(program.words)]
+    # The first word is a path only if the program is sent. Otherwise it is an installed program.
     fixed = [word for word in program.words[0 if program.file else 1 :] if not varies(word)]
     for word in shell_lines.shared_paths(command.items or []) if command.lines_file else fixed:
         collector.take_argument(word)
@@ -359,8 +397,9 @@ def _collect(
     if is_shell_script(program) and os.path.getsize(program.file) <= auto_files.TEXT_BYTES_MAX:
         scripts.append(Path(program.file).read_text("utf-8", "replace").replace("\0", ""))
     for script in scripts:
+        # Expansions become wildcards, so `data/$1.csv` mentions all CSV files in `data`.
         text = EXPANSION.sub(UNKNOWN, script)
-        # Only a Slurm script has `adjust`.
+        # In a Slurm script (the only kind with `adjust`), the targets of `>` don't count as inputs.
         text = placeholders.without_outputs(text) if command.adjust else text
         for word in dict.fromkeys(placeholders.paths_in(text)):
             if varies(word):
@@ -428,8 +467,9 @@ def _choose(
     """Return the shared files that go into the tarball, and those that are too large for it.
 
     The files of `specs`, the `code`, and the files that are arguments are sent whatever their size.
-    A file that a script merely mentions is sent only if it fits. One that matches `own_paths`
-    reaches its command anyway. `sent` gets a description of the choice. Raises PackError.
+    A file that a script merely mentions is sent only if it fits. `own_paths` are the command's
+    paths with placeholders, such as "in/{}.fq". A description of the automatically chosen files is
+    appended to `sent`. Raises PackError.
     """
     explicit_files = inputs.find(specs, collector.cwd, notes)
     sizes = inputs.placed(explicit_files)
@@ -445,6 +485,10 @@ def _choose(
     mentioned_files += add_libraries(
         collector, {*in_tarball, *mentioned_files}, large, included, omitted, notes
     )
+    # A group is the files that one path or pattern matches. If it did not fit, there are three
+    # cases. An argument goes into packs. A folder that the command lists would silently look empty,
+    # which is an error unless the user has chosen files with `--file`. Anything else gets a
+    # warning, unless it equals one of `own_paths`, whose files reach their commands anyway.
     for group in omitted:
         if Path(group.path) in collector.argument_paths:
             large |= dict.fromkeys(inputs.expand(group.path, collector.cwd, notes))
@@ -520,12 +564,14 @@ class _OwnFiles:
         self.files: Sizes = {}
         """Maps the own files of all commands to their sizes."""
         self.folders: set[str] = set()
+        """The folders that are created for single commands, such as `out` for `out/{}.txt`."""
         self.shared = shared
         """The absolute paths of the files that every command sees."""
         self.absolute: list[str] = []
         """The first absolute path that a command names, if there is one."""
         self._cwd = os.getcwd()
         self._count = 0
+        """The number of own files so far. A file counts each time that a command names it."""
         self._hidden = hidden
 
     def call(self, call: plan.Call, words: Iterable[str]) -> plan.Call:
@@ -548,6 +594,7 @@ class _OwnFiles:
                 continue
             is_folder = os.path.isdir(path)
             folder = path if is_folder else os.path.dirname(path)
+            # "." and ".." exist anyway, and naming them must not send all that they hold.
             if os.path.basename(folder).strip(".") and os.path.isdir(folder):
                 folders[folder] = None
             if os.path.isfile(path):

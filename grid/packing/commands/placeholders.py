@@ -32,8 +32,11 @@ from grid.packing.terms import Words
 BRACES: Final = re.compile(r"(?<!\$)\{(\{\w[^{}]*\}|[^{}]*)\}")
 """Matches what may be a placeholder. After a dollar sign, braces belong to a shell: `${HOME}`."""
 MODIFIERS: Final = ("", ".", "/", "//", "/.")
+"""The endings of a placeholder that select a part of a path, as in the table above."""
 NAME: Final = re.compile(r"(?!(printf?|next|nextfile|exit|getline|delete)\b)\w[\w -]*[./]*")
-"""Matches what looks like a column's name or number, and is not a statement of awk."""
+"""Matches text in braces that looks like a column's name or number, and so may be a typo. The
+statements of awk are excluded, so that `awk '{print}'` is not refused.
+"""
 EXTENSION: Final = re.compile(r"(?<=[^/])\.[^/.]+\Z")
 PLAIN: Final = re.compile(r"[\w@%+:,./][\w@%+:,./-]*")
 """Matches text that means the same to a shell, inside or outside of quotes."""
@@ -53,10 +56,19 @@ class Template:
 
         `headings` names the items' columns, or is None if they have none. `named` lists further
         paths that the command may read, which may have placeholders too.
+
+        For example, with the headings ("id", "file"), the command `tool --out=res/{file/.}` gives:
+
+            words       tool, --out=res/{2/.}
+            own_paths   {2}, --out=res/{2/.}, res/{2/.}
         """
         self._headings = headings
+        # First, list all valid placeholders.
         self._meanings = {modifier: (0, modifier) for modifier in (*MODIFIERS, "#")}
-        """Maps the text of each placeholder to its column, or 0 for all, and its modifier."""
+        """Maps the text of each placeholder to (column, modifier), as in "2/." to (2, "/.").
+
+        Columns count from 1, and 0 selects all of them.
+        """
         columns = [*enumerate(headings or (), 1)]
         # A column can be selected by its heading or its number. A heading such as "." is left out,
         # because it would be mistaken for a modifier.
@@ -69,6 +81,7 @@ class Template:
         for modifier in reversed(MODIFIERS):
             for column, name in names:
                 self._meanings[name + modifier] = column, modifier
+        # Second, rewrite the words so that they select columns only by number.
         words = [BRACES.sub(self._name_to_number, word) for word in words]
         # Each whole name has become a number, so a name that remains is split over several words.
         if split_names := [text for text in self._placeholders(" ".join(words)) if " " in text]:
@@ -77,13 +90,18 @@ class Template:
                 f"put it in quotes, as in '{{{split_names[0]}}}'",
             )
         self.words = words if any(map(self.varies, words)) else [*words, "{}"]
+        # Third, find the words in which `command` must guard against shell injection.
         self._scripts = shells.scripts(self.words)
         """Maps each word that a shell runs as code to an example of safe use for that shell."""
         as_options = [f"--command={word}" if BRACES.match(word) else word for word in self.words]
         self._dashed_scripts = self._scripts and self._scripts | shells.scripts(as_options)
-        """The scripts for an item that begins with a dash. In `fish -c SCRIPT {}`, such an item is
-        an option, and may bring a script of its own.
+        """Replaces `_scripts` for an item that begins with a dash. In `fish -c SCRIPT {}`, such an
+        item is an option, and may bring a script of its own. `as_options` simulates that worst
+        case, by turning each word that starts with a placeholder into such an option.
         """
+        # Last, list the texts that may name an item's files: each word with a placeholder, the
+        # paths within it, and the plain value of each column that is used. The file in/a.txt is
+        # thus sent even if the command only has `{.}`.
         varying_words = [word for word in self.words if self.varies(word)]
         parts = [part for word in varying_words for part in (word, *paths_in(word))]
         used_columns = {
@@ -138,7 +156,8 @@ class Template:
         """Return `own_paths`, with their placeholders filled in for one item."""
         paths = []
         for path in self.own_paths:
-            # The folder of an item holds the other items, which this command should not get.
+            # `{//}` is the item's folder, which holds the other items too. A final "/." tells
+            # `pack._OwnFiles` to create the folder without sending its content.
             suffix = "/." if path.rstrip("/").endswith("//}") else ""
             paths += [filled + suffix for filled in self._fill_word(path, row, number)]
         return paths
@@ -152,10 +171,11 @@ class Template:
             # With columns, the escape `{{name}}` loses one pair of braces.
             return match[1] if self._headings and match[1].startswith("{") else match[0]
 
-        # Only a placeholder at the start of a word can make it look like an option. Without one,
-        # the modifier "#" serves as a default that needs no protection.
+        # `column` and `modifier` describe the placeholder at the start of the word, for the last
+        # line of this method. If there is none, they are those of `{#}`, which that line ignores.
         leading_match = BRACES.match(word)
         column, modifier = self._meanings.get(leading_match[1] if leading_match else "#", (0, "#"))
+        # A word that is only `{}`, `{.}` or the like is filled once for each column.
         if (
             leading_match
             and leading_match[0] == word
@@ -164,7 +184,7 @@ class Template:
         ):
             return [each for value in row for each in self._fill_word(word, (value,), number)]
         filled = BRACES.sub(replaced, word)
-        # The last part of a path may begin with a dash, although the whole path does not.
+        # `{/}` turns "in/-a" into "-a", which looks like an option. `as_path` makes that "./-a".
         return [as_path(filled) if "/" in modifier and "/" in row[max(0, column - 1)] else filled]
 
     def _values(self, text: str, row: Row, number: int) -> list[str]:
