@@ -42,7 +42,7 @@ from grid.ipc.segment_format import ALIGNMENT, BUFFER, CHUNK, HEAD
 from grid.ipc.wire import Buffer, OwnFile
 
 STATE: Final = "own files"
-"""A function is sent with *states*, a dict with the parts of the script's process that workers need.
+"""A function is sent with *states*, a dict of the parts of the script's process that workers need.
 The entry with this key is (loose identity, list of `OwnFile`, names of the script's log files).
 """
 EXISTENCE: Final = "\0/"
@@ -59,7 +59,7 @@ SEARCHED_BYTES_MAX: Final = 1 << 20
 """Arguments are searched for names only if their pickles, without large buffers, are this small."""
 UNTOUCHED: Final = 128
 UNTOUCHED_MASK: Final = 4 | UNTOUCHED
-"""In most jobs, tasks access none of the script's files. Their segments have the flag `UNTOUCHED` in
+"""Most jobs' tasks access none of the script's files. Their segments have the flag `UNTOUCHED` in
 place of an empty fingerprint.
 
 The bit has a second meaning. If `--verify` has set its flag `PROBED` (4), then 128 is its flag

@@ -177,7 +177,7 @@ class FileCollector:
             group.is_input &= is_input
             group.is_listed |= text.startswith(ROOTED) and patterns.has_magic(text)
         # Nothing can be sent. The cause may be a link out of the base folders, a location outside
-        # them, or a leading dot. `checks.py` reports these from `links`, `outside` and `hidden`.
+        # them, or a leading dot. These are recorded in `links`, `outside` and `hidden`.
         if not paths:
             for path in self._places(text, near):
                 prefix = fixed_prefix(path)

@@ -27,8 +27,10 @@ _SCHEMES = {
     "s3": "s3",
     "s3a": "s3",
 }
+"""Maps a URL's scheme to the kind of table, which decides the packages that read it."""
 _TABLE_URL = re.compile(r"\.(parquet|[ct]sv|xlsx|metadata\.json)(\.\w+)?(\?|$)")
 _CONVERTS = re.compile(r"\.to_(pandas|polars)\(")
+"""Matches the conversion of a query's result. The group names the package that it needs."""
 
 
 def requirements(modules: Collection[Path]) -> list[str]:
@@ -60,7 +62,8 @@ def _reader_packages(sources: dict[Path, str]) -> list[str]:
     from grid.data.sql.sources import places, urls, views
     from grid.ipc.control_client import ControlError
 
-    # The loop ignores errors in queries, and must not mistake a missing parser for one.
+    # Tokenizing nothing just loads the SQL parser. If that failed within the loop below, the error
+    # would be ignored like a mistake in a query.
     try:
         text.tokens("")
     except SqlError as error:
@@ -68,6 +71,8 @@ def _reader_packages(sources: dict[Path, str]) -> list[str]:
     kinds: set[str] = set()
     for path, code in sources.items():
         for string in _strings(code):
+            # A query begins with an SQL keyword or comment, and may read several tables. Any other
+            # string is tried as the location of one table.
             is_query = bool(re.match(r"(?is)\W*(select|with|from|describe)\s|\s*--", string))
             try:
                 locations = text.paths(string) if is_query else [string]
@@ -91,6 +96,7 @@ def _reader_packages(sources: dict[Path, str]) -> list[str]:
                 # f"postgresql://{host}/db".
                 if scheme := _SCHEMES.get(location.partition("://")[0]):
                     kinds.add(scheme)
+                # A relative path may start at the working folder or at the source file.
                 for candidate in (location, str(path.parent / location)):
                     # Most strings don't name a table, so errors are ignored. If the string does
                     # name one, the query reports the error when it runs.

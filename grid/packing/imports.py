@@ -104,11 +104,13 @@ def walk(
     appears in the modules. Raises PackError for a syntax error or a local module named `grid`.
     """
     search = [collector.script.parent if module is None else collector.cwd]
+    # An installed tool such as `.venv/bin/pylint` is an ordinary script in its own folder.
     if module and module.tool:
         search = [module.tool.parent]
         module = None
     packages = {*map(name_of, declared)}
-    # The user's module that `-m` names is never replaced by a package.
+    # If a declared package may supply a module (`candidates`), the job gets that package, and the
+    # import path is not searched. The exception is the user's own module that `-m` names.
     main_module = top_level(module.name) if module and not module.is_installed else ""
     import_path = ImportPath(
         collector.script,
@@ -123,8 +125,10 @@ def walk(
         # The source adds folders to sys.path. Modules that seemed foreign may be in those folders,
         # so the walk is repeated.
         search = imports.search
-        # A file that may never run, such as setup.py, may have added a module's folder to sys.path.
-        # The job can't rely on that, so the module still counts as found by the import path.
+        # Suppose that src/lib was found through PYTHONPATH, and that setup.py adds src to sys.path.
+        # The next walk finds lib in a search folder, and would leave src off the job's import path.
+        # But the job may never run setup.py. Such places are therefore remembered, unless code that
+        # does run adds their folder.
         import_path_places.update(
             place for _, place in imports.places if place.parent not in traversal.added
         )
@@ -133,26 +137,47 @@ def walk(
 class _Walk:
     """One traversal of the script's imports, with a fixed list of folders to search.
 
-    The places in `kept` count as found through the import path, even if they lie in those folders.
+    A local module is *taken* and *analysed*. Taking (`_take`) adds all files of its top-level
+    package to the result. Analysing (`_follow`) reads one file's imports, and sends each of them on
+    one of three routes:
+
+    - A required import goes to `_import`. If the import path must be searched for it, it first
+      spends some time in `_waiting`. A local module is taken, and the files that the import runs
+      enter `_queue` to be analysed. A module that is neither local nor standard becomes foreign.
+    - A conditional import waits in `_conditional`, and later takes the same route.
+    - An optional import goes to `_may_import`. Its name waits in `_optional`, and its files in
+      `_optional_files`. This route ignores broken files, and makes no module foreign.
+
+    Throughout, `top` is the first part of a dotted name, and a `Location` is the import path's
+    answer for it, whose `own` lists the places in the user's folders. A *regular* module is any but
+    a namespace package.
+
+    The places in `kept` count as found through the import path, even if they lie in the search
+    folders (see the end of `walk`).
     """
 
     def __init__(
         self, collector: FileCollector, search: list[Path], path: ImportPath, kept: Collection[Path]
     ) -> None:
         self.added: set[Path] = set()
-        """The folders that the script and the modules beside it add to `sys.path`."""
+        """The additions to `sys.path` that the job can be trusted to make by itself: those in the
+        script, and in the modules that it imports from the search folders.
+        """
         self._kept = kept
         self._collector = collector
         # The result, which the traversal fills in.
         self._found = Imports(search=[*search])
         self._folders = search
+        # The search folders' entries without suffixes. They rule out most names without any I/O.
         self._names_in_folders = {
             name.partition(".")[0] for folder in search for name in os.listdir(folder)
         }
         self._path = path
+        # The files that have been queued for analysis. Each is analysed only once.
         self._seen = {collector.script}
         # The name of each top-level module whose files are in the result, by its place.
         self._taken: dict[Path, str] = {}
+        # The files of the modules that were found through the import path.
         self._import_path_files: set[Path] = set()
         # The modules to analyse, as (file, syntax tree, name of the containing package).
         self._queue: list[tuple[Path, ast.Module, str]] = []
@@ -182,11 +207,13 @@ class _Walk:
         imports = self._found
         script = self._collector.script
         package = module.package if module else None
+        # 1. Follow the required imports.
         self._queue = [(script, tree, package or "")]
         if module is not None:
             self._import(module.name, f"-m {module.name}")
         self._follow_required()
         required = set(map(top_level, imports.foreign))
+        # 2. Follow the conditional imports. Foreign modules that only turn up now are conditional.
         conditional = self._conditional or {}
         self._conditional = None
         for name, site in conditional.items():
@@ -198,7 +225,9 @@ class _Walk:
                 self._import(name, site)
             self._follow_required()
         imports.conditional = {name for name in imports.foreign if top_level(name) not in required}
+        # 3. Follow the optional imports.
         self._follow_optional()
+        # 4. Add the metadata of the user's projects, and the modules that their entry points name.
         if self._uses_import_path or self._reads_metadata:
             imports.metadata = self._metadata()
             if self._reads_metadata and (
@@ -208,6 +237,7 @@ class _Walk:
             for name in metadata.entry_modules(imports.metadata):
                 self._may_import(name)
             self._follow_optional()
+        # 5. Build the job's import path. Folders of PYTHONPATH (`variable`) come first, in order.
         folders = [place.parent for _, place in imports.places]
         imports.path = [
             *dict.fromkeys([*filter(folders.__contains__, self._path.variable), *folders])
@@ -245,6 +275,8 @@ class _Walk:
             for name, node, may_fail in _imports(tree, package):
                 self._reads_metadata |= name in READS_METADATA
                 site = f"{relative_path}:{node.lineno}"
+                # `eager` has the imports that surely run: the top-level statements of required
+                # modules. `_conditional` is None once `run` has moved on from those modules.
                 if strict and node in unconditional and self._conditional is not None:
                     self._found.eager.add(name)
                 if may_fail or not strict:
@@ -296,6 +328,7 @@ class _Walk:
                     self._optional_files += [file for file, _ in _local(place, name)]
         if self._needs_import_path(top):
             self._optional[top] = by_name or self._optional.get(top, False)
+        # The package may already have been taken from the import path. Analyse this submodule too.
         for module_name, place in self._found.places:
             if module_name == top:
                 self._optional_files += [file for file, _ in _local(place, name)]
@@ -310,6 +343,8 @@ class _Walk:
                     with contextlib.suppress(PackError):
                         self._queue = [(path, parse(path)[1], self._package(path))]
                         self._follow(strict=False)
+            # Search the import path only if the job uses it anyway, or for a name that may be
+            # imported dynamically. `_take` then refills `_optional_files`, hence the outer loop.
             names = [
                 name
                 for name, by_name in self._optional.items()
@@ -324,7 +359,11 @@ class _Walk:
                         self._take(name, place)
 
     def _needs_import_path(self, top: str) -> bool:
-        """Return whether the import path decides where a top-level module is found."""
+        """Return whether the import path decides where a top-level module is found.
+
+        It doesn't if a search folder has a regular module of that name, which comes first. Nor does
+        it for the standard library, unless a folder in PYTHONPATH shadows the module.
+        """
         if top in self._names_in_folders and any(
             is_regular(folder / top) for folder in self._folders
         ):
@@ -348,7 +387,9 @@ class _Walk:
         if top in sys.stdlib_module_names:
             return []
         search_folder_places = [*filter(has_python, search_folder_places)]
-        # A part of the namespace that the user's folders lack is left to an installed package.
+        # For `google.cloud`, a folder `google` on the import path counts only if it has `cloud`.
+        # Otherwise an installed package must supply that part. For a bare `google`, it counts only
+        # if no search folder has one.
         parts = name.split(".")[1:2]
         import_path_places = [
             place
@@ -395,6 +436,7 @@ class _Walk:
                 and match[1] not in sys.stdlib_module_names
             ):
                 self._may_import(match[1], literals.imports_by_name)
+        # Python files that the source names by their paths may be run, so analyse them as well.
         for group in [*self._collector.groups.values()][self._searched_group_count :]:
             self._searched_group_count += 1
             self._optional_files += [

@@ -52,6 +52,7 @@ LOCK_S_MAX = 30.0
 """The longest wait for an index that does answer. `grid.connect` gives up after 60 s."""
 _INSTALLED = re.compile(r"(site|dist)-packages$")
 _STANDARD = re.compile(r"(/python\d(\.\d+|\d+\.zip)|/lib-dynload)$")
+"""Matches the entries of `sys.path` that hold the standard library."""
 _Pinned: TypeAlias = dict[str, Distribution]
 """The distributions that other machines install from an index, by their names."""
 
@@ -132,13 +133,20 @@ def _lock_in_time(
 
     The lock file is part of the signed job, so it can't be supplied later. The resolution still
     goes on, and a later session finds its result in the resolver's cache.
+
+    There are up to three waits, each of which ends as soon as the lock file is ready:
+
+    1. `CACHED_S` is enough for a cached result.
+    2. Within `ANSWER_S_MAX`, the index must answer a probe, a request for any one package's page.
+    3. Only if it has, the resolution gets another `LOCK_S_MAX`.
+
+    Unless the wait is given up, the distributions that the index lacks are appended to `to_send`.
     """
     resolver = Resolver(python)
     # The thread gets its own containers, because it may outlive this call.
     not_on_index: list[Distribution] = []
     lock_notes: Notes = []
     lock = _begin(lambda: _lock(dict(to_pin), not_on_index, resolver, lock_notes))
-    # If the result is not cached, one request tests whether the index is worth waiting for.
     if wait([lock], CACHED_S).not_done:
         index = without_credentials(resolver.machine.default).rstrip("/")
         probe = _begin(lambda: _ask(f"{index}/{min(to_pin, default='')}/"))
@@ -237,6 +245,8 @@ def _add_editable(modules: NamedFiles, finder: Path) -> None:
     for name, place in ast.literal_eval(mapping[1]).items() if mapping else ():
         path = Path(place) if Path(place).exists() else Path(f"{place}.py")
         if path.exists():
+            # A package's name may differ from its folder's, so replace the folder in each path.
+            # With {"a.b": "/p/src"}, the file /p/src/x.py is packed as a/b/x.py.
             top = name.replace(".", "/")
             files = imports.module_files(path.parent, path.stem)
             modules.update(
@@ -249,6 +259,8 @@ def _add_editable(modules: NamedFiles, finder: Path) -> None:
 
 def _add_libraries(modules: NamedFiles, notes: Notes) -> None:
     """Add the shared libraries that compiled modules need, at their places beside those modules."""
+    # Group the compiled modules by the folder from which they are imported, which is the path
+    # without the name in the tarball. Only a library below that folder has a place in the tarball.
     folders: dict[str, list[str]] = {}
     for name, path in modules.items():
         # An installed distribution lists its libraries among its own files.

@@ -308,8 +308,8 @@ def _snapshot(
 ) -> tarball.FolderSnapshot:
     """Return the tarball's contents, under a root that is above every file of any command.
 
-    The root is a common ancestor of the given folders. Files in packs need a place below it too, so
-    `parents` adds their folders. With an item ../in/a.fq, the root lies above the working folder.
+    The root lies above all folders in the first argument of `FolderSnapshot`. Files in packs, such
+    as an item ../../in/a.fq, need a place below the root too, so `parents` adds their folders.
     """
     empty = _folders(collector)
     above = [path for path in (*own.files, *own.folders) if path.startswith("..")]

@@ -130,6 +130,8 @@ class ImportPath:
         preferred_folders = [os.environ.get("VIRTUAL_ENV"), os.environ.get("CONDA_PREFIX")]
         preferred_folders.append(str(self.project.root / ".venv"))
         prefixes = {Path(prefix).resolve() for prefix in preferred_folders if prefix}
+        # `environments` begins with the preferred ones, so their number is the position at which
+        # the project's own folders are searched.
         preferred_count = sum(each.prefix.resolve() in prefixes for each in self.environments)
         layout_lookup = functools.partial(_in_layout, self.project, self.variable)
         return [*lookups[:preferred_count], layout_lookup, *lookups[preferred_count:]]

@@ -40,7 +40,7 @@ INDEX: Final = "\2"
 TEXT_BYTES_MAX: Final = 4 << 20
 """The size of the largest script or list that is read. It has room for some 50,000 paths."""
 VARIABLE: Final = re.compile(r"\$(?:(\w+)|\{(\w+)(?::?[-=]([^{}$]*))?\})")
-"""Matches the use of a variable, with its default value if it has one."""
+"""Matches the use of a variable, as in `$A` (group 1) or `${A:-default}` (groups 2 and 3)."""
 COMPUTED: Final = re.compile(r"\$\(\([^()]*\)\)|[$<]\([^()]*\)|\$\{[^{}]*\}|`[^`]*`")
 """Matches an innermost expansion whose value is known only when the script runs, as in `$(ls)`."""
 ASSIGNMENT: Final = re.compile(r"""\b(\w+)=("[^"]*"|'[^']*'|[^\s;]*)""")
@@ -70,22 +70,31 @@ def find(
     """Return the paths and patterns that the script may read, and a summary of the added files.
 
     These become `Command.named`, with INDEX for the array's index, and `Command.sent`.
-    `words` are further candidates. The script starts in `directory`. Single files that the
-    script or a list names are added to the option "files", and so are sent whatever their size.
+    `words` are further candidates. The script starts in `directory`.
+
+    1. Turn the script's words and arguments into `paths`.
+    2. Read the text files among those. The existing paths that they name are `listed_paths`.
+    3. Add the modules and data files of the Python scripts among both.
+    4. Add the large files and the listed ones to the option "files", so that they are sent whatever
+       their size. The summary describes these. Other paths are sent only if they fit.
+    5. Warn about absolute paths and environment variables that the job won't have.
     """
     text = "" if program.is_python else text_of(program.file)
     if any(str(file).lower().endswith(CONDA_SUFFIXES) for file in options.get("requirements", ())):
         # A job with conda packages has paths such as ~/.bashrc, so they need no warning.
         text = home.PROVIDED.sub("", text)
+    # Step 1.
     words = [*dict.fromkeys([*words, *program.words[1:], *_words(text, program.words)])]
     paths = [*dict.fromkeys(path for word in words for path in _places(word, directory))]
+    # This collector finds no files. It only carries the names of variables to step 5.
     collector = FileCollector(Path.cwd(), Path(program.file))
     collector.variables = dict.fromkeys(SHELL_VARIABLE.findall(text))
-    # Any text file that the script names may be a list of inputs, or another shell script.
+    # Step 2. Any text file that the script names may be a list of inputs, or another shell script.
     possible_lists = [p for p in paths if not p.endswith(".py") and not is_hidden(p, is_file=True)]
     list_texts = "\n".join(map(text_of, possible_lists))
     listed_words: OrderedSet = {}
     if list_texts:
+        # Split the text both as a table, whose paths may contain spaces, and as shell code.
         listed_words = dict.fromkeys([*re.split("[\t\n,]", list_texts), *paths_in(list_texts)])
     listed_paths = sorted(
         {os.path.normpath(os.path.join(directory, entry)) for entry in listed_words}
@@ -93,10 +102,11 @@ def find(
     listed_paths = [
         path for path in listed_paths if not os.path.isabs(path) and os.path.exists(path)
     ]
+    # Step 3.
     paths += python_files.used_by_shell([*paths, *listed_paths], f"{text}\n{list_texts}", directory)
     if program.is_python:
         paths += python_files.used_by(program.file, directory)
-    # `pack` sends the small files that the script names, but would leave out the large ones.
+    # Step 4.
     large_files = [p for p in paths if os.path.isfile(p) and os.path.getsize(p) > TEXT_BYTES_MAX]
     file_sizes = {
         path: os.path.getsize(path)
@@ -109,7 +119,7 @@ def find(
         options["files"] = [*options.get("files", ()), *file_sizes]
         size = format_size(sum(file_sizes.values()))
         summaries.append(f"{first_few([*file_sizes], SHOWN_MAX)} ({size})")
-    # Warn about the first path that is absolute or in the home folder, since those are not sent.
+    # Step 5. Only the first path that is absolute or in the home folder gets a warning.
     checked_words = [word for word in (*words, *listed_words) if word not in STARTUP_FILES]
     if absolute := next(filter(ABSOLUTE.fullmatch, checked_words), None):
         shown = re.sub(f"[{UNKNOWN}{INDEX}]", "*", absolute)
@@ -137,6 +147,7 @@ def _words(text: str, arguments: Words) -> Iterator[str]:
         # Drop comments, and also `mkdir -p logs`, because that folder holds only earlier output.
         rest = re.sub(r"(^|\s)#.*|\bmkdir\s[^;&|]*", "", line)
         rest = VARIABLE.sub(lambda use: variables.get(use[1] or use[2], use[3] or UNKNOWN), rest)
+        # Remove nested expansions from the inside out, as in `$(basename $(cat list.txt))`.
         inner_texts = []
         while expansions := COMPUTED.findall(rest):
             inner_texts += expansions
@@ -146,6 +157,7 @@ def _words(text: str, arguments: Words) -> Iterator[str]:
             (name, value.strip("\"'")[:4096]) for name, value in ASSIGNMENT.findall(rest)
         )
         for part in map(without_outputs, (rest, *inner_texts)):
+            # The odd pieces of the split lie between quotes, and may be paths with spaces.
             yield from (*paths_in(part), *re.split("[\"']", part)[1::2])
 
 

@@ -61,18 +61,28 @@ def as_batch(
 
     `array` is the value of `--array` on the command line, and `machines` are those that may run the
     job. The output is also written to files if `has_files`. Notes go to `lines.notes`.
+
+    1. Turn `#SBATCH --array` into items.
+    2. Turn the job's name and resources into options, and build the `SLURM_*` variables.
+    3. Set up the log files and the warning signal.
+    4. Find the script's input files.
+
+    The single commands don't exist yet. The result's `adjust` is applied to each of them when the
+    job is packed.
     """
     program = command.program
     sbatch_values = lines.values
     text = inputs.text_of(program.file)
     header = script_header.read(Path(program.file), text).options if program.is_python else {}
-    # `#SBATCH --array` applies only if the command line has listed no items.
+    # Step 1. `#SBATCH --array` applies only if the command line has listed no items.
     if has_own_array := command.items is None and "array" in sbatch_values:
         array, limit = items.split_limit(sbatch_values["array"])
         indexes = sorted({*map(int, items.numbers(array))})
         command = command._replace(items=[(str(index),) for index in indexes], limit=limit)
     elif "array" in sbatch_values and array is None:
         lines.ignored.append(f"--array={sbatch_values['array']}")
+    # Step 2. `sbatch_values` is keyed by sbatch's options, and `slurm_values` by the names of
+    # environment variables without "SLURM_". `header | options` is what overrides the lines.
     if "job-name" in sbatch_values and "name" not in header:
         options.setdefault("name", sbatch_values["job-name"])
     resource_options, slurm_values = resources.request(lines, header | options, machines)
@@ -94,7 +104,7 @@ def as_batch(
     if exported := formats.exported(sbatch_values.get("export", "")):
         options["env"] = exported | options.get("env", {})
 
-    # Set up the log files, and the signal that warns the script of its time limit.
+    # Step 3. The signal warns the script of its time limit.
     batch = Batch(variables)
     in_place = "in-place" in options
     if has_files:
@@ -104,7 +114,8 @@ def as_batch(
             lines.warn("signal", "is ignored, because the script has no time limit: add --time")
         else:
             batch = batch._replace(notice=sbatch_values["signal"])
-    # The run reads its stdin and the files that it appends to, so these are inputs too.
+    # Step 4. The run reads its stdin and the files that it appends to, so these are inputs too. Of
+    # the symbols in their names, only %a (the index) and %x (the job's name) are filled in.
     input_patterns = [batch.input]
     if batch.appends:
         input_patterns += [batch.output, batch.error]
@@ -113,6 +124,7 @@ def as_batch(
         formats.SYMBOL.sub(lambda match: symbols.get(match[0], UNKNOWN), path)
         for path in input_patterns
     ]
+    # With `--in-place`, the job works in a folder that the machines share, so no input is sent.
     named_paths, sent_descriptions = (
         ([], [])
         if in_place
@@ -127,6 +139,7 @@ def as_batch(
     def adjust(call: Call) -> Call:
         """Give one command the Slurm settings, and the script's path as seen from `--chdir`."""
         argv = list(call.argv)
+        # The index was added to the arguments, as any item is. sbatch does not do that, so undo it.
         if has_own_array:
             argv = [*program.interpreter, *program.words]
         if batch.directory != ".":
@@ -141,6 +154,8 @@ def as_batch(
 
 def _logs(batch: Batch) -> str:
     """Return a regular expression for the script's log paths, for any job id, index or node."""
+    # Fill in the names with markers, which survive `re.escape`, and then turn those into patterns.
+    # Here `INDEX` stands for any number. "slurm-%j.out" thus matches slurm-17.out.
     varying = {"SLURM_JOB_ID": INDEX, "SLURM_ARRAY_TASK_ID": INDEX, "SLURMD_NODENAME": UNKNOWN}
     names = (
         formats.file_name(each, batch.variables | varying) for each in (batch.output, batch.error)
@@ -212,6 +227,7 @@ def _with_files(batch: Batch, lines: Directives, is_array: bool, in_place: bool)
                 f"lies outside this folder, so the job uses {paths[name]} here: "
                 "write a path in this folder",
             )
+    # An empty `error` sends stderr to the same file as stdout.
     error = "" if paths["error"] == paths["output"] else paths["error"]
     appends = lines.values.get("open-mode", False)
     return Batch(batch.variables, directory, paths["output"], error, paths["input"], appends)
