@@ -5,7 +5,11 @@ to a staging folder. The peer takes the files from there when it accepts the job
 
 A file travels in one of two ways. Code and small data go into the *tarball*, which every machine
 unpacks. Larger data goes into *packs*, which are blobs that the job's *manifest* lists by file
-name. `prepare` first finds the imports and packages, and `_snapshot` then divides the files.
+name. A pack is sent again only if it has changed.
+
+Files are selected in three ways. The script imports them, the user names them with `--file`, or
+they are sent *automatically*, because a string in the code or an argument mentions them. A
+`FileCollector` gathers those mentions, as one `Group` of files for each path or pattern.
 
 This module guarantees three things:
 
@@ -77,6 +81,7 @@ def pack(
 
     Raises PackError if the script can't be submitted as it is.
     """
+    # 1. Find the imports, the packages, and the paths that the code and its arguments mention.
     text, collector, script_imports, code, specs, submission, _, launcher = prepare(
         Path(script), args, options, staging, recipient, module
     )
@@ -85,10 +90,12 @@ def pack(
     for word in submission.argv:
         collector.take_argument(word)
     words = dict.fromkeys(word.partition("=")[0] for word in submission.argv)
-    # The options of an installed tool or module are unknown.
+    # Warn of an option of `grid submit` among the arguments. The check reads the script to see
+    # whether the option is its own, so it is skipped for an installed tool or module.
     if script_path in code:
         checks.check_misplaced([word for word in words if word in option_names], code, notes)
 
+    # 2. Expand the `--file` options, and divide all files between the tarball and the packs.
     input_files = inputs.find(specs, script_path.parent, notes)
     input_sizes = inputs.placed(input_files)
     if script_header.seeds_generator(text) and "seed" not in submission.options:
@@ -101,15 +108,21 @@ def pack(
     )
     checks.check_absolute(collector, notes)
     checks.check_variables(collector, submission.options | {"env": submission.env}, notes)
+    # 3. A SQLite file may be incomplete without its log, so send a consistent copy in place of
+    # both. A copy that turns out too large moves from the tarball to the packs.
     copies = databases.Copies(
         [*map(str, snapshot.files), *pack_files, *input_files.values()], staging
     )
     pack_files |= copies.into_tarball(snapshot)
+    # 4. List the files that stay behind. The job uses the list to notice that it misses one, and
+    # the user gets a summary. The logs of step 3 (`superseded`) count as sent.
     scan = unsent.Scan(
         snapshot, collector.bases, [*pack_files, *copies.superseded], oversized=oversized
     )
     submission.unsent = scan.write(staging)
     notes += sent_line.describe(sent_descriptions, scan, collector, submission)
+    # 5. Complete and write the tarball. It gets files that recreate the user's import path. URLs in
+    # the script's header are blanked, because all members could read a password in them.
     job_path.add(snapshot, collector, script_imports, staging)
     snapshot.hide_header_urls(script_path, staging)
     script_name = add_launcher(snapshot, launcher) if launcher else snapshot.name(script_path)
@@ -122,6 +135,7 @@ def pack(
         models=inputs.models(specs),
         platforms=libraries.platforms([*snapshot.files, *input_sizes]),
     )
+    # 6. Write the packs and the manifest.
     if specs or pack_files:
         files = copies.among_inputs(
             _by_name(input_files, pack_files, (snapshot.root / script_name).parent)
@@ -157,7 +171,19 @@ def prepare(
     recipient: Recipient,
     module: Runnable | None,
 ) -> Prepared:
-    """Take the steps of `pack` that a job with `--in-place` needs too. Raises PackError."""
+    """Find a job's imports and packages. Raises PackError.
+
+    This is the part of `pack` that a job with `--in-place` needs too. It serves four kinds of job:
+
+        the user typed       `module`   `is_installed`   the source that is parsed
+        job.py, job.ipynb    None       False            that file
+        -m mine.fit          set        False            mine/fit.py
+        -m pytest            set        True             none
+        --as-is -- pylint    set        True             `tool`, the launcher .venv/bin/pylint
+
+    Installed code reaches other machines as a package. Its `script_path` is only a label, such as
+    "-m pytest" in the working folder, so it is left out of `code`.
+    """
     is_installed = module is not None and module.is_installed
     tool = module.tool if module else None
     text, tree = ("", ast.parse("")) if is_installed and not tool else _read_script(tool or path)
@@ -165,17 +191,21 @@ def prepare(
     merged_options, specs = with_header(header, options, path.absolute().parent)
     script_path = path.resolve() if module is None else module.script
     collector = FileCollector(Path.cwd(), script_path, module.name if module and not tool else "")
+    # `--as-is` leaves out keys and credentials, even from a folder that the code mentions.
     if "as-is" in options:
         collector.is_withheld = whole_project.is_secret
     script_imports = imports.walk(tree, collector, declared_by(header, options), module)
     code = list(script_imports.files) if is_installed else [script_path, *script_imports.files]
+    # Errors suggest a command line, which must say "-m mine.fit" and not the module's path.
     typed = collector.typed if module else ""
+    # `grid.sql` and notebooks need packages that the script doesn't import.
     implied_packages = implied.requirements(code)
     if is_notebook := script_path.suffix == ".ipynb":
         implied_packages += cells.REQUIREMENTS
     wanted = Wanted(
         path, header, options, script_imports, implied_packages, typed=typed, runs_script=True
     )
+    # We can't see what installed code will import, so it may need any of the user's packages.
     wanted.whole_environment = is_installed and "as-is" in options
     shipment = pack_packages(
         wanted, staging, peers_index=recipient.peers_index, show=recipient.show
@@ -233,7 +263,9 @@ def add_inputs(
 def _by_name(named: InputPaths, large: Iterable[str], folder: Path) -> InputPaths:
     """Return the files that go into packs, by their names in the manifest.
 
-    These are the `large` files, and those of `named` that have no place beside the script.
+    The `large` files are named relative to `folder`, the script's folder. `named` has all `--file`
+    inputs. It adds those that have no path relative to the script, such as /data/a.csv, and that
+    `_snapshot` has therefore not seen.
     """
     prefix = f"{folder}/"
     path_by_name = {name: path for name, path in named.items() if not inputs.has_place(name)}
@@ -253,20 +285,30 @@ def _snapshot(
     sent: list[str],
     submission: Submission,
 ) -> tuple[tarball.FolderSnapshot, Sizes, set[str]]:
-    """Choose the files for the tarball.
+    """Divide the job's files among the tarball, the packs, and those that are not sent.
 
-    `placed` has the sizes of the `--file` inputs that have a path relative to the script. A summary
-    of the automatic choice is appended to `sent`, and omissions are noted in `submission`.
+    `modules` has the script, its local modules and the data files of local packages. `placed` has
+    the sizes of the `--file` inputs that have a path relative to the script.
 
-    The second result has the sizes of the files that go into packs instead (see `inputs.bulky`).
-    The third has the files and folders that are too large to send.
+    Return the tarball's contents, the sizes of the files that go into packs, and the paths that are
+    too large to send. Two arguments are changed: `sent` gains a phrase that lists the automatically
+    sent files, and `submission` gains notes and the omitted folders (`left`).
 
-    The code must fit into the tarball, or PackError is raised. The remaining room goes first to the
-    input files in `placed`, then to the data files of local packages, and then to the files that
-    the source mentions. PackError is also raised if the script lists a folder that is too large for
-    the tarball. The script would otherwise silently give a wrong result.
+    The room in the tarball is given out in this order:
+
+                                            if they don't fit
+        1. code files                       PackError is raised
+        2. `--file` inputs                  they go into packs
+        3. data files of local packages     they are omitted, with a note
+        4. files that the code mentions     likewise, but PackError if the script lists them
+        5. shared libraries                 they are omitted, with a note
+        6. the project, with `--as-is`      they are omitted, with a note
+
+    In steps 2 and 4, data beyond about 1 MiB is *bulky* and goes into packs even if it fits.
+    Otherwise each edit of the script would send it again.
     """
     notes = submission.notes
+    # Steps 1 to 3 choose `priority_files`. `fit` returns the files that fit and the room left.
     code = {path for path in modules if path.suffix in inputs.CODE or path == collector.script}
     room = tarball.BYTES_MAX - sum(map(os.path.getsize, code))
     if room < 0:
@@ -276,15 +318,17 @@ def _snapshot(
             f"the largest is {os.path.relpath(largest)}: "
             "move data out of the code, and send it with --file",
         )
-    # Fill the remaining room in order of priority, and divert bulky data to packs.
     bulky = inputs.bulky(placed, collector.script.parent)
     tarball_inputs, room = tarball.fit({path: placed[path] for path in placed.keys() - bulky}, room)
     package_data, room = tarball.fit(tarball.sizes_of({*modules} - code), room)
     priority_files = {*map(str, code), *tarball_inputs, *package_data}
+    # Steps 4 to 6 choose `automatic_files`, the rest of the tarball. `included` and `omitted` are
+    # the groups that did and didn't fit.
     automatic_files, included, omitted = collector.choose(room, {*priority_files, *placed})
     mentioned_sizes = tarball.sizes_of(automatic_files)
     bulky = inputs.bulky(mentioned_sizes, collector.script.parent)
     automatic_files = [path for path in automatic_files if path not in bulky]
+    # The packs take the inputs that step 2 left over, and the bulky files of step 4.
     pack_files = {path: size for path, size in placed.items() if path not in priority_files}
     pack_files |= {path: mentioned_sizes[path] for path in sorted(bulky)}
     automatic_files += add_libraries(
@@ -299,6 +343,8 @@ def _snapshot(
     if included:
         sent.append(auto_files.listed(included))
     for group in omitted:
+        # Opening a missing file fails, but a listing would just be empty, and the script would
+        # silently give a wrong result.
         if group.is_listed:
             raise PackError(
                 f"the script lists the files in {auto_files.listed([group])}, "
@@ -316,6 +362,8 @@ def _snapshot(
             f"to send it, add {file_options}"
         )
     files = map(Path, (*priority_files, *automatic_files))
+    # The tarball's root will lie above all these folders. Those of `pack_files` count too, because
+    # such files are placed into the same tree.
     folders = [
         *collector.bases,
         *map(
@@ -365,8 +413,12 @@ def add_libraries(
 def _must_lay_out(collector: FileCollector, large: Sizes) -> bool:
     """Return whether the `large` files must be at their paths before a task starts.
 
-    That is so if the script might open one directly, whereas `grid.files` downloads on demand. Data
-    that would fit into the tarball is on every machine, however the script names it.
+    `large` has the files in packs. If together they are within the tarball's size limit, we have
+    every machine download them, so that the script finds them just as if they were in the tarball.
+
+    Beyond that size, the download is skipped if the script reaches every file only through
+    `grid.files` or `grid.sql`, which fetch on demand. A file that neither covers, or that the code
+    also mentions elsewhere, may be passed to a plain `open`.
     """
     if sum(large.values()) <= tarball.BYTES_MAX:
         return bool(large)

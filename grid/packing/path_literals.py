@@ -260,6 +260,7 @@ class _Reader:
         if isinstance(target, ast.Name):
             self._bound[target.id].append(value)
         else:
+            # Targets such as `a, b` or `a[i]` are not followed. Each name in them may be anything.
             for name in ast.walk(target):
                 if isinstance(name, ast.Name):
                     self._bound[name.id].append(None)
@@ -278,6 +279,8 @@ class _Reader:
         return self._known[node]
 
     def _evaluate(self, node: ast.expr, depth: int) -> Iterable[str]:
+        """Evaluate one node for `_values`, which adds the cache and the limits."""
+
         def values(of: ast.expr | None) -> _Values:
             return self._values(of, depth)
 
@@ -318,6 +321,7 @@ class _Reader:
                 value=ast.Attribute(value=ast.Name(id="sys"), attr="path"),
                 slice=ast.Constant(value=0),
             ):
+                # `sys.path[0]` is the working folder under `-m`, and otherwise the script's.
                 return (self._here if self._finder.module else ROOTED + str(self._script.parent),)
             case ast.Subscript(
                 value=ast.Attribute(value=ast.Name(id="sys"), attr="argv"),
@@ -359,7 +363,15 @@ class _Reader:
         return (UNKNOWN,)
 
     def _call(self, call: ast.Call, depth: int) -> Iterable[str]:
-        """Return the paths that a call may produce. A listing of a folder gives a glob pattern."""
+        """Return the paths that a call may produce. A listing of a folder gives a glob pattern.
+
+        Imports are not tracked, so a function is recognised by its last name. In `os.path.join(a)`,
+        `name` is "join", `receiver` is `os.path`, and `module` is "path". In the folder /work:
+
+            os.listdir("data")              ROOTED + "/work/data/**"
+            Path("data").rglob("*.csv")     ROOTED + "/work/data/**/*.csv"
+            glob("*.csv", root_dir="data")  ROOTED + "/work/data/*.csv"
+        """
         name = last_name(call.func)
         receiver = _receiver(call)
         arguments = [
@@ -376,6 +388,7 @@ class _Reader:
         ):
             return _joined(arguments or [(".",)])
         if name in LISTING or name in GLOBBING:
+            # The folder is an argument of a function, but the receiver of a method of `Path`.
             is_function = receiver is None or (
                 isinstance(receiver, ast.Name) and receiver.id in ("os", "glob", "shutil")
             )
@@ -439,6 +452,7 @@ class _Reader:
     def _take(self, texts: Iterable[str]) -> bool:
         """Pass these strings to the finder, and return whether any of them refers to a file."""
         texts = [text for text in texts if text.strip(UNKNOWN)]
+        # Any string may also be a module's name, as in `import_module(name)`.
         self.named.modules.update(dict.fromkeys(texts))
         are_files = [self._finder.take(text, self._near) for text in texts]
         return any(are_files)
@@ -451,12 +465,14 @@ class _Reader:
         """
         name = last_name(call.func)
         receiver = _receiver(call)
+        # A folder that is put on `sys.path` is searched for imports, and not sent as a whole.
         if name == "addsitedir" or (
             name in ("append", "insert", "extend") and _is_search_path(receiver)
         ):
             for argument in call.args:
                 self._add_search_folders(argument)
             return []
+        # The pattern of `grid.files` is relative to the script's folder.
         if name == "files" and (receiver is None or last_name(receiver) == "grid"):
             for text in self._values(call.args[0]) if call.args else ("**",):
                 self._finder.take(
@@ -495,6 +511,8 @@ class _Reader:
                 ]
                 if any(are_taken):
                     return []
+            # An unknown beginning, as in `exists(f"{folder}/done.txt")`, may stand for any depth of
+            # folders below the working folder.
             partial_paths = [
                 text for text in tested_paths if UNKNOWN in text and text.strip(UNKNOWN + "/.")
             ]
@@ -504,6 +522,8 @@ class _Reader:
             )
         if output_path is None:
             return None
+        # An output needs only its folder to exist. Its expression is not visited, or the result of
+        # an earlier run would be sent as an input.
         for text in self._values(output_path):
             self._finder.take_folder(
                 text if name in ("makedirs", "mkdir", "rmtree") else _parent(text),

@@ -108,6 +108,9 @@ def stage(submission: Submission, found: InputPaths, staging: Path, recipient: R
     try:
         folder.mkdir(parents=True, exist_ok=True)
         packs = [*map(_Pack, _group(found, f"{staging}/"))]
+        # Look up the hashes of the packs whose files are unchanged, and ask the peer which of them
+        # it still has. The file `index` carries the question. Any other pack has the hash b"" for
+        # now, so it counts as missing, and gets its hash while it is copied.
         with closing(HashCache()) as cache:
             for pack in packs:
                 pack.hashes = cache.get(pack.states) or b""
@@ -181,13 +184,17 @@ def _write_manifest(path: Path, packs: list[_Pack], staging_prefix: str) -> None
             # The time of a generated file would make the manifest differ in every run.
             if _is_user_file(pack.files[index], staging_prefix):
                 row.append((state.mode & 0o777, max(0, state.mtime_ns) / 10**9))
+            # The slice is empty if the file has no digest.
             rows[name] = encode(row + [digest.hex() for digest in digests[index : index + 1]])
             offset += state.size
+    # Cut the JSON text into one piece for each name: "[row", ",row", ",row]". An empty manifest is
+    # the single piece "[]".
     names = sorted(rows)
     texts = [f"{',' if index else '['}{rows.pop(name)}" for index, name in enumerate(names)] or [
         "["
     ]
     texts[-1] += "]"
+    # Padding between the pieces lets a machine download only the chunks that have changed.
     borders.write_aligned(path, names or [""], texts)
 
 
@@ -208,6 +215,8 @@ class _Copier:
                 f"{self._folder} has {format_size(free)} free",
                 "free some space, or set GRID_HOME to a folder on a larger disk",
             )
+        # The threads share one iterator, so each pack is taken once. After an error or Ctrl-C,
+        # `_is_stopped` makes them give up at their next step.
         waiting = iter(packs)
         with futures.ThreadPoolExecutor(THREADS) as pool:
             try:
@@ -251,7 +260,8 @@ class _Copier:
         with open(path, "rb", buffering=0) as file:
             refuse_key(source := file.fileno(), path)
             state = FileState.of(os.fstat(source))
-            # Files such as those in /proc claim to be empty.
+            # Files such as those in /proc claim to be empty, so read them up to the largest size
+            # that may share a pack.
             end = start + (state.size or PACK_BYTES - 1)
             while (length := min(COPY_BYTES, end - pack.copied)) and (
                 count := copy_some(source, target, pack.copied - start, length)
@@ -264,7 +274,9 @@ class _Copier:
                 pack.copied += count
             size = pack.copied - start
             has_changed = FileState.of(os.fstat(source)) != state
-            # Readers take a file of `PACK_BYTES` or more to be alone in its pack.
+            # Two changes are errors. A file in a shared pack has grown to `PACK_BYTES`, although
+            # readers take such a file to be alone in its pack. Or the file no longer begins with
+            # the bytes that we copied, so it was rewritten and not just appended to.
             if (size >= PACK_BYTES and len(pack.files) > 1) or (
                 has_changed and not _begins_with(source, target, start, max(size, state.size))
             ):

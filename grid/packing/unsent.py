@@ -96,7 +96,7 @@ class Scan:
         """
         self._snapshot = snapshot
         self._names: list[tuple[str, str, str]] = []
-        """The prefix, the absolute path and the suffix of each entry of the list."""
+        """The list so far, as (prefix "" or "./", absolute path, suffix "" or "/")."""
         self._empty_folders: list[str] = []
         self._bases = dict.fromkeys(map(str, bases))
         self._occupied = _with_parents([*map(os.path.dirname, self.sent), *self._bases])
@@ -118,6 +118,8 @@ class Scan:
         """
         snapshot = self._snapshot
         snapshot.folders.update(map(Path, self._empty_folders))
+        # The job will now have those folders and their parents, so they are no longer unsent. An
+        # entry with a suffix is about a folder's contents, and stays.
         created = _with_parents(self._empty_folders)
         names = [
             prefix + snapshot.name(Path(path)) + suffix
@@ -186,7 +188,11 @@ class Scan:
         return len(self._names) < NAMES_MAX and self._read < ENTRIES_MAX
 
     def _scan_present(self, folder: str, prefix: str) -> None:
-        """List what the job lacks in a folder that it has, or else note that it lacks something."""
+        """List the unsent entries of a folder that the job has, each with `prefix`.
+
+        If the limits cut the listing short, "./folder/" stands for the rest. Once the limits are
+        used up, one entry is still read, to learn whether anything is unsent at all.
+        """
         if self._has_room():
             entries = self._entries(folder, ENTRIES_MAX)
             room = NAMES_MAX
@@ -198,7 +204,7 @@ class Scan:
             self._names.append(("./", folder, "/"))
 
     def _scan_absent(self, folder: str) -> None:
-        """List all entries of a folder that the job doesn't have, or none."""
+        """List all entries of a folder that the job doesn't have, or "folder/" if too many."""
         if self._has_room() and len(entries := self._entries(folder, NAMES_MAX + 1)) <= NAMES_MAX:
             self._add(entries, "")
             if not entries:
@@ -222,7 +228,11 @@ class Scan:
                     self._waiting.append(entry.path)
 
     def _entries(self, folder: str, most: int) -> list[os.DirEntry[str]]:
-        """Return at most `most` of a folder's unsent entries without a dot, sorted by name."""
+        """Return at most `most` of a folder's unsent entries, sorted by name.
+
+        Names that begin with a dot are not returned. The files that are seen, including dotfiles,
+        are also appended to `missing`, from which the user's summary is made.
+        """
         entries: list[os.DirEntry[str]] = []
         with contextlib.suppress(OSError), os.scandir(folder) as listing:
             for entry in filter(self._is_unsent, listing):

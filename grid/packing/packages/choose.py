@@ -120,6 +120,19 @@ def choose(wanted: Wanted, cache: Path | None = None, show: Show = lambda text: 
 
 
 class _Chooser:
+    """Makes the choice for one job. `_without_conda` is the main path.
+
+    Two difficulties cause most of the special cases:
+
+    - A package's name need not match its modules, as with PyYAML and `yaml`. The module `provided`
+      guesses from names, so a module that seems absent may not be. `is_certain` tracks that doubt.
+    - A stranger may publish a package under a private package's name. Whenever the project or the
+      environment shows that a package is private, it must not be taken from the default index.
+
+    The methods set the resolver's Python and settings as they go. The resolver is returned in the
+    `Choice`, so that wheels are later built under the same conditions.
+    """
+
     def __init__(self, wanted: Wanted, resolver: Resolver) -> None:
         self._wanted = wanted
         self._resolver = resolver
@@ -127,6 +140,7 @@ class _Chooser:
         self._script = wanted.script.absolute()
         header = wanted.header
         in_header = [*header.dependencies, *header.options.get("with", ())]
+        # The requirements of the header and of `--with`, such as "numpy>=2".
         self._declared = [
             *_requirements(in_header, self._script.parent),
             *_requirements(wanted.options.get("with") or (), Path.cwd()),
@@ -149,6 +163,7 @@ class _Chooser:
         return {name_of(text) for text in self._declared if re.search(r"[<>=~@]", text)}
 
     def choose(self) -> Choice:
+        """Solve conda's environment files, if there are any, and then choose pip's packages."""
         files = [file for file in self._files if file.suffix.lower() in CONDA_SUFFIXES]
         if not files:
             return self._without_conda()
@@ -157,6 +172,8 @@ class _Chooser:
         wanted = self._wanted
         resolver = self._resolver
         declared = conda.read(files)
+        # From here on, the `pip:` sections count as if they were given with `-r` and `--with`.
+        # Options such as `--index-url` are valid only in a file, so they get a temporary one.
         self._files = [file for file in self._files if file not in files] + declared.pip_files
         for text, folder in declared.pip:
             self._declared += _requirements([text], folder)
@@ -241,7 +258,8 @@ class _Chooser:
             if environment:
                 packages = self._as_installed(packages, environment)
         absent, is_certain = self._absent_from_named(packages)
-        # If the job may well run as it is, only an import that is sure to fail adds packages.
+        # The job may run as it is if a named package might provide the absent modules, and none of
+        # their imports is `eager` (sure to be executed). We then add no packages.
         may_run = not is_certain and absent.keys().isdisjoint(self._imports.eager)
         # Rules 3 and 4: search the surroundings for the absent modules.
         for modules in (
@@ -254,6 +272,8 @@ class _Chooser:
                 other_modules = {name: absent[name] for name in absent if name not in modules}
                 absent = provided.missing(other_modules, names_in(packages))
                 break
+        # If the job may do without the modules that are still absent, a note is enough. Otherwise
+        # they are returned, provided that their absence is certain, and the job is refused.
         if absent and (may_run or all(name in self._imports.conditional for name in absent)):
             names = series(list(dict.fromkeys(map(top_level, absent))))
             self._notes.append(
@@ -267,7 +287,15 @@ class _Chooser:
         return Choice(resolver, packages, self._notes, absent, self._private_among(absent))
 
     def _module_sets_to_try(self, absent: ImportSites) -> Iterator[ImportSites]:
-        """Yield the parts of `absent` to find packages for, with ever fewer conditional modules."""
+        """Yield subsets of `absent` to find packages for. The caller takes the first that works.
+
+        One source must provide a whole subset. A conditional import that the user has never
+        installed would thus rule out every source, so we ask for less and less:
+
+        1. All absent modules.
+        2. Those that are installed in the environment that has all required (unconditional) ones.
+        3. Only the required ones or, if there are none, each conditional module by itself.
+        """
         yield absent
         required = {name: absent[name] for name in absent if name not in self._imports.conditional}
         if required == absent:
@@ -313,13 +341,16 @@ class _Chooser:
             return sources.of_script(self._script, self._resolver)
         names = {*map(name_of, self._named)}
         environment = self._environment(self._imports.foreign)
+        # 1. Read the project's files until every named package has a pin. `pins` maps a name to its
+        # versions, which may differ by platform. `locked` has the names that a lock pinned.
         pins: dict[str, Packages] = {}
         locked: set[str] = set()
         for source in self._sources(environment, names):
             try:
                 packages = source.read()
             except PackError:
-                # Without the file, a private package's name would be looked up on the public index.
+                # A broken file is skipped only if it mentions no named package. Otherwise we might
+                # look up a package on the public index that the file declares private.
                 words = re.findall(r"[\w.-]+", settings.text_of(source.path))
                 if names & {*map(name_of, words)}:
                     raise
@@ -332,8 +363,10 @@ class _Chooser:
                     pins.setdefault(package.name, []).append(package)
             if names <= pins.keys():
                 break
+        # 2. Packages that the user has installed from a private source replace those pins.
         pins |= {each.name: [each] for each in self._installed_privately(pins, locked)}
-        # A package without a suitable pin still comes from where the project would get it.
+        # 3. If the user asks for another version than the pinned one, the package must still come
+        # from the project's source for it. Drop the pin, and give uv that source instead.
         uv_sources = settings.sources_of(self._project)
         for name in [name for name in pins if uv_sources.get(name)]:
             if not any(self._allows(name, pin.version) for pin in pins[name]):
@@ -386,6 +419,8 @@ class _Chooser:
         resolver = self._resolver
         named = self._named
         names_with_url = {name_of(text) for text in named if "@" in text}
+        # uv may overrule a preferred version. A private pin therefore also becomes a constraint,
+        # `name @ URL`, which keeps uv from consulting an index for it.
         private = [each for each in pins if not resolver.is_default(each)]
         if self._wanted.header.exists:
             # The header's own settings say where its packages come from.
@@ -399,7 +434,8 @@ class _Chooser:
         resolution = resolver.resolve(request)
         chosen: Packages = []
         for package in resolution:
-            # The pinned entry knows the package's index, and its files for other platforms.
+            # uv saw only one URL of a private package. Restore the pinned entry, which has the
+            # index and the files for other platforms, but keep the platform marker that uv chose.
             pin = next((each for each in private if each.name == package.name), None)
             if pin is not None and package.name not in names_with_url:
                 marker = {"marker": package.entry["marker"]} if "marker" in package.entry else {}
@@ -419,6 +455,8 @@ class _Chooser:
         absent = provided.missing(imported, declared | names_in(packages))
         # A path or URL has the name "", which matches no import.
         is_certain = not provided.has_unexplained(imported, declared)
+        # In doubt, trust the user if rules 3 and 4 could add nothing anyway: a header rules them
+        # out, or there is nothing to search. That saves fetching the wheels.
         if not is_certain and (
             self._wanted.header.exists or not (self._project or self._environment(absent))
         ):
@@ -426,6 +464,8 @@ class _Chooser:
         try:
             return self._absent_from(packages, absent), is_certain
         except PackError:
+            # The wheels can't be inspected, so only the guess from names is left. It is not used
+            # with `-r`, because `is_certain` doesn't take those files' packages into account.
             return (absent if is_certain and not self._files else {}), is_certain
 
     # ---- packages from the project or the environment ----
@@ -450,7 +490,11 @@ class _Chooser:
         return Choice(resolver, packages, self._notes)
 
     def _from_surroundings(self, absent: ImportSites, is_certain: bool) -> Packages:
-        """Return packages that provide the `absent` modules, or [] if none are found."""
+        """Return packages that provide the `absent` modules, or [] if none are found.
+
+        A fruitless search leaves the job's Python and the notes as they were. Its PackError is
+        raised only if the absence `is_certain`, since the job may otherwise run as it is.
+        """
         saved_state = self._resolver.python, self._resolver.interpreter, [*self._notes]
         try:
             if packages := self._search_surroundings(absent):
@@ -471,7 +515,8 @@ class _Chooser:
         self._choose_python(environment)
         candidate_names = set().union(*map(provided.candidates, absent))
         failure: PackError | None = None
-        # An environment shows which of the project's extras the user has chosen.
+        # The names select the project's extras and groups that list them. They are passed only if
+        # no environment has the modules, since one that does shows what the user has chosen.
         for source in self._sources(environment, candidate_names if environment is None else ()):
             try:
                 packages = source.read()
@@ -496,7 +541,8 @@ class _Chooser:
             if environment is not None and _is_users_environment(environment):
                 self._compare(packages, environment)
             return packages
-        # The packages that happen to lie beside peergrid are no substitute for the project's.
+        # Rule 4. If a project file was broken, only an environment in which the user works may
+        # stand in for it, and not the one in which peergrid happens to be installed.
         if environment is not None and (failure is None or _is_users_environment(environment)):
             return self._from_environment(environment, absent, failure)
         if failure is not None:
@@ -555,9 +601,11 @@ class _Chooser:
         absent: ImportSites,
         environment: Installed | None = None,
     ) -> ImportSites:
-        """Return the modules in `absent` that `packages` lack. If names don't tell, files do.
+        """Return the modules in `absent` that `packages` lack.
 
-        Raises PackError if those files can't be fetched.
+        An `environment` records which package owns each module. Without one, we guess from the
+        packages' names. If modules remain, we fetch the wheels and look inside, which may raise
+        PackError.
         """
         names = names_in(packages)
         if environment is not None:

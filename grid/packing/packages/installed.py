@@ -72,7 +72,8 @@ class Installed:
     def _owners_of(self, module: str) -> set[str]:
         top = top_level(module)
         providers = {name for name, modules in self._modules.items() if top in modules}
-        # Several packages may share a namespace, such as `google`.
+        # Several packages may share a namespace, such as `google`. Prefer those whose RECORD, the
+        # list of installed files, has the module's full path.
         path_pattern = re.compile(rf"(?m)^{re.escape(module.replace('.', '/'))}[/.]")
         files = {name: self.distributions[name].read_text("RECORD") or "" for name in providers}
         return {name for name in providers if path_pattern.search(files[name])} or providers
@@ -107,6 +108,8 @@ class Installed:
         The optional dependencies of the named packages count too. pandas, for example, reads
         Parquet files with PyArrow, although neither it nor the script requires PyArrow.
         """
+        # Search breadth first over pairs of (package, extra). The extra "" stands for the
+        # unconditional dependencies. The queue grows while the loop runs.
         queue = [
             (name, extra)
             for name in names
@@ -155,6 +158,7 @@ class Installed:
 
         Comparing a large package takes seconds, so the cache remembers those that are public.
         """
+        # An empty file in the cache means that this very installation was found to be public.
         marker_files = {
             name: resolver.cache / f"{self._identity(name, resolver)}.txt"
             for name in names
@@ -173,7 +177,15 @@ class Installed:
         return cache_key((record, self.environment.prefix, resolver.settings, resolver.machine))
 
     def _on_index(self, names: Collection[str], resolver: Resolver) -> dict[str, Package]:
-        """Return those of the named packages that the index has with the same files, by name."""
+        """Return those of the named packages that the index has with the same files, by name.
+
+        `look_up` asks the index for the installed versions. `matching` then downloads their wheels,
+        and keeps those whose files equal the installed ones.
+
+        Each step first takes all packages in one run of uv. One unavailable package fails that run,
+        for which `look_up` returns [] and `matching` None. The step is then repeated for each
+        package by itself.
+        """
         names = [name for name in names if not self._is_direct(name)]
 
         def look_up(*batch: str) -> Packages:
@@ -193,7 +205,6 @@ class Installed:
                 ]
             return None
 
-        # uv gives up at the first package that it can't get, so each is then tried by itself.
         with ThreadPoolExecutor(LOOKUPS_MAX) as pool:
             candidates = look_up(*names) or [
                 candidate for batch in pool.map(look_up, names) for candidate in batch
@@ -251,6 +262,7 @@ class Installed:
         is_same_build = self._is_from_wheel(name) and tags == wheels.tags_in(
             distribution.read_text("WHEEL") or ""
         )
+        # Installers change .dist-info and move the contents of .data, so neither is compared.
         file_matches = [
             (installed := Path(str(distribution.locate_file(file)))).is_file()
             and filecmp.cmp(installed, path)

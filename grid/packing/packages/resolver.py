@@ -5,6 +5,14 @@ installs the same packages. uv never writes into the user's project.
 
 A choice that depends only on a list of requirements and on the default index is cached on disk.
 For `CACHE_S` seconds, the same requirements and settings then need no request to the index.
+
+A request passes through four layers, and may run uv several times:
+
+1. `resolve` consults the cache, and checks the hashes of a new result.
+2. `_resolve_with_pips_indexes` decides which indexes to search. uv ignores pip's configuration, so
+   pip's indexes are passed to it in environment variables.
+3. `_compile` tries all platforms at once, and falls back to this machine's.
+4. `_compile_once` writes a temporary project, and runs `uv pip compile` on it.
 """
 
 from __future__ import annotations
@@ -227,21 +235,27 @@ class Resolver:
             ) from None
 
     def _resolve_with_pips_indexes(self, request: Request) -> Packages:
-        """Resolve a request, and search pip's additional indexes if uv has no index at all."""
+        """Resolve a request with the indexes that pip is configured to use. Raises PackError.
+
+        pip's extra indexes (`extra-index-url`) are ignored if the job names an index of its own.
+        Otherwise there are up to three attempts:
+
+        1. Take each package from an extra index if that knows its name. pip would take the highest
+           version on any index, which lets a stranger outbid a private package.
+        2. If that fails, use pip's rule, since an extra index may be a mirror that lacks versions.
+           The first error stands if this picks a public package in place of a private one.
+        3. If the extra indexes supplied only copies of public packages, resolve without them. The
+           default index has all versions for all platforms, which a partial mirror may not.
+        """
         variables = self.index_variables
         if files_index := settings.default_index_in(request.files):
             return self._compile(request, variables | {"UV_DEFAULT_INDEX": files_index})
         if not self.machine.pip_extra or settings.names_index(self.settings):
             return self._compile(request, variables)
-        # pip takes the highest version on any index, so a stranger could outbid a private package.
-        # We take a package from an additional index if that knows its name. Such an index may also
-        # be a partial mirror, however. The default index then serves the job better, because it has
-        # all versions for all platforms.
         extra_variables = variables | {"UV_INDEX": " ".join(self.machine.pip_extra)}
         try:
             packages = self._compile(request, extra_variables)
         except PackError:
-            # Retry with pip's rule, unless that picks a public package in place of a private one.
             as_pip = extra_variables | {"UV_INDEX_STRATEGY": "unsafe-best-match"}
             packages = self._compile(request, as_pip)
             if any(
@@ -258,7 +272,7 @@ class Resolver:
         return packages
 
     def _is_namesake(self, package: Package, variables: Variables) -> bool:
-        """Return whether a private package has a public one's name, under uv's `variables`."""
+        """Return whether an extra index in `variables` has a private package of the same name."""
         try:
             packages = self._compile(Request([package.name], complete=True), variables)
         except PackError:
@@ -276,7 +290,7 @@ class Resolver:
         return all(package.hashes & hashes for package in packages)
 
     def _compile(self, request: Request, variables: Variables) -> Packages:
-        """Choose versions for all platforms, or else for this one, which is all that pip needs."""
+        """Choose versions for all platforms, or only for this one if another has a conflict."""
         try:
             return self._compile_once(request, variables, "--universal")
         except PackError as error:
@@ -301,6 +315,8 @@ class Resolver:
                 "constraints.txt": request.constraints,
                 "excludes.txt": [OWN_NAME],
             }
+            # Each installed package gets an empty wheel, which `--find-links` offers to uv. That
+            # satisfies requirements on the package. It is removed from the result below.
             for package in request.installed:
                 _write_stub(package, folder)
             for name, lines in input_files.items():
@@ -320,7 +336,8 @@ class Resolver:
                 origins = {package.name: PYPI for package in packages}
                 urls = (file.get("url", "") for package in packages for file in package.files)
                 if not all(url.startswith(PYPI_FILES) for url in urls):
-                    # Only uv's other format says which index a package is from.
+                    # uv's `pylock.toml` doesn't say which index a package is from. Ask for the same
+                    # versions in the format of requirements.txt, where uv can annotate it.
                     pins_file = folder / "again.txt"
                     pins_file.write_text(
                         "".join(f"{each.pin}\n" for each in packages if each.files)
@@ -361,6 +378,8 @@ class Resolver:
             with tempfile.TemporaryDirectory(dir=self.cache) as folder:
                 Path(folder, path.name).write_bytes(choice)
                 Path(folder, path.name).replace(path)
+            # Evict the oldest files. The pattern matches our .toml files, and the .txt files of
+            # `conda.py` and `installed.py`.
             files = sorted(self.cache.glob("*.t*"), key=lambda file: file.stat().st_mtime)
             for file in files[:-CACHE_FILES_MAX]:
                 file.unlink(missing_ok=True)

@@ -47,6 +47,16 @@ def of_project(
 
     A file that allows several versions of a package gets the one in `preferred`. An extra or a
     dependency group is included if it lists one of `names`.
+
+    The order is:
+
+    1. `uv.lock`, or `pyproject.toml` if there is no lock, without the tools for development.
+    2. The same file with those tools. `uv run` installs them, but few scripts need them.
+    3. The nearest `requirements.txt`.
+
+    The inner functions become `Source.read`, so uv runs only for the sources that the caller tries.
+    They share the variables at the end: `main_project` is the project that `uv run` would use, and
+    `group_options` are the `--extra` and `--group` options that `names` call for.
     """
 
     def compiled(file: Path, versions: Sequence[Package], *options: str) -> Packages:
@@ -57,6 +67,7 @@ def of_project(
     def unlocked(versions: Sequence[Package], *options: str) -> Packages:
         """Resolve `pyproject.toml`, and add the project itself if it can be built."""
         file = main_project.pyproject_path
+        # uv runs in a temporary project, so each group must name the file that defines it.
         uv_options = (each.replace("--group=", f"--group={file}:") for each in options)
         packages = compiled(file, versions, *uv_options)
         if not main_project.name or "build-system" not in main_project.pyproject:
@@ -74,7 +85,8 @@ def of_project(
         resolver.logins += settings.logins_in([main_project.pyproject_path])
         with contextlib.suppress(PackError), without_build_artifacts([main_project.root]):
             return export(*group_options, "--locked")
-        # The settings may demand another version of uv, and an outdated lock may lack the extras.
+        # `--locked` fails if the lock is outdated, whereas `--frozen` reads it as it is. Ignore the
+        # settings, which may demand another version of uv, and the extras, which the lock may lack.
         locked_versions = export("--frozen", "--no-config")
         if not main_project.name:
             return locked_versions
@@ -92,7 +104,6 @@ def of_project(
     groups = main_project.pyproject.get("dependency-groups") or ()
     group_options = _options_for(main_project, names)
     dev_options = ["--group=dev"] if "dev" in groups else []
-    # `uv run` also installs the tools for development, but few scripts need them.
     if PYPROJECT in main_project.files and main_project.pyproject and lock.is_file():
         yield Source(lock, partial(locked, "--no-default-groups"))
         yield Source(lock, locked)
@@ -105,7 +116,6 @@ def of_project(
             )
     elif PYPROJECT in project.files:
         yield Source(project.pyproject_path, unreadable)
-    # Only the nearest requirements.txt counts.
     for each in [each for each in project.outwards if REQUIREMENTS in each.files][:1]:
         file = each.root / REQUIREMENTS
         yield Source(file, partial(compiled, file, preferred))
