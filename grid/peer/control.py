@@ -125,10 +125,14 @@ class _Client:
         self._sending = trio.Lock()
         self._reader = frames.FrameReader(request_decoder)
         self._reading = trio.CancelScope()
+        """The scope of `_read`. `takeover` cancels it, and then waits for `_stopped_reading`."""
         self._stopped_reading = trio.Event()
         self._buffered_bytes = 0
+        """The bytes received since the last complete request, which bound a request's size."""
         self._is_disconnected = False
+        """True once a send has failed or was cancelled, which closes the socket."""
         self._taken = False
+        """True if a handler has taken the stream over. It must then outlive `_read`."""
         self._open_requests = 0
 
     async def serve(self) -> None:
@@ -195,6 +199,7 @@ class _Client:
         frame = frames.encode(message, len(body))
         async with self._sending:
             try:
+                # A small body shares the frame's write. A large one is sent apart, to avoid a copy.
                 await self._stream.send_all(frame + body if len(body) < RECEIVE_BYTES else frame)
                 if len(body) >= RECEIVE_BYTES:
                     await self._stream.send_all(body)

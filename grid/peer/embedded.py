@@ -120,6 +120,8 @@ async def _serve(
     nursery: trio.Nursery,
 ) -> None:
     """Build a store, a scheduler and workers in `folder`, and serve the driver's calls."""
+    # 1. Set up storage and slots. This process raises its limit on open files, but the workers get
+    # the script's original one. `spool` is the folder through which processes pass large payloads.
     script_open_files_max = descriptors.raise_limit()
     job = JobId(secrets.token_bytes(32))
     store = BlobStore(folder / "blobs", int(shutil.disk_usage(folder).free * STORE_SHARE))
@@ -137,6 +139,7 @@ async def _serve(
     data = JobData(job, store, count_slots=count_slots)
     data.exchange = spool.exchange
     setup = _setup(job, origin, options, spool)
+    # 2. Create the scheduler. There is no peer, so its id is all zeros.
     scheduler = Scheduler(
         job,
         PeerId(bytes(20)),
@@ -145,6 +148,8 @@ async def _serve(
         functools.partial(_print, origin["terminal"]),
     )
     await _offer_gpus_on_demand(scheduler, slots, nursery)
+    # 3. Prepare workers that use the script's own Python. The driver is not our child process, but
+    # `Child` provides the messaging over its socket.
     driver = Child("driver", connection, None)
     nursery.start_soon(driver.write)
     environment = Environment.caller(
@@ -160,6 +165,7 @@ async def _serve(
             driver.post(wire.Broken(str(error)))
         return
 
+    # 4. Create the runner, which feeds the scheduler's tasks to the workers.
     fetch = functools.partial(fetch_segment, data)
     runner = scheduler.runner = OnlyRunner(
         driver, slots, processes, spool, scheduler, nursery, fetch, data.serve, Party()
@@ -172,8 +178,8 @@ async def _serve(
     slots.runners.append(runner)
     for _ in range(min(PRESTARTED, slots.total)):
         runner.start_worker()
-    # `post` raises ChildGone if the script has been interrupted in the meantime. That error can be
-    # ignored, because `serve_driver` returns at once when the driver is gone.
+    # 5. Send the driver its `Setup`, and serve its calls. If the script has been interrupted
+    # meanwhile, `post` raises ChildGone and `serve_driver` returns at once.
     with contextlib.suppress(ChildGone):
         driver.post(
             msgspec.structs.replace(

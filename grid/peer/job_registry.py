@@ -147,7 +147,8 @@ class HostedJob:
             job_state = self.replica.job_state
             entry = self._registry.board.get(self.job)
             is_announced = entry is not None and entry.announcement.state == RUNNING
-            # A job that queues may have output from an earlier start.
+            # Output shows that the script runs, unless the job goes through the queue. Such a job
+            # may be waiting again, with the output of an earlier start.
             has_output = any(job_state.output_length.values()) and not queueing.queues(self.spec)
             is_running = is_announced or has_output or job_state.next_stage > 0
         event = Event.SCRIPT_STARTED if is_running else queueing.noted_event(self.spec, self.notes)
@@ -325,7 +326,7 @@ class JobRegistry:
     def host(
         self, job: JobId, signed: SignedSpec, spec: JobSpec, lineage: Lineage = ()
     ) -> HostedJob:
-        """Return the record of a hosted job, creating the record and its folder if necessary.
+        """Return the record of a hosted job, creating it and its folder on the first call.
 
         `lineage` is the chain of signatures that proves that this peer was made a replica.
         """
@@ -392,6 +393,7 @@ class JobRegistry:
                 spec.name,
                 error,
             )
+        # Pass the existing `JobOutput` on, because the tasks' prints exist only in its memory.
         source = run or hosted or archived_job
         self._write_end(job)
         self.archived.add(
@@ -415,6 +417,7 @@ class JobRegistry:
 
         `since_s` is the Unix time at which its retention period began, if that is known.
         """
+        # The job is hosted for a moment only, because that creates its folder and writes its spec.
         folder = self.host(job, signed, spec).folder
         try:
             if since_s is not None:
@@ -595,6 +598,8 @@ class JobRegistry:
             hosted_job.job: row for hosted_job in hosted_jobs if (row := hosted_job.dormant_row)
         }
         jobs = [job for job in jobs if job not in dormant_rows]
+        # Each of three passes overwrites the rows of the one before: announcements, the archive,
+        # and then runs and replicas.
         for job in jobs:
             if (entry := self.board.get(job)) is None:
                 continue

@@ -255,7 +255,9 @@ class Archive(Mapping[JobId, ArchivedJob]):
         path = self._path(job)
         since_s = folders.kept_since(path, self._since_s(job, outcome.ended_s))
         row = summary(describe(job, spec, outcome.state, outcome, shown))
-        # The blobs of output files come first, and then those that are kept for `--reuse`.
+        # `blobs` maps ids to sizes, and its order matters. The first `output_blobs` hold output
+        # files: those that the outcome names, and this machine's part of those that are spread over
+        # the grid (`held_sizes`). The rest are kept only for `--reuse`.
         blobs = {file.blob.id: max(0, file.blob.size) for file in outcome.files}
         reusable_sizes = folders.reusable_blobs(path)
         held_sizes = folders.sizes_in(f"{path}/{folders.HELD}")

@@ -84,6 +84,8 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
     # A job that has opened stages is reusable only if a leader has logged what reuse needs.
     if state.outcome is None or (state.next_stage and not exposure.is_recorded(state.notes)):
         return []
+    # 1. Build `Kept`. The leaders' Raft terms (`epochs`) let `extract` check that each leader has
+    # logged what reuse needs. A job without `--env` has an empty key.
     epochs = [epoch for _, epoch in recorded_leaders(replica, first_leader(spec))]
     variables = env_encryption.decrypt_env(spec, replica.key)
     call_index = replace(earlier.extract(replica.job, state, epochs), variables=tuple(variables))
@@ -94,8 +96,10 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
         env_encryption.wrap(key, replica.job + KEY_DOMAIN.encode(), identity),
         (encode_state(state), tuple(epochs)) if state.compacted_history.volumes else None,
     )
+    # 2. Collect the blobs to keep: for `--reuse`, for `grid retry`, and for the volumes.
     blobs: BlobSizes = {}
-    # The blobs are needed only if some result may be reused. Volumes may hold such results.
+    # `--reuse` needs blobs only if some stage has results, and a `key` by which a later job can
+    # recognise the same call. Such a stage may also be hidden in the volumes (`kept.sealed`).
     if kept.sealed or any(stage.key and stage.results for stage in call_index.stages):
         blobs = {ref.id: ref.size for ref in (spec.code, spec.inputs) if ref is not None}
         blobs |= {part.blob: part.blob_size for part in earlier.parts_of(call_index)}
@@ -106,7 +110,8 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
         # results, so they only stay in the machines' caches.
         blobs |= inputs
     if kept.sealed:
-        # Reading the volumes would take long, so all the job's copies on this machine are kept.
+        # Only reading the volumes would tell which blobs they refer to, and that is slow. Keep the
+        # volumes, and every blob that this machine has pinned for the job.
         blobs |= {blob: store.size(blob) or 0 for blob in store.pinned_by(owner_of(replica.job))}
         blobs |= {
             stored.blob: stored.blob_size

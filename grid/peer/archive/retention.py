@@ -82,6 +82,8 @@ class Retention:
         self._store = store
         self._awaited = awaited
         entries = archive.entries.values()
+        # Files that are spread over the grid are exempt from the store's quota. The store keeps
+        # exemptions only in memory, so they are renewed at each start.
         spread = {blob: None for entry in entries if entry.is_spread for blob in entry.blobs}
         for blob in map(BlobId, spread):
             store.exempt(blob, store.size(blob) or 0)
@@ -89,6 +91,8 @@ class Retention:
             store, {blob: None for entry in entries for blob in entry.blobs if blob not in spread}
         )
         """The total size at startup of the archived files that count against the store's quota."""
+        # `room` is the space that would be free without any ended jobs. Counting only the free
+        # space would shrink the share as the archive grows.
         room = free_bytes + self.blob_bytes + sum(entry.folder_bytes for entry in entries)
         room += stored_bytes(store, spread)
         self.share_bytes = int(
@@ -105,15 +109,20 @@ class Retention:
         def may_go(job: JobId) -> bool:
             return not self._is_open(job) and job not in awaited
 
+        # 1. Remove a batch of expired jobs.
         expired = (
             job for job, entry in archive.entries.items() if entry.since_s + archive.keep_s <= now_s
         )
         if expired_batch := list(islice(filter(may_go, expired), REMOVALS_MAX)):
             archive.remove(expired_batch, EXPIRED)
-        # Results that can never fit go at once, even if their job is safe from eviction.
+        # 2. A job that exceeds the whole share by itself loses its results for `--reuse`, even if
+        # it is safe from eviction. `blob_bytes` is only a cheap upper bound, because it includes
+        # blobs that this machine doesn't store.
         for entry in [each for each in self._counted_entries() if each.blob_bytes > share]:
             if entry.is_reusable and stored_bytes(self._store, entry.blobs) > share:
                 archive.drop_reusable(JobId(entry.job), self._store.trim)
+        # 3. Make room, unless the batch was full and more expired jobs may remain. While the
+        # victims' owners have results for `--reuse`, only those go. The next sweep measures again.
         if len(expired_batch) < REMOVALS_MAX and (victims := self._victims(now_s, may_go)):
             if reusable_jobs := self._oldest_reusable(victims):
                 for job in reusable_jobs:
@@ -150,6 +159,8 @@ class Retention:
         ):
             # Even this cheap overestimate fits, so the exact sum is not needed.
             return []
+        # Simulate the evictions. `total` and `by_owner` measure the jobs that would remain.
+        # `queues` has each owner's evictable jobs: the fetched ones first, and then by age.
         total = _Usage(self._store, job_bytes_min)
         by_owner: dict[bytes, _Usage] = defaultdict(lambda: _Usage(self._store, job_bytes_min))
         queues: dict[bytes, deque[Entry]] = defaultdict(deque)

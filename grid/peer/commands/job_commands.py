@@ -170,6 +170,9 @@ class Commands:
             spec, signed, blobs, key = await self.submissions.accept(
                 submission, pins, is_detached=True
             )
+        # Until the steps are done, the queue must neither move the job nor make it dormant. The id
+        # is computed from the spec, so that this holds from the moment that `found` creates the
+        # job.
         with queue.detaching(job_id(signed.payload)):
             with _submission_errors():
                 job = await self.hosted.found(spec, signed, blobs, pins, key)
@@ -180,6 +183,8 @@ class Commands:
             )
         if warning:
             await call.note(warning)
+        # A warning means that this machine must stay on. Otherwise the answer names the other
+        # machines that keep the job. `report` adds whether the job has started or is queued.
         copies = [] if warning else [self.presence.name(peer) for peer in self.hosted.copies(job)]
         notes = [*reasons, *self.submissions.notes(spec, submission)]
         if copies and script_machine == "here":
@@ -351,6 +356,7 @@ class Commands:
         store = self.services.store
         fetcher = self.services.fetcher
         blob = BlobId(bytes.fromhex(entry.blob))
+        # The file is the `size` bytes at `start` in a blob of `entry.whole` bytes.
         start = entry.start
         size = entry.size
         pin_owner = f"file:{secrets.token_hex(8)}"

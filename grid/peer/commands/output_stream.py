@@ -93,7 +93,7 @@ class OutputStream:
         """True while the leader withholds output, because its branch is not confirmed yet."""
         self._progress_version = -1
         """The version number of the last progress report that was sent to the command. Each leader
-        numbers its reports independently.
+        numbers its reports independently. It is -1 until one of the current leader's has been sent.
         """
         self._last_activity_s = trio.current_time()
         self._must_clear = False
@@ -111,6 +111,10 @@ class OutputStream:
         """Send events until the job ends, and return its outcome.
 
         If `timeout_s` passes first, the result may have only the job's latest state.
+
+        Each round is one long poll. The answer's body has stdout, then stderr, then the text of
+        each print, and the answer gives their lengths. A poll that brings neither output nor
+        progress is followed by the question why the job waits.
         """
         until_s = trio.current_time() + timeout_s
         ending = Ending("running", None, None, None)
@@ -125,8 +129,8 @@ class OutputStream:
             ending = answer.outcome or Ending(answer.state, None, None, None)
             has_new_leader = await self._leader_changed(answer)
             body_offset = await self._forward_output(answer, body)
-            # The new leader numbers its prints from 0, so the next poll must ask for them from
-            # position 0.
+            # This poll asked for prints at a position of the old leader. The new leader numbers its
+            # own from 0, so discard the answer's prints and ask again from there.
             if has_new_leader and self._print >= 0:
                 self._print = 0
                 continue
@@ -140,7 +144,8 @@ class OutputStream:
                 return ending
             if await self._progress(answer) or body:
                 self._last_activity_s = trio.current_time()
-                # If the reports stop, a "waiting" event must withdraw their estimate.
+                # The command now shows `left_s`, the estimated time left. If the job then stalls,
+                # `_explain` must send an event, even an empty one, to remove that estimate.
                 self._must_clear = any(stage.left_s for stage in answer.stages or ())
             else:
                 await self._explain()
@@ -160,6 +165,7 @@ class OutputStream:
                 self._queries.local.jobs.names([peer_from_hex(peer)]) for peer in (old, new)
             )
             await self._call.note(f"the job moved from {old} to {new}")
+        # The first leader that the stream learns of is not a change.
         return bool(old_leadership)
 
     async def _poll(self, seen: int, wait_s: float) -> tuple[Poll, bytes]:

@@ -15,6 +15,11 @@ When a job ends, each machine with copies therefore takes these steps:
    printed output. Restarts, retention and `grid forget` thus treat all holders alike.
 4. It drops the temporary pins, which releases the other copies.
 
+An outcome with pages has *placeholders* in `Outcome.files`, which name blobs and not files. If a
+placeholder's blob is a page, its `start` is the number of files on it. Otherwise `start` is 0, and
+the blob holds files' contents. `features.OUTPUTS` marks a job whose files are *spread* over
+holders. A variable called `owner` is the name of a set of pins, and not a user.
+
 For example, a job writes model.bin twice, and this machine has a copy of each version. The outcome
 lists only the second, so the first is released. From then on, `grid.peer.kept` replaces any copy
 that is lost.
@@ -92,6 +97,8 @@ class HeldFiles:
         """Pin the job's copies under a temporary name, and start `_keep_output_copies`."""
         store = self.copy_holder.store
         owner = f"ending:{job.hex()}:{id(end)}"
+        # Copies that a leader asked for are pinned under `owner_of(job)`. Blobs that the job's
+        # workspace here has stored or fetched are pinned under the job's id.
         for blob in (*store.pinned_by(owner_of(job)), *store.pinned_by(job.hex())):
             store.pin(owner, blob)
         self.sorting += 1
@@ -142,6 +149,7 @@ class HeldFiles:
 
         Raises ControlError or CodecError.
         """
+        # The last peer is asked outside of `suppress`, so that its error reaches the caller.
         *others, last = [*first, *self.queries.holders(job)[:HOLDERS_ASKED]] or [self.jobs.me]
         for peer in others:
             with suppress(ControlError):
@@ -180,8 +188,12 @@ class HeldFiles:
     async def is_output(self, ended: ArchivedJob, blob: bytes) -> bool:
         """Return True if a blob holds output files of a job, and have the job keep it in that case.
 
-        All of the job's blobs are then recorded at once, because one record for each further blob
-        would take quadratic time. Raises what `listed` raises.
+        The answer is whether the archived job pins the blob. The pins are first completed from the
+        job's list of files if the blob has none, or if the job's files are spread and this machine
+        has recorded no share yet. All listed blobs are recorded at once, even those that are not
+        here, because rewriting the record for each would take quadratic time.
+
+        Raises what `listed` raises.
         """
         job = ended.job
         pins = self.copy_holder.store.pins

@@ -211,6 +211,7 @@ class HostedJobs:
             raise
         finally:
             self.store.unpin(pins)
+        # If this peer is the first leader, wait until `_lead_now` has registered the run.
         while replica.leads() and job not in self.jobs.led and hosted.output.outcome is None:
             # Nothing wakes this loop if another peer becomes the leader, so it checks periodically.
             with trio.move_on_after(limits.HEARTBEAT_S):
@@ -296,6 +297,7 @@ class HostedJobs:
                     for stored in blobs:
                         self._pin_if_stored(replica.job, stored.blob, stored.is_file)
             case Output(at=at, data=data) | Told(at=at, data=data):
+                # `Told` is a remark of the grid itself, which goes to stderr.
                 fd = event.fd if isinstance(event, Output) else 2
                 try:
                     self._write_output(hosted.output, fd, at, data)
@@ -315,6 +317,7 @@ class HostedJobs:
             case _ if isinstance(event, NEW_VOLUME):
                 self._pin_if_stored(replica.job, event.blob)
             case Confirmed():
+                # The branch is confirmed, so the output that was withheld may be shown.
                 hosted.output.hold(None)
             case Ended(outcome, shown):
                 hosted.shown = unpack_shown(shown)
@@ -378,6 +381,7 @@ class HostedJobs:
                 replica.branch.name,
                 provisional.lengths if provisional is not None and is_child_branch else (0, 0),
             )
+        # An unconfirmed branch may yet be discarded, so users don't see its own output for now.
         output.hold(provisional.lengths if provisional is not None else None)
         hosted.follow()
         self._restore_output(replica, output)
@@ -416,14 +420,17 @@ class HostedJobs:
     async def _fill(
         self, job: JobId, output: JobOutput, history: bytes, first: Sequence[PeerId]
     ) -> None:
-        """Fill the gaps in a job's stdout and stderr, from the local log or from other peers."""
-        # The state of the replica here has the start of the output, even if the disk was full. That
-        # may be the only copy, so it is held on to when the job ends and the replica is removed.
+        """Fill the gaps in a job's stdout and stderr, from the local log or from other peers.
+
+        Each round works on the first gap of each stream, and pauses only after a failure.
+        `output.filling` names the branch that is being fetched. Other code calls the fetch off by
+        changing it, for example when the files switch to another branch.
+        """
+        # The replica's state has the start of each stream, even if the disk was full. That may be
+        # the only copy, so this variable keeps it after the job has ended and the replica is gone.
         logged_output: Mapping[int, bytearray] = {}
         try:
             for _ in range(FILLS_MAX):
-                # The fetch was called off, for example because the files have switched to another
-                # branch.
                 if output.filling != history:
                     return
                 replica = self.replicas.get(job)
@@ -483,6 +490,7 @@ class HostedJobs:
         if output.outcome is not None:
             return
         if held.history != history:
+            # Our output is another branch's. Empty both files, so that they are fetched anew.
             held.enter(history, (0, 0))
         # Output can be missing because the disk was full for a while, so try again to write it.
         elif output.has_gaps:
@@ -559,6 +567,8 @@ class HostedJobs:
                 self.restored(other)
             return
         outcome = hosted.output.outcome
+        # Release the job's blobs except `files`: its output files, and what `--reuse` needs. The
+        # latter is extracted from this replica's log, so the outcome must be of the same branch.
         files = [file.blob.id for file in outcome.files] if outcome is not None else []
         if outcome is not None and hosted.history == replica.branch.name:
             with contained(f"keeping the results of job {short_id(replica.job)}"):
@@ -631,6 +641,7 @@ class HostedJobs:
         # A machine that has missed a job's removal may run the job until it learns of that.
         if not (entry.live and self.jobs.archived.was_removed(job)):
             self.helper.heard(job, entry)
+        # Save a signed end, and check whether the announcement overrules our archived outcome.
         if announcement.state in FINAL:
             self.jobs.keep_end(job)
         self._compare_soon(job)
@@ -638,6 +649,8 @@ class HostedJobs:
             # The job may have seemed to end with a minority failure.
             self.copy_holder.reopen(job)
         if not entry.live and job not in self.jobs.hosted:
+            # Without a replica, only the announcement tells us of the end. `heard_end` must pin the
+            # copies before they are released, because some may be output files.
             self.held_files.heard_end(job, entry)
             self.copy_holder.release(job)
         if entry.live and entry.leader != self.jobs.me:
@@ -655,6 +668,7 @@ class HostedJobs:
                 self._early_keeps.remove((peer, message))
                 self.keep(peer, message)
         if job not in self.jobs.hosted and job in self.copy_holder.jobs():
+            # This message lists no blobs. It is sent only to open the connection.
             self.led.outgoing.post(leader, Have(job, ()))
 
     def _compare_soon(self, job: JobId) -> None:
@@ -693,17 +707,21 @@ class HostedJobs:
                         return
                     if await self._withdraw_failure(job, entry):
                         return
-                # A branch that seems live may have ended while this machine was cut off again.
+                # Either the branch has ended, or its leader didn't confirm that it runs. We may
+                # have missed the announcement of its end, so ask for the outcome in both cases.
                 if not await self._replace_outcome(job, branch.name):
                     await trio.sleep(backoff.take())
         finally:
             self._replacing.discard(job)
 
     async def _withdraw_failure(self, job: JobId, entry: Entry) -> bool:
-        """Delete a minority failure, or return False if the announced leader doesn't answer.
+        """Delete an archived minority failure, so that this peer can become a replica again.
 
-        This peer can then become a replica again. The leader repeats its announcement, so nothing
-        is lost if the failure has to stay for now.
+        The announcement may be stale, so its leader is asked first. Return False if that peer
+        doesn't answer, or knows of no leader on the branch. The job may then have ended.
+
+        True means that the branch is running, even if the failure had to stay because its record is
+        in use or has changed meanwhile. The leader's next announcement causes another attempt.
         """
         branch = entry.announcement.branch
         failed_job = self.jobs.archived.get(job)
@@ -819,24 +837,30 @@ class HostedJobs:
     async def _lead_now(self, held: HostedJob, replica: Replica, term: int) -> None:
         """Run the job until it ends or the leadership is lost, and archive it if it has ended.
 
-        This peer may have been running tasks for the previous leader, so `helper` is told first.
+        The caller holds the job's lock in `_leading`.
         """
         job = replica.job
+        # 1. Stop helping the previous leader. Tasks that run here normally finish and report to the
+        # new run. If no result may outlast a change of leader, they are stopped instead.
         if in_place.always_starts_afresh(replica.spec):
             for helped in self.helper.workspaces(job):
                 helped.scope.cancel()
                 await helped.closed.wait()
         await self.helper.hand_over(job, Term(self.jobs.me, replica.branch.name, term))
+        # 2. Create and announce the run. `follow` reads the job's phase from the log, and must come
+        # first because it does nothing on a leader.
         held.follow()
         held.output.advance(Event.ELECTED)
         run = self.jobs.led[job] = self.led.new_run(replica, term, held.output)
-        # Closing a workspace takes time, and `stepped_down` finds no run meanwhile.
+        # If the leadership was lost during step 1, `stepped_down` found no run to abandon.
         if not replica.leads() or replica.term != term:
             run.abandon()
         run.announce()
         self.run_changed.unpark_all()
         try:
             async with trio.open_nursery() as nursery:
+                # 3. Run the job. `run.copies` keeps enough copies of its blobs on other machines.
+                # It must first learn of the inputs, and of the blobs that earlier leaders logged.
                 nursery.start_soon(run.copies.run)
                 await nursery.start(input_copies.keep_inputs, replica, run.copies)
                 run.copies.recorded(replica.job_state.blobs())
