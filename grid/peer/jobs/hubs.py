@@ -136,13 +136,24 @@ class Hubs:
                 is_overdue = detour.waited_s(now_s) > SILENCE_S
                 if is_overdue or now_s > detour.offered_s + 3 * OFFER_S:
                     detour.hub = b""
+                # An overdue detour has just lost its hub (b"" means none). Its receipt therefore
+                # goes directly, which makes `_divert` resend the unacknowledged messages too.
                 if is_overdue or detour.owes_receipt:
                     self.outgoing.post(peer, _RECEIPT)
 
     # ---- sending ----
 
     def _divert(self, peer: PeerId, message: Message) -> Iterable[Message]:
-        """Send a message through a hub if it can wait. Return what must be sent directly."""
+        """Send a message through a hub if it can wait. Return what must be sent directly.
+
+        `OutgoingQueue` calls this for outgoing messages. There are three cases:
+
+        1. The peer has no `Detour`, or the message is not of a type that hubs carry (`Ordered`). It
+           is returned unchanged.
+        2. The message is urgent or doesn't fit, or no hub is usable. It is numbered and returned,
+           behind second copies of all messages that are still unacknowledged.
+        3. Otherwise it is numbered, encrypted and queued for the hub, and nothing is returned.
+        """
         detour = self._detours.get(peer)
         if detour is None or not (message is _RECEIPT or isinstance(message, Ordered)):
             return () if message is _RECEIPT else (message,)
@@ -168,6 +179,7 @@ class Hubs:
         self._waiting[peer].append(letter)
 
     async def _send_bundles(self, peer: PeerId) -> None:
+        """Send the letters that wait for `peer`. Those that come during a pause share a bundle."""
         waiting = self._waiting[peer]
         while waiting:
             letters = tuple(waiting.popleft() for _ in range(min(len(waiting), LETTERS_MAX)))

@@ -144,6 +144,7 @@ class JobAnswers:
         """
         if method == "snapshot":
             return await self.snapshot(job)
+        # 1. Wake a dormant job, unless its stored state is current and suffices for this question.
         hosted = self.jobs.hosted.get(job)
         if (
             hosted
@@ -151,12 +152,17 @@ class JobAnswers:
             and (self.may_be_behind(hosted) or method not in DORMANT_METHODS)
         ):
             await self.wake(job)
+        # `run` is set only if this peer leads the job. `source` is the best record that is here:
+        # the run, or else the archived job, or else the replica (a `HostedJob`).
         run = self.jobs.running(job)
         source = self.jobs.get(job)
+        # 2. Pass on the owner's requests. `notice` is a signed order to forget the job. It applies
+        # even without a record of the job, because the job's inputs may be cached here.
         notice = params.get("notice", "") if method == "forget" else ""
         if method in ("forget", "fetched") and (source is not None or notice):
             await self.for_owner(job, method, asker, notice)
             return {}, b""
+        # 3. If the job is not here, fail with a code that guides the asker's search.
         if source is None and self.jobs.archived.was_removed(job):
             error = removed_error(self.jobs, job)
             # Older releases don't know the error code "removed". Such a release gives up if a
@@ -176,18 +182,23 @@ class JobAnswers:
                 code = ANNOUNCED
             text = f"no job {short_id(job, 12)} is kept here"
             raise ControlError(code, text, "list jobs with: grid jobs")
+        # 4. Answer the questions that need no leader. The credentials are the job's signed spec and
+        # the proof that this peer is or was one of its replicas.
         if method == "credentials":
             return None, self.jobs.credentials(job)
         if method == "reusable":
             return None, await self.reusable(job, asker)
+        # 5. Answer as a replica if the job has not ended and is not led here.
         if isinstance(source, HostedJob) and source.output.outcome is None:
             if not params.get("replica"):
                 raise ControlError("not-leader", f"this peer does not run job {short_id(job, 12)}")
             if method == "cancel" and source.replica is not None:
-                # The replica's next leader cancels the job, even if it lacks a majority.
                 self.check_cancel(source, asker, bool(params.get("force")))
+                # The asker still gets "not-leader" below, but the replica remembers the request.
+                # Its next leader cancels the job, even if it lacks a majority.
                 source.replica.is_cancelled = True
             return await self._answer_as_replica(source, method, params)
+        # 6. This peer leads the job or has its outcome, so it can answer in full.
         output = source.output
         match method:
             case "poll":
@@ -228,7 +239,10 @@ class JobAnswers:
         return description
 
     async def _explain(self, run: JobRun, for_progress: bool) -> list[Reason]:
-        """Return the reasons why a job that this peer leads, or its tasks, are waiting."""
+        """Return the reasons why a job that this peer leads, or its tasks, are waiting.
+
+        Shared folders that don't answer are listed first, and machines that refuse the job last.
+        """
         share_reasons = await self.why_stalled(run, for_progress)
         if isinstance(run, ReplicatedRun):
             reasons = run.why_waiting()
@@ -240,6 +254,8 @@ class JobAnswers:
             if reasons:
                 return share_reasons + reasons + self.refusing(run.spec)
         own_name = self.jobs.names([self.jobs.me])
+        # Nothing holds up the job as a whole, so explain its tasks. Local facts come first, and the
+        # machines are asked only if their resources could add something.
         reasons = explain(run, own_name, self.jobs.names)
         if concerns_machines(reasons, for_progress):
             machines = await self.machines(run, for_progress)
@@ -287,6 +303,8 @@ class JobAnswers:
         await self.reasons.add(rows_by_job)
         rows = []
         remaining_bytes = LIST_BYTES_MAX
+        # The rows begin newest first, and both sorts are stable. The first moves running jobs to
+        # the front. The second moves ended jobs to the back, unless they match the search.
         ordered = sorted(rows_by_job, key=lambda job: rows_by_job[job].state != RUNNING)
         ordered.sort(
             key=lambda job: job not in matching_jobs and rows_by_job[job].state in (*FINAL, REMOVED)
@@ -308,11 +326,16 @@ class JobAnswers:
                     raise ControlError("not-here", "this peer has not received the job's log yet")
                 history = hosted.history.hex()
                 params = await _verify_shown_output(hosted.output, history, params)
+                # Tasks' prints are not replicated, so -1 skips them, and `print_next` below leaves
+                # the client's position unchanged. The client's "seen" may be another peer's version
+                # of the progress. It is replaced, or the mismatch would count as news and end the
+                # wait.
                 answer, body = await hosted.output.poll(
                     {**params, "print": -1, "seen": hosted.output.version}
                 )
                 answer.history = params.get("history", history)
                 answer.state, answer.print_next = hosted.state, params.get("print", -1)
+                # As in `_poll`, a remaining "history" means that the client must poll again.
                 answer.final &= hosted.output.outcome is not None and "history" not in params
                 return _with_outcome(answer, hosted.output), body
             case "show":
@@ -331,7 +354,8 @@ class JobAnswers:
 
     async def _poll(self, run: JobRun | None, source: KnownJob, params: QueryParams) -> Reply:
         """Return the new output and progress of a job that this peer leads or that has ended."""
-        # Clients poll many times a second, so the cost must not grow with the number of stages.
+        # Clients poll many times a second, so the cost must not grow with the number of stages. The
+        # argument of `describe` limits how many stages a run describes.
         describe = (
             run.describe
             if run is not None and run is source
@@ -351,6 +375,7 @@ class JobAnswers:
             answer.stages = description.stages[-STAGES_TOLD_MAX:]
             answer.peers = sum(1 for tally in description.peers.values() if tally.executed)
         answer.leader = description.leader
+        # The client detects a change of leader from `by`, which only the leader itself fills in.
         answer.by = (
             f"{description.leader}:{description.epoch}"
             if description.leader == self.jobs.me.hex()
@@ -458,6 +483,7 @@ async def _verify_shown_output(output: JobOutput, history: str, params: QueryPar
     verified = {key: value for key, value in params.items() if key != "history"}
     if params.get("history", history) == history:
         return verified
+    # Each item is the hash of the bytes [lo, hi) of stdout or stderr, as the client showed them.
     for fd, lo, hi, digest in params.get("shown", ()):
         if hi > output.end(fd, {}) and output.outcome is None:
             return {**params, "stdout": -1, "stderr": -1}

@@ -6,6 +6,9 @@
 
 These objects belong to lower layers, which know nothing of `grid.peer.wiring`. The two classes in
 this module therefore register the handlers for them.
+
+Note that `self.helper` and `run.helpers` are opposite ends. The first works for other leaders. The
+second is a run's link to the peers that work for it, and is None until its workspace is ready.
 """
 
 from __future__ import annotations
@@ -94,25 +97,39 @@ class JobMessages:
             run.helpers.handle(self.jobs.me, message)
 
     def _from_own_run(self, message: Message) -> None:
+        """Pass a message from this peer's run to its own helper. See `_to_own_run`."""
         with suppress(PeerError):
             self.helper.handle(_job_of(message), self.jobs.me, message)
 
     def _discard(self, peer: PeerId, message: Discard) -> None:
+        """Discard the copies that this peer keeps of some blobs, and deliver the message too."""
         self.hosted.keep(peer, message)
         self.deliver(peer, message)
 
     def deliver(self, peer: PeerId, message: Any) -> None:
-        """Deliver a one-way message. Exceptions from the run or the helper propagate."""
+        """Deliver a one-way message. Exceptions from the run or the helper propagate.
+
+        The receiver depends on this peer's part in the job:
+
+        1. If it leads the job, the run gets the message, or queues it until it is ready.
+        2. If it runs tasks for the job, the helper gets the message.
+        3. Otherwise the message is dropped.
+        """
         job = _job_of(message)
         run = self.jobs.led.get(job)
+        # `Needs` lists the features that a job requires. They are recorded even if this peer has no
+        # workspace for the job.
         if isinstance(message, Needs):
             self.helper.needed(peer, message)
             return
         if run is not None and not run.abandoned:
+            # `Have` reports stored blobs. Copies are counted even before the workspace is ready.
             if isinstance(message, Have):
                 run.copies.have(peer, message.blobs, message.refused, message.sizes)
             if run.helpers is not None:
                 run.helpers.handle(peer, message)
+                # `Claims` is a helper's heartbeat. If the job has very many helpers, offer the
+                # sender a hub, which combines their messages (see `hubs.py`).
                 claims = run.helpers.scheduler.claims
                 if isinstance(message, Claims) and claims.is_crowded:
                     self.hubs.offer(peer, claims.peers)
@@ -152,6 +169,7 @@ class JobMessages:
         )
 
     async def _steal(self, job: JobId, peer: PeerId, message: Steal) -> Message:
+        """Give `peer` tasks from this peer's run, or else from those that it holds as a helper."""
         run = self.jobs.led.get(job)
         helped = self.helper.jobs.get(job)
         if run is not None and run.helpers is not None:
@@ -161,7 +179,12 @@ class JobMessages:
         return Nothing(state="final" if job in self.jobs.archived else "")
 
     async def find_blob(self, peer: PeerId, message: FindBlob) -> Holders:
-        """Return the peers that may store a blob of a job that this peer leads."""
+        """Return the peers that may store a blob of a job that this peer leads.
+
+        `again` in the answer tells the asker to retry the task that lacks the blob, instead of
+        letting it fail. It is True if the job is not led here, since only the leader can know that
+        a blob is lost.
+        """
         run = self.jobs.led.get(JobId(message.job))
         if run is None:
             return Holders((), again=True)

@@ -94,7 +94,16 @@ TRY_ELSEWHERE: Final = frozenset(
     }
     | {REMOVED}
 )
-"""If a peer fails with one of these error codes, another peer may still have the answer."""
+"""If a peer fails with one of these error codes, another peer may still have the answer.
+
+The search tells these apart:
+
+- "unknown-job": the peer has no record of the job.
+- "removed": it had the job, and has deleted it.
+- "not-here": it has the job, but lacks the requested output.
+- "not-leader": it has a replica, but the question needs the leader.
+- "leader-unreachable": it gave no valid answer. Despite the name, it need not be the leader.
+"""
 
 
 @dataclass
@@ -247,7 +256,7 @@ class _Search:
 
     @property
     def _entry(self) -> Entry | None:
-        """The job's entry on the board, which may change during any wait."""
+        """The job's latest announcement and related facts, or None. Any wait may change it."""
         return self._jobs.board.get(self._job)
 
     async def run(self) -> Reply:
@@ -266,7 +275,17 @@ class _Search:
             await self._wait_for_announcement()
 
     def _raise_if_hopeless(self, waited_s: float) -> None:
-        """Raise ControlError if waiting any longer is unlikely to produce an answer."""
+        """Raise ControlError if waiting any longer is unlikely to produce an answer.
+
+        `waited_s` is the time since the first round failed. The first case that applies decides:
+
+        1. A task's printed text is lost: fail at once.
+        2. The job was removed, and has no replica here: fail at once.
+        3. This peer has a replica: wait up to `GIVE_UP_S` for an election.
+        4. The job was never announced here: fail, unless this peer has only just started.
+        5. The job has ended: fail at once, because no new leader will appear.
+        6. The job is live on other machines: wait up to `GIVE_UP_S` for one to answer.
+        """
         entry = self._entry
         hosted = self._jobs.hosted.get(self._job)
         if self._is_task_log_lost():
@@ -358,7 +377,7 @@ class _Search:
         return await self._answer_here(self._current_params()) if self._status().is_here else None
 
     async def _ask_leader(self) -> Reply | None:
-        """Ask the leader that was announced."""
+        """Ask the announced leader, unless it has failed to answer within `RETRY_LEADER_S`."""
         entry = self._entry
         if entry is None or entry.leader == self._jobs.me:
             return None
@@ -373,6 +392,7 @@ class _Search:
         answer = await self._attempt(
             lambda: self._queries.request(leader, self._job, self._method, self._current_params())
         )
+        # An attempt that was cancelled by a change of status doesn't count against the leader.
         if answer is None and self._status() == old_status:
             self._failed_at_s[leadership] = trio.current_time()
             if self._error.code == "not-leader":
@@ -401,8 +421,13 @@ class _Search:
         return await self._ask_concurrently(others[:OTHERS_ASKED])
 
     async def _ask_concurrently(self, holders: list[PeerId]) -> Reply | None:
-        """Ask `holders` concurrently, and return the first useful answer."""
-        # A poll waits at this peer's own replica, unless that replica lacks the output.
+        """Ask `holders` concurrently, and return the first useful answer.
+
+        A *refusal* is an error whose code is not in `TRY_ELSEWHERE`. The first refusal is raised if
+        no peer gives a useful answer. With neither, the result is None.
+        """
+        # If this peer has a replica, new output will arrive there, and `_ask_own_replica` waits for
+        # it. Other peers are polled only for output that this replica lacks.
         waits_here = (
             self._method == "poll"
             and self._job in self._jobs.hosted
@@ -485,7 +510,14 @@ class _Search:
             await self._queries.announced.park()
 
     def _remember_error(self, error: ControlError) -> None:
-        """Remember the most informative error so far, which is raised if no peer answers."""
+        """Remember the most informative error so far, which is raised if no peer answers.
+
+        A new error replaces the previous one, with three exceptions:
+
+        - "removed" yields only to "not-here", which shows that some peer still has the job.
+        - "unknown-job" replaces no other code, because any uninvolved peer answers that.
+        - The error that a task's printed text is lost is final.
+        """
         if self._error.code == REMOVED and error.code != "not-here":
             return
         says_less = error.code == "unknown-job" and self._error.code != "unknown-job"

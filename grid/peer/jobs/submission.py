@@ -142,6 +142,7 @@ class Submissions:
             store.leave_free(new_bytes + limits.FREE_BYTES_MIN)
             await call.event("held", body=b"".join(stored_packs))
             await call.reply()
+            # Keep the pins until the client disconnects, which cancels this handler.
             await trio.sleep_forever()
         except OSError as error:
             raise _unreadable(error) from None
@@ -168,7 +169,11 @@ class Submissions:
         return await self.store.intact(blob)
 
     async def _adopt_packs(self, index: Path, pins: str) -> list[BlobRef]:
-        """Move the staged packs into the store, and return all packs that `index` lists."""
+        """Move the staged packs into the store, and return all packs that `index` lists.
+
+        The file `index` holds the packs' hashes, one after another. Each pack that the store lacks
+        is staged in the same folder, with its hash in hex as its name.
+        """
         packs = []
         for blob in names_in(await trio.Path(index).read_bytes()):
             if not await self._hold(blob, pins):
@@ -199,16 +204,22 @@ class Submissions:
         self.check_allowed()
         key = secrets.token_bytes(env_encryption.KEY_BYTES) if submission.get("env") else b""
         try:
+            # 1. Build the spec, from an earlier job for `grid retry`, or else from the staged
+            # files.
             make = self.retry if self.retry and submission.get("retry") else self._make
             spec, blobs = await make(submission, pins, key)
             if submission.get("reuse") and self.reuse is not None:
+                # `book` is the blob that lists the earlier results which this job may reuse.
                 spec, book = await self.reuse(spec, submission, pins)
                 blobs.append(book)
+            # 2. Choose the replicas, and check that `--verify` has machines of enough owners.
             spec = await self._choose_replicas(
                 spec, bool((submission.get("options") or {}).get("here"))
             )
             self.check_owners(spec, self.access)
-            # A retry begins as a copy of the old spec. A script that had to stay here still must.
+            # 3. Decide where a detached job may start. Only a retry has a placement already, copied
+            # from the old spec. That is decided anew, but a script that was tied to this machine
+            # stays tied to it.
             stays = spec.placement is not None and spec.placement.on == self.mesh.id
             spec = replace(spec, placement=None)
             if is_detached and self.place_detached is not None:
@@ -268,6 +279,7 @@ class Submissions:
             )
         if spec.options.replicas > REPLICAS_MAX:
             spec = replace(spec, options=replace(spec.options, replicas=REPLICAS_MAX))
+        # Connect to more peers if `choose` would have too few to choose from.
         candidate_shortfall = CANDIDATES_ASKED * spec.options.replicas - len(
             self.access.runners(self.mesh.connected(), spec)
         )
@@ -340,6 +352,7 @@ class Submissions:
         store.leave_free(limits.FREE_BYTES_MIN)
         options = submission.get("options") or {}
         gpus, priority = _checked_demands(options)
+        # 1. Collect the protocol features that a machine must have to take part in the job.
         needs = {
             features.MINIMUM_VERSION,
             *msgspec.convert(submission.get("needs") or (), features.Names),
@@ -347,9 +360,14 @@ class Submissions:
         # Earlier releases would use Python 3.15 if it is installed, and give wrong results on it.
         if submission["python"] == "3.15" and features.COMMANDS not in needs:
             needs.add(features.PYTHON_315)
+        # A batch job with `--in-place` can record its finished commands. It does so only if that
+        # excludes no further machine: either all support it, or the job already requires the later
+        # feature `LATE_INPUTS`.
         can_record = submission.get("in_place") and features.COMMANDS in needs
         if can_record and (features.LATE_INPUTS in needs or self._all_keep_records()):
             needs.add(features.RECORDS)
+        # 2. Store the files. `adopt` moves a staged file into the store, and `put` stores bytes.
+        # Both add the blob to `blobs` through `needed`, and return its reference.
         blobs: list[BlobRef] = []
 
         def needed(ref: BlobRef) -> BlobRef:
@@ -369,7 +387,8 @@ class Submissions:
 
         if submission.get("packs"):
             blobs += await self._adopt_packs(Path(submission["packs"]), pins)
-        # Only the commands of earlier releases send these two keys. The second is for models.
+        # Only the commands of earlier releases send "pack_paths" and "cached_files". The latter
+        # maps the hashes of models' files to their paths, and those files are copied, not moved.
         for pack in submission.get("pack_paths") or ():
             await adopt(str(pack))
         for name, path in dict(submission.get("cached_files") or {}).items():
@@ -383,6 +402,7 @@ class Submissions:
         wheels = [WheelRef(path.name, await adopt(str(path))) for path in _wheels(submission)]
         stdin = options.get("stdin")
         lock = submission.get("lock")
+        # 3. Build the spec. Its calls of `adopt` and `put` store the remaining files.
         spec = JobSpec(
             nonce=secrets.token_bytes(16),
             grid=self.membership.grid,

@@ -115,7 +115,8 @@ class Removals:
             notices = answer.notices if answer is not None else ()
             for notice in notices:
                 await self._take(notice, peer)
-            # A full answer may have left notices out, so ask again about the remaining jobs.
+            # A full answer may have left notices out, so ask again about the remaining jobs. That
+            # is done only if they are fewer than before, so that the loop ends.
             without_notice = {*batch}.difference(notice.job for notice in notices)
             if len(notices) == NOTICES_MAX and len(without_notice) < len(batch):
                 jobs += [job for job in batch if job in without_notice]
@@ -126,6 +127,7 @@ class Removals:
             if notice.order is not None:
                 await self.obey(notice)
             elif notice.end is not None and (spec := self._signed_spec(JobId(notice.job))):
+                # A notice leaves the spec out of the announcement, so put our own copy back in.
                 self.hosted.led.gossip.hear(replace(notice.end, spec=spec), peer)
         except (ControlError, *INVALID) as error:
             log.debug("job %s: a notice of its removal fails: %s", short_id(notice.job), error)
@@ -142,7 +144,8 @@ class Removals:
         """Return this machine's signed order to forget a job."""
         job_entry = self._jobs.get(job) or self._jobs.board.get(job)
         if job_entry is not None and (manifest := job_entry.spec.inputs) is not None:
-            # The machines that have only some of the inputs need this machine to name those.
+            # Fetch the manifest, which lists the job's input blobs, so that the order can name
+            # them. A machine that has some inputs but no manifest could not find them otherwise.
             with trio.move_on_after(ASK_S), suppress(OSError, *BLOB_ERRORS):
                 holders = list(self.holdings.mesh.connected())
                 await self.holdings.fetcher.ensure(BlobId(manifest.id), manifest.size, holders)
@@ -161,13 +164,19 @@ class Removals:
         job = JobId(notice.job)
         archive = self._jobs.archived
         self._check(notice)
+        # 1. Find the input blobs that no other job uses. This needs the job's record, so it comes
+        # before the removal.
         unshared_inputs = await inputs.unshared(job, notice.inputs, self._jobs, self._store)
+        # 2. Remove the job, and store the order in its tombstone for other peers. If the job was
+        # removed earlier, `bury` adds the order to the existing tombstone.
         notice = replace(notice, inputs=notice.inputs[:INPUTS_KEPT_MAX])
         was_here = self._jobs.get(job) is not None
         if was_here:
             await self.remove(job, notice)
         elif archive.was_removed(job):
             archive.bury(job, replace(archive.tombstone(job), notice=codec.encode(notice).hex()))
+        # 3. Even a machine without a record of the job may run its tasks, or have its blobs. Mark
+        # the job as ended, stop the tasks, and free the copies and inputs.
         self._jobs.board.close(job)
         self.hosted.helper.over(job)
         self.hosted.copy_holder.release(job)
@@ -191,6 +200,7 @@ class Removals:
     async def remove(self, job: JobId, notice: Notice | None) -> None:
         """Stop and delete a job that this peer has, for its owner. Raises ControlError."""
         jobs = self._jobs
+        # A dormant replica exists only on disk. Open it, so that `drop` below can delete it.
         await self.hosted.replicas.wake(job, to_lead=False)
         if (hosted := jobs.hosted.get(job)) is not None and job not in jobs.archived:
             # The tombstone comes first, so that no leader can make this peer a replica again.

@@ -86,7 +86,17 @@ HANDED_OVER: Final = (Goal(1, counts_borrowed=True),)
 
 @dataclass
 class Repair:
-    """Has copies made of the ended jobs that this machine keeps."""
+    """Has copies made of the ended jobs that this machine keeps.
+
+    The background loop (`_run`) and a departure (`hand_over`) use the same four levels:
+
+    1. `_meet` takes a *census* of a batch of jobs: it asks the machines which parts they have.
+    2. `_copy_all` takes one `Goal`, and ranks the machines for each job that misses it.
+    3. `_copy` takes one job, and has a `CopyPlan` assign its parts to those machines.
+    4. `_send` asks one machine, and enters its new copies in the census.
+
+    All levels update the same census, so a copy made for one goal counts for the next.
+    """
 
     jobs: JobRegistry
     holdings: Holdings
@@ -137,7 +147,10 @@ class Repair:
                 )
 
     async def _has_lost_holder(self) -> bool:
-        """Return True if a holder is gone. Its connection may also have ended for being idle."""
+        """Drop the unreachable machines from `_holders`, and return True if there were any.
+
+        A connection may also have ended for being idle, so each missing one is first made again.
+        """
         count = len(self._holders)
 
         async def probe(peer: PeerId) -> None:
@@ -190,6 +203,7 @@ class Repair:
                 parts, lambda found: not any(goal.unmet(found) for goal in goals), self._holders
             )
             for goal in goals:
+                # With too few machines, the goal can't be met, and its parts are only reported.
                 if len(goal.machines(census)) >= goal.copies:
                     await self._copy_all(goal, census, note)
                 lacking_parts += goal.unmet(census)
@@ -198,6 +212,11 @@ class Repair:
         return lacking_parts
 
     async def _own_parts(self, jobs: Sequence[JobId]) -> list[Part]:
+        """Return the parts of `jobs` that this machine keeps.
+
+        The job's own id names its outcome. Blobs after the first `output_blobs` serve only
+        `--reuse`, and are not repaired.
+        """
         entries = [self.jobs.archived.entries[job] for job in jobs if job in self.jobs.archived]
         parts = [
             (JobId(entry.job), name)
@@ -208,6 +227,8 @@ class Repair:
 
     async def _copy_all(self, goal: Goal, census: Census, note: SendNote | None) -> None:
         """Meet one goal as far as the machines are willing, and enter the copies in `census`."""
+        # This is the part of `census.states` that misses the goal, by job. The innermost
+        # dictionaries are shared with `census`, which thus sees what `_send` enters.
         lacking: dict[JobId, dict[Part, dict[PeerId, int]]] = {}
         for part in goal.unmet(census):
             lacking.setdefault(part[0], {})[part] = census.states[part]
@@ -235,11 +256,15 @@ class Repair:
         job = ended.job
         counted = goal.machines(census)
         plan = CopyPlan(me, may_run=targets.__contains__)
+        # This machine is not in `counted` if it is leaving, or is borrowed and the goal excludes
+        # such machines. As a departing peer, it is a source whose own copies don't count.
         plan.set_departing([] if me in counted else [me])
         for peer in counted:
             plan.up(peer)
         for part in goal.unmet(census):
-            # A part is (job, name).
+            # `part[1]` is the part's name. Its present holders enter the plan as unconfirmed, so
+            # they count only once `_send` has reported them. `spread` marks an output file, and
+            # `vital` exempts it from the plan's limit on the number of blobs.
             size = self.adoption.size_of(ended, part[1])
             sources = census.states[part]
             plan.add(part[1], size, goal.copies, vital=True, spread=True, unconfirmed=sources)
@@ -248,6 +273,8 @@ class Repair:
         # scanned all parts yet.
         while (orders := plan.plan(0.0)) or plan.wake_s() < 0:
             await for_each(partial(self._send, ended, plan, census), orders)
+            # Stop if the job was removed meanwhile, or if this machine has begun to leave while the
+            # plan still counts its copies.
             if job not in self.jobs.archived or (self.holdings.is_leaving and me in counted):
                 return
 

@@ -340,6 +340,7 @@ class Admission:
                 member.identity,
             )
         )
+        # Exempt the new member's first datagrams from the DHT's rate limit for strangers.
         self.node.expect(chain)
         if grant.owner and grant.chain[-1].key == member.identity.public:
             self.used()

@@ -96,6 +96,10 @@ class Inventory:
         self._far: dict[PeerId, Contact] = {}
         """The members that the last crawl found, but that are not in the routing table."""
         self._crawls: Poll[bool] = Poll(self._crawl, self.nursery)
+        """A `Poll` runs one question per machine in the background, and caches the answers. This
+        one lets callers share a crawl. Its only key is this peer's id, whose answer is True once a
+        crawl has ended.
+        """
         self._occupancies: Poll[Occupancy] = Poll(self._connect_and_ask, self.nursery)
         """The answers for `survey`, which connects to each machine."""
         self._counts: Poll[Occupancy] = Poll(self._ask, self.nursery)
@@ -121,11 +125,13 @@ class Inventory:
             )
         tags = sorted(tag for tag in slots.tags if len(tag) <= TEXT_CHARS_MAX)[:TAGS_MAX]
         holders = [_holder(runner, slots) for runner in slots.runners]
+        # A granted reservation holds resources too. A `party` is (owner, job, priority).
         for reservation in slots.reservations.in_state(State.GRANTED):
             cpus, memory_bytes, gpus, _ = reservation.needs
             held_s = trio.current_time() - reservation.granted_s
             holders.append(Holder(*reservation.party, cpus, memory_bytes, gpus, held_s))
         holders = [each for each in holders if each.slots or each.gpus or each.queued]
+        # The largest come first, because only `HOLDERS_MAX` are sent.
         holders.sort(key=lambda each: (-each.gpus, -each.slots, -each.awaited_slots))
         rests_because = "leaving" if self.profile.leaving else slots.rests_because
         return Occupancy(
@@ -158,6 +164,7 @@ class Inventory:
         for peer in self._members():
             occupancies[peer] = occupancy = self._occupancies.get(peer)
             if occupancy is not None:
+                # `held_s` is a duration as of the cached answer, so add that answer's age.
                 age_s = trio.current_time() - self._occupancies.answered_s(peer)
                 holders = [replace(each, held_s=each.held_s + age_s) for each in occupancy.holders]
                 occupancies[peer] = replace(occupancy, holders=tuple(holders))
@@ -169,6 +176,7 @@ class Inventory:
         """Survey the machines for a job that this peer keeps. `runs` says which accept the job."""
         occupancies = await self.survey(PROGRESS_REQUESTS_PER_S if for_progress else REQUESTS_PER_S)
         helpers = None if isinstance(run, HostedJob) else run.helpers
+        # These machines have told the leader why they can't run the job's tasks.
         unfit = helpers.reasons if helpers is not None else {}
         return Machines(
             run.job,
@@ -226,7 +234,11 @@ class Inventory:
         }
 
     async def _refresh(self, poll: Poll[Occupancy], rate: float, first_s: float) -> None:
-        """Bring the answers up to date, at an average of at most `rate` requests per second."""
+        """Bring the answers up to date, at an average of at most `rate` requests per second.
+
+        With n members, an answer is reused for n / `rate` seconds: 5 s for 100 members at 20
+        requests a second. `first_s` is the longest wait for a machine that has never answered.
+        """
         members = self._members()
         age_s = len(members) / rate
         # The known members are asked during the crawl, which one dead machine can hold up.
@@ -260,7 +272,11 @@ class Inventory:
         return None
 
     async def _ask(self, peer: PeerId) -> Occupancy | None:
-        """Ask a machine over its connection if possible, and otherwise over the DHT."""
+        """Ask a machine over its connection if possible, and otherwise over the DHT.
+
+        A request without an answer is repeated for as long as the machine seems to run, so the
+        caller must set a time limit. Return None if the machine is gone or its answer is malformed.
+        """
         while True:
             with suppress(TransportError, trio.TooSlowError, OSError, Unanswered):
                 try:
@@ -287,6 +303,8 @@ class Inventory:
 
 def add_resources(row: Machine, occupancy: Occupancy | None) -> None:
     """Fill in the resources in a machine's row of `grid status`, if its occupancy tells them."""
+    # `is_whole` is false in two cases. If some tags were cut off, the rest is still valid. If the
+    # answer came over the DHT, it has no tags and tells only the slots.
     if occupancy is not None and (occupancy.is_whole or occupancy.tags):
         row.tags = [tag for tag in occupancy.tags if not tag.startswith(AUTOMATIC_TAGS)]
         row.memory_bytes, row.until_s = occupancy.memory_bytes, occupancy.until_s
@@ -321,6 +339,8 @@ def _holder(runner: Runner, slots: Slots) -> Holder:
     used = runner.in_use
     demands = runner.demands()
     largest_task_slots = min(max((each.needs.cpus for each in demands), default=0), slots.total)
+    # Free slots are being saved up for the job's largest waiting task if there are some, but too
+    # few for that task, and none is spare (open to other tasks).
     slots_are_held_back = largest_task_slots > slots.free > 0 and not slots.spare
     queued = sum(each.tasks for each in demands)
     return Holder(

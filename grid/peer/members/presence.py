@@ -58,7 +58,7 @@ class Presence:
         jobs: JobRegistry,
         tell: Callable[[str, bool], None],
     ) -> None:
-        """`tell` is called with the arguments of each call of the method `tell`."""
+        """`tell(text, is_loss)` shows one line to the user."""
         self.name = names.name
         self.names = names.series
         self.news: deque[News] = deque(maxlen=NEWS_MAX)
@@ -117,6 +117,7 @@ class Presence:
 
     def _check(self) -> None:
         """Report clones, returned machines, lost machines and changed jobs."""
+        # 1. Report clones, once for each address.
         while self._mesh.duplicates.found:
             peer, address = self._mesh.duplicates.found.popitem()
             address = address[:NAME_CHARS_MAX]
@@ -126,6 +127,8 @@ class Presence:
                     "On the copy, type: grid join --new-identity -d"
                 )
             self._copies[peer] = address, trio.current_time()
+        # 2. Report the machines that are back. A connection proves that at once, but an entry in
+        # the DHT may be left over from before the loss.
         connected = set(self._mesh.connected())
         reachable = connected | {contact.id for contact in self._node.contacts()}
         gone_for_s = self.gone()
@@ -134,13 +137,17 @@ class Presence:
                 del self._gone_s[peer]
                 self.tell(f"{self.name(peer)} is back")
         moves_by_old_leader = self._check_jobs()
-        # A former leader that is not connected counts as lost even while the DHT still lists it.
+        # 3. Find the newly lost machines. These were reachable at the last check (`_reached`) and
+        # no longer are, or they have just lost a job's leadership and are not connected. The latter
+        # count even while the DHT still lists them.
         newly_lost = {
             *(self._reached - reachable),
             *(set(moves_by_old_leader) - connected - {self._jobs.me}),
         } - set(gone_for_s)
         self._reached = reachable
         self._gone_s |= dict.fromkeys(sorted(newly_lost), trio.current_time())
+        # 4. Report the lost machines from which no job has moved. If nobody at all is reachable,
+        # the fault may be this machine's, so the text doesn't claim that the others are gone.
         left_cleanly = {peer for peer in newly_lost if self._node.has_left(peer)}
         for peer in sorted(left_cleanly - set(moves_by_old_leader)):
             self.tell(f"{self.name(peer)} has left")
@@ -150,6 +157,7 @@ class Presence:
                 are_gone if reachable else f"lost contact with {self.names(vanished)}",
                 bool(reachable),
             )
+        # 5. Give each former leader one line, such as "desk is gone; a.py continues here".
         for peer, job_texts in moves_by_old_leader.items():
             verb = "has left" if peer in left_cleanly else "is gone"
             parts = [f"{self.name(peer)} {verb}", *job_texts] if peer in newly_lost else job_texts
@@ -209,7 +217,10 @@ class Presence:
         return f" ({done}/{total})" if total else ""
 
     def tell(self, text: str, is_loss: bool = False) -> None:
-        """Report one line to the user, and keep it as `News` for `grid status`."""
+        """Report one line to the user, and keep it as `News` for `grid status`.
+
+        `is_loss` highlights the line. It means that a machine is gone without having announced it.
+        """
         # Other members of the grid choose the names in the text. Line breaks are removed so that a
         # name can't forge additional lines.
         text = " ".join(text[:NEWS_CHARS_MAX].splitlines())

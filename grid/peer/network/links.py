@@ -100,11 +100,13 @@ class Links:
         peers_by_obstacle: dict[Obstacle, list[PeerId]] = {}
         if not self._failures:
             return peers_by_obstacle
+        # This maps each member to those of our neighbours that are connected to it.
         via_neighbours = self.mesh.paths.routes.beyond()
         contacts = self._contacts()
         for peer, failure in self._failures.items():
             answers_in_dht = failure.has_answered and peer in contacts
             seen_by = via_neighbours[peer][0] if peer in via_neighbours else failure.reported_by
+            # A failure counts if the member is still unconnected (has no path), but shows life.
             if self.mesh.path(peer) is None and (answers_in_dht or seen_by):
                 obstacle = self._obstacle(peer, answers_in_dht, seen_by, peer in via_neighbours)
                 peers_by_obstacle.setdefault(obstacle, []).append(peer)
@@ -117,11 +119,19 @@ class Links:
 
         `answers` is true if it answers in the DHT. `seen_by` is a member that has seen it, and
         `could_relay` is true if that member has a connection to it that could be relayed.
+
+        The first of these causes that applies is reported:
+
+        1. A neighbour offers to relay, and yet the dial has failed.
+        2. A neighbour is connected to `peer`, but has relaying switched off.
+        3. The member that has seen `peer` runs a release that can't relay.
+        4. No member could relay.
         """
         if relays := self.mesh.paths.relays_to(peer):
             relay = self.name(relays[0])
             why = f"no connection gets through, not even with {relay} as a relay"
             return Obstacle(why, f"grid doctor on {relay}")
+        # An answer in the DHT shows that UDP works, unless it came through the tunnel over TCP.
         symptom = (
             "UDP gets through, but TCP does not"
             if answers and not self.node.is_tunnelled(peer)
@@ -176,7 +186,12 @@ class Links:
         return sorted(doubts, key=lambda peer: not doubts[peer])
 
     def _doubts(self) -> dict[PeerId, bool]:
-        """Return the unconnected members that seem to run. The value is true for doubtful ones."""
+        """Return the unconnected members that seem to run. The value is true for doubtful ones.
+
+        A member seems to run if it is a contact in the DHT, if a neighbour is connected to it, or
+        if another member has reported it lately. It is doubtful if a dial to it has failed, in our
+        test (`_failures`) or elsewhere in this peer (`mesh.failure`), or if no way to it is known.
+        """
         mesh = self.mesh
         contacts = self._contacts()
         now_s = trio.current_time()
@@ -242,6 +257,8 @@ class Links:
         if failure is None:
             self._failures.pop(peer, None)
             return
+        # Record a first failure at once. An earlier one stays until the new evidence is complete,
+        # or the member would seem reachable during the wait below, and then be reported again.
         self._failures.setdefault(peer, failure)
         if (contact := self._contacts().get(peer)) is not None:
             with suppress(OSError, Unanswered):

@@ -58,8 +58,11 @@ class Who(enum.Enum):
     RUNNER = "a peer that runs the job"
 
 
+# The class of senders that may send each type of message. A heading covers all entries up to the
+# next heading. Any other comment covers only the messages that it names.
 RULES: Final[dict[type[messages.Message], Who]] = {
-    # Any member may forward the announcement of a job, because `grid.protocol.job.open_spec`
+    # ---- any member ----
+    # Anyone may forward an `Announcement` or a `LoneFailure`, because `grid.protocol.job.open_spec`
     # separately checks the role of the job's submitter.
     messages.Announcement: Who.MEMBER,
     messages.LoneFailure: Who.MEMBER,
@@ -68,39 +71,39 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.Describe: Who.MEMBER,
     messages.SharesWanted: Who.MEMBER,
     messages.Resting: Who.MEMBER,
-    # Only a job with a valid signed spec gets a reservation, and only within its owner's share.
+    # `Reserve` gets resources only for a job with a valid signed spec, within its owner's share.
     messages.Reserve: Who.MEMBER,
     messages.Offer: Who.MEMBER,
     # An `Ask` is a request about a job, and most kinds change nothing. The three kinds that do
     # ("cancel", "forget" and "fetched") are checked by their handlers.
     messages.Ask: Who.MEMBER,
-    # The handler checks that the sender leads a job that runs here.
+    # The handler of `UseHub` checks that the sender leads a job that runs here.
     messages.UseHub: Who.MEMBER,
-    # Any member may need to check a peer's claim to lead a job.
+    # Any member may need a `Survey` to check a peer's claim to lead a job.
     messages.Survey: Who.MEMBER,
     messages.Renew: Who.MEMBER,
     messages.UsageWanted: Who.MEMBER,
     messages.KeepUsage: Who.MEMBER,
-    # Any member may read a job's trace and stacks, as it may read the job's output.
+    # `TraceWanted` and `StacksWanted` are open to every member, as a job's output is.
     messages.TraceWanted: Who.MEMBER,
     messages.StacksWanted: Who.MEMBER,
     messages.RosterDigest: Who.MEMBER,
     messages.RosterWanted: Who.MEMBER,
-    # Evidence that a peer returned a wrong result is signed, so its sender doesn't matter.
+    # `Evidence` that a peer returned a wrong result is signed, so its sender doesn't matter.
     messages.Evidence: Who.MEMBER,
-    # Any member that knows the hash of a stored file may read that file.
+    # `Fetching` needs no role, because any member that knows the hash of a blob may read it.
     messages.Fetching: Who.MEMBER,
-    # The job may be too new to be known here. The handler waits for it, and then checks that the
-    # sender may run it.
+    # The job in `WheelsWanted` may be too new to be known here. The handler waits for it, and then
+    # checks that the sender may run it.
     messages.WheelsWanted: Who.MEMBER,
-    # The file system checks permissions itself.
+    # The file system checks the permissions for `Files` itself.
     messages.Files: Who.MEMBER,
-    # `Steal` asks for tasks. It is restricted because the answer contains the key that decrypts the
-    # job's environment variables.
+    # ---- from helpers, the peers that run a job's tasks ----
+    # `Steal` asks for tasks. It needs `Who.RUNNER`, because the answer contains the key that
+    # decrypts the job's environment variables. The rest of this group needs only `Who.WORKER`,
+    # which ignores the sender's policy. A helper can thus still deliver results that it computed
+    # before its policy changed.
     messages.Steal: Who.RUNNER,
-    # Helpers, the peers that run a job's tasks, send these. They need only `Who.WORKER`, which
-    # unlike `Who.RUNNER` ignores the sender's policy. A helper can thus still deliver results that
-    # it computed before its policy changed.
     messages.GrantTaken: Who.WORKER,
     messages.GrantChain: Who.WORKER,
     messages.Claims: Who.WORKER,
@@ -113,7 +116,7 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.RelayClosed: Who.WORKER,
     messages.TaskResume: Who.WORKER,
     messages.TaskCheckpoint: Who.WORKER,
-    # The leader of a job sends these.
+    # ---- from a job's leader ----
     messages.Poke: Who.WORKER,
     messages.Beat: Who.WORKER,
     messages.Accepted: Who.WORKER,
@@ -123,16 +126,16 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.Keep: Who.WORKER,
     messages.Discard: Who.WORKER,
     messages.Release: Who.WORKER,
-    # These only carry other messages, each of which is checked when it is unpacked.
+    # ---- envelopes for other messages, each of which is checked when it is unpacked ----
     messages.Numbered: Who.MEMBER,
     messages.Bundle: Who.MEMBER,
-    # The peers that store a job's log send these.
+    # ---- from the peers that store a job's log ----
     messages.Enlist: Who.WORKER,
     messages.Mail: Who.WORKER,
     messages.Dismissed: Who.WORKER,
     messages.Endorse: Who.WORKER,
     messages.Prepare: Who.WORKER,
-    # The holders of ended jobs send these. The handlers check the signatures that matter.
+    # ---- from the holders of ended jobs (the handlers check the signatures that matter) ----
     messages.Adopt: Who.WORKER,
     messages.PartsWanted: Who.MEMBER,
     messages.NoticesWanted: Who.MEMBER,
@@ -297,7 +300,7 @@ class Access:
     def _spec_of(self, message: Any) -> JobSpec | None:
         """Return the spec of the job that a message is about, or None if the job is unknown."""
         if isinstance(message, messages.Enlist | messages.Adopt):
-            # The message's handler checks the spec's signature.
+            # These two bring a job that may be new here. Their handlers check the spec's signature.
             return codec.decode(message.spec.payload, JobSpec)
         body = (
             codec.decode(message.signed.payload, Completion)
@@ -332,8 +335,9 @@ class Access:
             or not self.runs(peer, entry.spec)
         ):
             return False
+        # `entry.helpers` caches the peers whose proof was valid, so each is checked only once.
         if peer != entry.leader and peer not in entry.helpers:
-            # Each item is (peer, epoch). `entry.helpers` caches the peers whose proof was valid.
+            # The chain may start at an earlier leader or the current one. Each is (peer, epoch).
             leaders = *entry.announcement.leaders, (entry.leader, entry.announcement.epoch)
             if trio.current_time() - entry.heard_s > limits.JOB_FORGET_S or not was_granted(
                 peer, grants, job, leaders
@@ -390,5 +394,7 @@ def _is_storage(message: messages.Message) -> bool:
     lists the files in the grid's shared file system (grid://).
     """
     if isinstance(message, messages.Have):
+        # Without these fields, `Have` only answers a request to keep copies. With them, it reports
+        # blobs that tasks have created.
         return not (message.sizes or message.tasks)
     return isinstance(message, messages.Mail) and message.job == CATALOGUE

@@ -76,7 +76,18 @@ class _Match(NamedTuple):
 
 
 class JobQueue:
-    """The waiting jobs for which this peer is responsible."""
+    """The waiting jobs for which this peer is responsible.
+
+    A job passes through these tables:
+
+    1. `_matches` has it once the machines that fit it were looked for, even if there are none.
+    2. `_entries` has it while some machine could start it. This is the queue proper.
+    3. `_near` has it too while it is new, near the front, or requested on some machine.
+    4. `starts.under_way` takes it over when a reservation is granted.
+
+    Independently of these, it is in `starts.waiters` while it is awake, led here and blocked in
+    `admit`. A dormant job has no waiter, but keeps its entry.
+    """
 
     def __init__(self, placer: Placer, dormancy: Dormancy) -> None:
         self.starts = Starts(placer, dormancy, self.request_round)
@@ -125,6 +136,7 @@ class JobQueue:
             start = self.starts.under_way.get(run.job)
             machine = (start and start.machine) or self._jobs.me
             await run.commit([_note(queueing.read_note(notes), Phase.STARTING, machine)])
+        # Backdate the run's start by the part of `--timeout` that the job has already used up.
         if (note := queueing.read_note(notes)).phase is not None:
             run.began_s = time.time() - note.elapsed_s(time.time())
 
@@ -148,6 +160,8 @@ class JobQueue:
     def _round(self) -> bool:
         """Make one round, and return True if any job waits or starts."""
         hosted = self._jobs.hosted
+        # 1. Among the open replicas and the next dormant ones, find the jobs that wait in this
+        # peer's queue, and match them with machines.
         jobs_to_review = dict.fromkeys(
             [*(replica.job for replica in self._replicas.all()), *self._sweep()]
         )
@@ -159,8 +173,10 @@ class JobQueue:
             self._offers.refresh()
         for held in queued_here:
             self._match(held)
+        # 2. Take the grants first, so that the new plan covers only the jobs that still wait.
         self._take_grants()
         front = self._request()
+        # 3. Keep the front of the queue awake, and let the other waiting jobs sleep.
         for job in front:
             self._dormancy.keep_awake(hosted[job])
         for run in list(self._jobs.led.values()):
@@ -204,11 +220,11 @@ class JobQueue:
         self._matches.pop(job, None)
 
     def _start_if_moved_here(self, held: HostedJob) -> bool:
-        """Start a job that another peer has moved here because its reservation is on this machine.
+        """Start a job that was moved here for its reservation. Return False for any other job.
 
-        Return False for any other job.
-
-        No other machine is asked, or each would soon be sending its offers to all the rest.
+        Such a job has a waiter and a reservation on this machine, but no entry in this queue. Only
+        this machine's offer is consulted. Asking a machine subscribes to its offers, so if every
+        receiver of a job asked all others, each machine would soon send offers to all the rest.
         """
         job = held.job
         placer = self._placer
@@ -232,6 +248,7 @@ class JobQueue:
             run = self._jobs.running(held.job)
             is_held_up = isinstance(run, ReplicatedRun) and (run.is_ending or run.why_waiting())
             return held.job in self._entries and not is_held_up
+        # The job is not led here. One with `--strict` never sleeps, so it is left to its leader.
         if held.spec.options.strict:
             return False
         # A job keeps its place during an election.
@@ -240,13 +257,23 @@ class JobQueue:
         return is_mine or (is_electing and held.job in self._entries)
 
     def _match(self, held: HostedJob) -> None:
-        """Enter a job into the queue with the machines that could start it, if there are any."""
+        """Enter a job into the queue with the machines that could start it, if there are any.
+
+        There are four outcomes:
+
+        1. An offer that matters is still awaited. Nothing changes until a later round.
+        2. Some machines could start the job. It gets an entry.
+        3. Machines fit, but none can start it. It starts here without a reservation, when its turn
+           for that comes.
+        4. No machine fits. The job waits for one, without an entry.
+        """
         job = held.job
         spec = held.spec
         any_machine_fits, machines = self._machines_for(held)
         # A missing offer could change where a detached job goes, or whether any machine fits.
         if (spec.placement or not machines) and not self._offers.are_complete:
-            self._unswept.clear()  # Later jobs must not enter before this one.
+            # Restart the sweep from the front, so that later jobs don't enter before this one.
+            self._unswept.clear()
             return
         if self._may_still_run(held):
             return
@@ -256,6 +283,7 @@ class JobQueue:
             if job not in self._entries:
                 self._near[job] = None
             self._entries[job] = Entry(rank, job, spec.owner, needs, machines)
+            # For a waiter, `_request` records this phase, and only if the job can't start at once.
             if job not in self.starts.waiters:
                 self._decide(held, Phase.QUEUED)
             return
@@ -286,8 +314,10 @@ class JobQueue:
         if match is None or match.at_s <= stale_s:
             fitting = self._placer.fitting(held.spec)
             match = _Match(self._placer.preferred(fitting, held.spec), now_s)
+            # `preferred` leaves out machines that have recently failed to start such a job. They
+            # soon get another chance, so such a match is not cached.
             if len(match.machines) < len(fitting):
-                return True, match.machines  # The others are passed over only for a while.
+                return True, match.machines
         self._matches[held.job] = match
         return bool(match.machines), match.machines
 
@@ -299,8 +329,10 @@ class JobQueue:
             if job not in self._entries or job not in hosted or self.starts.budget <= 0:
                 continue
             replica = hosted[job].replica
+            # If the replica still hears another leader, which may only just have gone, `Starts`
+            # would give the start up at once. The grant is left for a later round.
             if replica and replica.leader != self._jobs.me and replica.loop.hears_leader():
-                continue  # The leader has only just gone, and the start would be given up at once.
+                continue
             # The entry may be old, and the machine may have lost its right to the job since.
             self._matches.pop(job, None)
             self._match(hosted[job])
@@ -329,7 +361,12 @@ class JobQueue:
         return [entry.job for entry in queue[:AWAKE_JOBS]]
 
     def _entries_to_plan(self) -> list[Entry]:
-        """Return the entries for which this round plans."""
+        """Return the entries for which this round plans.
+
+        These are normally the jobs in `_near`. The whole queue is taken when `_near` runs low, and
+        at intervals (`PLAN_S_PER_JOB`), so that a job far back can use a machine that fits no
+        earlier one.
+        """
         now_s = trio.current_time()
         jobs = self._near
         is_running_out = len(jobs) < min(len(self._entries), NEAR_JOBS // 2)
@@ -391,6 +428,7 @@ class JobQueue:
             return False
         if held.life.phase is Phase.AWAITING_DEPENDENCIES:
             return not (run.held_up or self._dormancy.has_news_of_dependencies(held))
+        # The log must have the job's current phase before the group is closed.
         is_noted = queueing.read_note(held.notes).phase is held.life.phase
         return is_noted and run.job in self.starts.waiters
 

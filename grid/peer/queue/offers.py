@@ -3,6 +3,14 @@
 An `Offer` lists a machine's free resources and the reservations that it has granted. Machines are
 asked only while jobs are queued on this peer. One with a release before 0.12.0 takes no
 reservations, so its offer is derived from the occupancy that it gives for `grid status`.
+
+One message, `Reserve`, has two purposes. It lists all jobs for which this peer wants a reservation
+on a machine, and it subscribes to that machine's offers. An empty one only subscribes. Both lapse
+unless the message is repeated.
+
+- `renew` subscribes to one machine, and `refresh` to all. `survey` also waits for their offers.
+- `request` is called in each round of the queue. It sends the lists that have changed, and repeats
+  the others when they are due.
 """
 
 from __future__ import annotations
@@ -108,6 +116,8 @@ class Offers:
         """Ask one machine for its offer, unless it has been asked lately."""
         now_s = trio.current_time()
         asked = self._asked.get(peer)
+        # An empty request that is no longer being repeated may have lapsed. Its offer is dropped,
+        # so that `are_complete` waits for a fresh one.
         if asked is None or (not asked.message.jobs and now_s > asked.last_s + 2 * REPEAT_S):
             self.latest.pop(peer, None)
             self._ask(peer, _Asked(Reserve(), now_s, now_s))
@@ -121,7 +131,9 @@ class Offers:
             if {*jobs} == {*asked.message.jobs} and not self._is_due(peer, asked, now_s):
                 continue
             offer = self.latest.get(peer, Offer())
-            # The offer may predate a request that has left a job out, and so ended its reservation.
+            # Specs are sent only for jobs that the machine may not know. It knows those that are
+            # both in its offer and in our last request. The offer alone is no proof: it may predate
+            # a request that left the job out, and so ended its reservation.
             known_to_peer = {*offer.pending, *offer.granted, *offer.used}.intersection(
                 asked.message.jobs
             )
@@ -133,6 +145,7 @@ class Offers:
         # An empty request only asks for the offer, so it is repeated only after a new `refresh`.
         if not asked.message.jobs and self._refreshed_s <= asked.last_s:
             return False
+        # An older peer doesn't report changes by itself, so it is polled more often.
         interval_s = REPEAT_S if self.takes_reservations(peer) else limits.HEARTBEAT_S
         return now_s >= asked.last_s + interval_s
 

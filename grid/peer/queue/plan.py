@@ -7,6 +7,13 @@ side by side, so one that waits for a GPU doesn't keep a later one from its turn
 
 The plan is made afresh from the machines' latest offers (their free resources and their
 reservations), and nothing of it is remembered.
+
+An offer lists each reservation as *pending* (it waits for its turn), *granted* (resources are set
+aside) or *used* (they have passed to the job's task).
+
+For example, one owner queues the one-core jobs 1, 2 and 3. Machine A has one free core, and B has
+none. Job 1 is *placed* on A: it is requested there alone, and expected to start. Job 2 is requested
+on both. Job 3 is requested nowhere, because job 2 already waits for a core on each.
 """
 
 from __future__ import annotations
@@ -61,7 +68,9 @@ def in_order(entries: Iterable[Entry]) -> list[Entry]:
 def make_plan(queue: Iterable[Entry], offers: Mapping[PeerId, Offer], starts_max: int) -> Plan:
     """Return the requests for an ordered queue. At most `starts_max` jobs are placed."""
     planner = _Planner(offers)
-    # If nothing was requested for a job, the same holds for a later one with no less memory.
+    # This is a shortcut for long queues. Jobs of one `kind` differ only in their memory. If one
+    # could be requested nowhere, later ones that need at least as much are skipped. The table holds
+    # the least such memory for each kind.
     rejected_memory: dict[Hashable, int] = {}
     for entry in queue:
         if len(planner.plan.placed) >= starts_max:
@@ -112,9 +121,11 @@ class _Planner:
             offer = self._offers.get(peer)
             if offer is None or len(self.plan.requests[peer]) >= REQUESTS_MAX:
                 continue
+            # A job that wants more cores than the machine has takes all of them.
             needs = entry.needs.within(offer.slots)
             if entry.job in offer.used:
-                # The machine forgets a used reservation once it is left out of a request.
+                # The job's earlier reservation there is spent. Leaving the job out of this request
+                # makes the machine forget that one, so that a later plan can ask for a new one.
                 is_requested = True
             elif shortage := self._free_resources[peer].shortage(needs):
                 wait_keys[peer] = peer, entry.owner, shortage
@@ -122,14 +133,16 @@ class _Planner:
                 is_requested = True
                 self.plan.requests[peer].append(entry.job)
                 self._free_resources[peer] = self._free_resources[peer].minus(needs)
-                # A machine that leaves a request pending is keeping its room for another job.
+                # A machine that has room but leaves the request pending is keeping that room for
+                # another job. The request then stays, and the next machine is tried too.
                 if entry.job not in offer.pending:
                     self.plan.placed[entry.job] = peer
                     return True
         peers = [peer for peer, wait_key in wait_keys.items() if wait_key not in self._awaited]
         if entry.needs.cpus > 1:
             # A machine keeps slots idle until enough are free for such a job. Only one machine is
-            # asked, so that slots don't stand idle on all of them.
+            # asked, so that slots don't stand idle on all of them. A machine that already has the
+            # request is preferred.
             peers.sort(key=lambda peer: entry.job not in self._offers[peer].pending)
             del peers[1:]
         for peer in peers:

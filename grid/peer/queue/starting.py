@@ -79,7 +79,9 @@ class Starts:
     dormancy: Dormancy
     on_change: Callable[[], None]
     waiters: dict[JobId, Waiter] = field(default_factory=dict, init=False)
+    """The runs that are blocked in `JobQueue.admit`."""
     under_way: dict[JobId, Start] = field(default_factory=dict, init=False)
+    """The jobs that are in `_start`. `JobQueue` keeps requesting their reservations."""
     detaching: list[JobId] = field(default_factory=list, init=False)
     """The jobs that can't move yet, because `grid submit -d` waits here for their files' copies."""
 
@@ -121,10 +123,13 @@ class Starts:
         """Take the steps that this module's docstring lists. Returning frees the reservation."""
         held, machine, _ = start
         try:
+            # Step 1: become the job's leader.
             if (waiter := await self._lead(held)) is None:
                 return
             run = waiter.run
             run.advance(Event.ADMITTED)
+            # Steps 2 and 3: have the machine prepare, and move the job there if it must be led
+            # there. A job without a reservation skips both, and its user may get a warning.
             if machine is None:
                 if kind_of(run.spec) is JobKind.SCRIPT and not run.readiness.is_in_doubt(run.job):
                     text = UNRESERVED.format(self.placer.services.name)
@@ -135,8 +140,11 @@ class Starts:
             elif self.moves_to(machine, run.spec):
                 await self._move(held, run, machine)
                 return
+            # The job starts here: this lets `JobQueue.admit` return.
             waiter.admitted.set()
-            # An older peer holds nothing for the job, and must not seem to have room again.
+            # Step 4. `UNUSED_S` applies only where resources are really set aside. A peer of an
+            # older release sets none aside (see `Offers._ask_older_peer`), and giving up its grant
+            # would make it seem to have room for another job.
             is_reserved = machine is not None and self.placer.offers.takes_reservations(machine)
             is_batch_job = kind_of(run.spec) is JobKind.COMMANDS
             with trio.move_on_after(UNUSED_S if is_reserved and is_batch_job else math.inf):
@@ -161,6 +169,7 @@ class Starts:
         return None
 
     def _is_pending(self, held: HostedJob) -> bool:
+        """Return True if this peer still has the job, and it has neither begun nor ended."""
         is_hosted = self.dormancy.hosted.jobs.hosted.get(held.job) is held
         return is_hosted and held.life.phase not in (*BEGUN, Phase.ENDED)
 
@@ -170,7 +179,12 @@ class Starts:
         return offer is not None and run.job in offer.granted and not _is_over(run)
 
     async def _prepare(self, run: ReplicatedRun, machine: PeerId) -> bool:
-        """Return True once `machine` has shown that it can start the job."""
+        """Return True once `machine` has shown that it can start the job.
+
+        Return False if the leadership or the reservation is lost. Also return False if the machine
+        reports a failure or is silent for `SILENT_S`, and pass it over for similar jobs for a
+        while.
+        """
         pause = _pauses()
         heard_s = trio.current_time()
         while self._is_led_and_reserved(run, machine):
@@ -186,6 +200,7 @@ class Starts:
         return False
 
     async def _ask_if_ready(self, run: ReplicatedRun, machine: PeerId) -> Prepared | None:
+        """Return `READY`, `PREPARING` or the machine's failure, or None if it doesn't answer."""
         if machine != self.placer.services.me:
             request = Prepare(run.job, run.key)
             return await try_request(run.candidates.mesh, machine, request, ANSWER_S, Prepared)
@@ -199,9 +214,11 @@ class Starts:
         replica = run.replica
         pause = _pauses()
         old_note = queueing.read_note(held.notes)
+        # 1. Wait until `grid submit -d` is done with the job, and other replicas have its files.
         while run.job in self.detaching and self._is_led_and_reserved(run, machine):
             await pause()
         await run.await_copies()
+        # 2. Transfer the leadership. Success sets `run.abandoned`, which ends the loop.
         deadline_s = trio.current_time() + RECRUIT_S
         pause = _pauses()
         while self._is_led_and_reserved(run, machine):
@@ -216,7 +233,8 @@ class Starts:
                 replica.upkeep.unpark_all()
             await pause()
         replica.recruit = None
-        # Keep requesting the reservation until the log shows that the new leader has taken it.
+        # 3. A reservation ends when no peer requests it. Keep requesting it until the new leader
+        # has taken it over, which that leader shows by logging a new note with `STARTING`.
         with trio.move_on_after(STARTING_S):
             while run.abandoned and replica.leader in (None, machine):
                 note = queueing.read_note(held.notes)
@@ -240,8 +258,11 @@ class Starts:
             if isinstance(next_run, ReplicatedRun) and run.script and next_run.script is run.script:
                 run = next_run
             if is_script and (script := run.script) and script.is_independent:
-                # The reservation brings the job back here after an election, even if the script
-                # has exited. But a provisional branch may wait minutes to record that.
+                # Losing the leadership doesn't end this reservation: it brings the job back here
+                # after the election, even if the script has exited. It ends when the job has an
+                # outcome or the script's workspace closes. It also ends if the script is done on a
+                # provisional branch (a history formed without the old majority), which may wait
+                # minutes before it records the outcome.
                 is_withheld = run.is_concluding and run.replica.job_state.provisional is not None
                 if is_withheld or run.output.outcome or not script.tenancy.is_open:
                     return
@@ -271,6 +292,7 @@ def _pauses() -> Callable[[], Awaitable[None]]:
 
 
 def _is_over(run: ReplicatedRun) -> bool:
+    """Return True if the run has lost its leadership, or the job is ending or has ended."""
     return run.abandoned or run.is_concluding or run.output.outcome is not None
 
 

@@ -96,10 +96,12 @@ class ReuseRequests:
         if source is None or self.queries.mesh.owner_of(asker) != source.spec.owner:
             raise _not_owner_error(job)
         hello = self.queries.mesh.hello(asker)
+        # Refuse if the job used `OUTPUTS` (large files stored as blobs) and the asker lacks it.
         if hello and features.OUTPUTS in set(source.describe().needs) - set(hello.features):
             raise ControlError("refused", "reusing this job needs a later release of peergrid")
         folder = self.jobs.folder / job.hex()
         if hosted_job is not None and hosted_job.replica is not None:
+            # The job may have ended so recently that its record for reuse is not written yet.
             keeping.keep(hosted_job.replica, folder, self.membership.identity, self.store)
         try:
             reuse_record = codec.decode(folders.read(folder / folders.REUSABLE), keeping.Kept)
@@ -108,6 +110,8 @@ class ReuseRequests:
             encoded_stages = await keeping.whole(reuse_record, job, self.store)
             blob = BlobRef(bytes(await self.store.put(encoded_stages)), len(encoded_stages))
         except (OSError, ValueError, RefusedError, *BLOB_ERRORS):
+            # `REUSABLE_BLOBS` stays when the record is dropped to free space. Without that file, no
+            # record was ever written. `_ask` turns these codes into the user's message.
             code = "no-room" if (folder / folders.REUSABLE_BLOBS).exists() else "too-old"
             raise ControlError(code, f"the results of job {short_id(job)} are not kept") from None
         return codec.encode(_Answer(signed, blob, reuse_record.env_digest, key))
@@ -121,6 +125,8 @@ class ReuseRequests:
         """
         job = JobId(bytes.fromhex(submission["reuse"]))
         kept_functions = tuple(submission.get("kept") or ())
+        # 1. Find the results, and check that they may be reused. From here on, `job` is the job
+        # that has them, which may be an earlier one than the user named.
         named_job = await self.find(job, pins)
         job, holders, old_spec, earlier, env_digest, key = await self.with_results(named_job, pins)
         if old_spec.in_place and not submission.get("retry"):
@@ -130,7 +136,8 @@ class ReuseRequests:
         # A new random seed would make every result outdated, so the old one is the default.
         if (submission.get("options") or {}).get("seed") is None:
             spec = replace(spec, seed=old_spec.seed)
-        # Look for a difference that affects every call.
+        # 2. Look in the specs for a difference that affects every call. `global_change` is the
+        # reason, or "" if there is none.
         global_change = ""
         if old_spec.python != spec.python or not set(old_spec.wheels) <= set(spec.wheels):
             global_change = book.PACKAGES
@@ -143,16 +150,20 @@ class ReuseRequests:
             global_change = book.SEED
         elif old_spec.after != spec.after:
             global_change = book.FILES
-        # `kept_functions` names the functions whose results are reused despite changes. It comes
-        # from `--keep-results-of`, or is derived here for `grid retry`.
+        # 3. Settle `kept_functions`, the functions whose results are reused despite changes. For
+        # `grid submit`, they are the values of `--keep-results-of`, which are only checked. For
+        # `grid retry`, the list is nonempty only with `--keep-finished`, and is replaced here.
         is_same = not global_change and (old_spec.code, old_spec.inputs) == (spec.code, spec.inputs)
         if submission.get("retry") and (is_same or kept_functions):
-            # A Python script's calls are judged one by one, unless the user vouches for them all.
+            # A batch job keeps all its finished commands. A script keeps all its calls only with
+            # `--keep-finished`. Otherwise `names` is empty, and the calls are judged one by one.
             is_commands = kind_of(spec) is JobKind.COMMANDS
             names = tuple(stage.name for stage in earlier.stages if kept_functions)
             kept_functions = (book.EVERY_PROGRAM,) if is_commands else names
         else:
             _check_kept(job, old_spec, spec, earlier, kept_functions)
+        # 4. Compare the jobs' files, and store the book. `edited` lists the files that have changed
+        # in the folder of a retried job with `--in-place`.
         edited = tuple(submission.get("edited") or ())
         new_book = book.Book(
             job.hex(), earlier, tuple(holders), kept_functions, global_change, edited=edited
@@ -160,9 +171,11 @@ class ReuseRequests:
         try:
             new_book = await self._compare(new_book, old_spec, spec, pins)
         except (OSError, ValueError, tarfile.TarError, *BLOB_ERRORS):
+            # The files can't be compared, so every call counts as changed.
             new_book = replace(new_book, changed=global_change or book.NOT_KEPT)
         data = codec.encode(new_book)
         ref = BlobRef(bytes(await self.store.put(data, owner=pins, durable=True)), len(data))
+        # 5. If the results include files stored as blobs, the new job needs that feature too.
         needs = {*spec.needs}
         if any(part.is_file for stage in earlier.stages for _, part in stage.blobs):
             needs.add(features.OUTPUTS)
@@ -188,7 +201,10 @@ class ReuseRequests:
         return found
 
     async def _holders(self, job: JobId) -> list[PeerId]:
-        """Return the machines that may keep the job, if it is an ended job of the same owner."""
+        """Return the machines that may keep the job, if it is an ended job of the same owner.
+
+        They are in the order in which to ask them: this machine, connected ones, and then the rest.
+        """
         try:
             description = await self.queries.show(job)
         except ControlError as error:
@@ -220,6 +236,8 @@ class ReuseRequests:
                 else:
                     body = (await self.queries.request(peer, job, "reusable", {}))[1]
                 signed, ref, digest, key = codec.decode(body, _Answer)
+                # A job's id is the hash of its spec, so this proves the spec to be genuine. The key
+                # is a 32-byte BLAKE3 key, or empty if the job had no `--env` variables.
                 if job_id(signed.payload) == job and len(key) in (0, 32):
                     data = await trio.Path(await self._path(ref, [peer], pins)).read_bytes()
                     old = codec.decode(signed.payload, JobSpec)
@@ -257,6 +275,8 @@ class ReuseRequests:
         old_tarball, new_tarball = [
             await self._path(each.code, holders, pins) for each in (old, new)
         ]
+        # `differs` is true if a file other than a Python source was edited or removed. `sources`
+        # has the old text of each changed Python source. `has_more_files` covers added files.
         differs, sources, has_more_files = await trio.to_thread.run_sync(
             differences.in_tarballs, old_tarball, old, new_tarball, new
         )
@@ -268,15 +288,18 @@ class ReuseRequests:
         # Any uploaded file may replace one that a dependency has written, even a module.
         if new.after and (has_more_files or differs):
             return replace(known, changed=known.changed or book.FILES)
+        # One reason is enough for `Book.inputs`, so the first that applies is taken.
         input_change = ""
         if old.lock != new.lock:
-            # A package that was only added can't affect a call that merely computes.
+            # An added package can't affect a call that merely computes. But if one was removed or
+            # has another version, which `in_locks` tests, every call is affected.
             input_change = book.PACKAGES
             if await compare(differences.in_locks, old.lock, new.lock):
                 return replace(known, changed=book.PACKAGES)
         elif differs:
             input_change = book.FILES
         elif new.options.network:
+            # Whatever a call reads from the network may have changed.
             input_change = book.OUTSIDE[book.NETWORK]
         elif (basename(old.script), old.argv) != (basename(new.script), new.argv):
             input_change = book.ARGV
