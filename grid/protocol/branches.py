@@ -27,6 +27,11 @@ and C have in fact continued, they later announce (1, 8). That shows that the ro
 majority, so the root wins when the network recovers. If they were switched off instead, the root's
 latest announcement is still (1, 7), and the branch wins.
 
+**Names.** A branch's name is a *rank* of 8 bytes, followed by a hash of 12 that makes it unique. The
+rank is the term and index of the last entry that was copied from the parent, each subtracted from
+`END_MAX`. A copy that ends at (1, 9) thus has a lower name than one that ends at (1, 5). Names alone
+therefore tell which sibling has more of the parent's log, and whether a branch has a given entry.
+
 `simulations/model/branches.pml` is a model of these rules, and must change together with them.
 """
 
@@ -108,6 +113,7 @@ class Branch(msgspec.Struct, array_like=True, frozen=True):
         """
         if ancestor not in self.ancestors:
             return False
+        # The next name on the path says where the copy ended. A higher rank is an earlier entry.
         child = path(self)[self.ancestors.index(ancestor) + 1]
         return child[:RANK_BYTES] > _rank(term, index)
 
@@ -137,10 +143,14 @@ class Branch(msgspec.Struct, array_like=True, frozen=True):
 def _shortened(branch: Branch) -> Branch:
     """Return the branch with one ancestor less, chosen so that recent rivals still compare alike.
 
-    A rival must be judged by what it has of the last confirmed ancestor, so that ancestor and its
-    child stay. If many unconfirmed ancestors follow those two, one of them is dropped, because no
-    user has seen its output. Otherwise the oldest ancestors after the root are replaced by an
-    *elision*, whose name counts them.
+    `precedes` and `Branch.lacks` need the last confirmed ancestor (at the index `shown`), and its
+    child, whose name says how much of it was copied. Those two always stay.
+
+    - If they are early in the list, the ancestor after them is dropped. It was never confirmed, so
+      no user has seen its output. With A confirmed, (root, A, B, C, D, ...) loses C.
+    - Otherwise the two oldest ancestors after the root are merged into one placeholder, an
+      *elision*. (root, A, B, C, ...) becomes (root, elision, C, ...), and next time the elision
+      absorbs C. Its name is `ELISION` followed by a counter of these merges.
     """
     ancestors = list(branch.ancestors)
     bases = list(branch.bases)
@@ -275,6 +285,7 @@ def wins(a: Standing, b: Standing) -> bool:
     """
     branch_a, *order_a, final_a = a
     branch_b, *order_b, final_b = b
+    # `order_a` is [epoch, version]. Rule 1 applies if exactly one side is a minority failure.
     if final_a == MINORITY_FAILURE != final_b:
         return not outlives(b, branch_a)
     if final_b == MINORITY_FAILURE != final_a:
@@ -291,7 +302,11 @@ def wins(a: Standing, b: Standing) -> bool:
 
 
 def outlives(other: Standing, failed: Branch) -> bool:
-    """Return whether announcement `other` wins over a minority failure on the branch `failed`."""
+    """Return whether announcement `other` wins over a minority failure on the branch `failed`.
+
+    A rival or a descendant of `failed` always wins. An ancestor wins only if it has ended or gone on
+    since the fork, because its announcement may be merely the last one before its machines died.
+    """
     name = other[0].name
     if name in failed.ancestors:
         return _parent_wins(other, failed)
@@ -318,6 +333,7 @@ def precedes(a: Branch, b: Branch) -> bool:
     if not common:
         return path_a < path_b
     last_common = max(common, key=lambda name: (path_a.index(name) + path_b.index(name), name))
+    # A fork index is the position of the first branch that the other history doesn't share.
     fork_index_a = path_a.index(last_common) + 1
     fork_index_b = path_b.index(last_common) + 1
     has_a_shown_output = a.shown >= fork_index_a

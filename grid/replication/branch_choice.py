@@ -74,7 +74,11 @@ class BranchChoice:
     """The rules by which this peer keeps, replaces or stops its replicas of a job.
 
     `knowledge.standing(job)` describes the job's best announcement as (standing, leader, age in
-    seconds). A `Standing` is (branch, epoch, version, whether the job has ended).
+    seconds). A `Standing` is (branch, epoch, version, whether the job has ended). Below,
+    `announcement[0][0]` is thus the announced branch, and `announcement[1]` is its leader.
+
+    To *enlist* a peer is to ask it to create a replica. That replica is `empty` until the leader has
+    sent it the log. A branch `is_shown` if it may be confirmed, so that users may see its output.
     """
 
     me: PeerId
@@ -136,7 +140,8 @@ class BranchChoice:
 
         Raises RefusedError if a peer other than `peer` has recently announced that it leads the
         job. The same happens if `branch` is not confirmed, and may lack entries of the replica that
-        this peer has had before.
+        this peer has had before. `former` holds that deleted replica's branch and the end of its
+        log, if there was one (see `former.py`).
         """
         announcement = self.knowledge.standing(job)
         if announcement is not None and announcement[1] != peer and announcement[2] < RECOVERY_S:
@@ -151,7 +156,14 @@ class BranchChoice:
     def check_enlist(self, peer: PeerId, branch: Branch, replica: Replica) -> None:
         """Check `peer`'s request to replace `replica` with a replica of `branch`.
 
-        Raises RefusedError if `replica` must stay.
+        Raises RefusedError if `replica` must stay. An empty replica has nothing to lose. Within the
+        same branch, `may_end` decides. A move to another branch requires all of these:
+
+        1. The replica hears no leader.
+        2. `peer` is the branch's announced leader, or a member of the replica's orphaned group.
+        3. The branch has all entries of the replica that may have been committed.
+        4. The branch descends from the replica's history, or that history has had the whole of
+           `RECOVERY_S` to find a leader.
         """
         if replica.empty:
             return
@@ -240,12 +252,15 @@ class BranchChoice:
             answer = await self.client.survey(
                 announcement[1], Survey(replica.job, announced[0].name), SURVEY_TIMEOUT_S
             )
+            # If the job was announced as ended (`announced[3]`), the winner must confirm the end.
+            # Otherwise it must have a leader and a usable replica (an incarnation other than 0).
             winner_exists = answer is not None and (
                 answer.final if announced[3] else answer.led and answer.incarnation != 0
             )
             # The leader of an ended job may be gone. Any peer with the outcome is then proof too.
             if announced[3] and not winner_exists:
                 winner_exists = bool(await self.client.holders(replica, SURVEY_TIMEOUT_S))
+            # Compare again, because the replica may have found a leader during the requests.
             if winner_exists and self.beats(announced, replica):
                 replica.stop(StopReason.SUPERSEDED)
         finally:
@@ -259,6 +274,16 @@ def surveyed(held: Collection[Replica], asked: Survey, final: bool, steady: bool
     `held` are this peer's replicas of the job, and `final` is true if this peer has stored the
     job's outcome. `steady` is true if the replica has had a leader without a long break (see
     `QuorumRecovery.steady`).
+
+    This peer may have moved on to a descendant of the branch in question. Three fields therefore
+    have an answer even if it has no replica of the branch itself:
+
+    - `led`: this peer hears a leader of the branch, or of a descendant that has the asker's entry
+      (`asked.term`, `asked.index`). The asker then has no reason to open a branch.
+    - `final`: the job has ended.
+    - `overtaken`: this peer hears the leader of a confirmed descendant, so the asker must stop.
+
+    The other fields describe the replica of the branch itself.
     """
     branch = asked.branch
     replica = next((candidate for candidate in held if candidate.branch.name == branch), None)
@@ -310,7 +335,8 @@ def _is_preferred(one: Replica, other: Replica) -> bool:
 
     1. If only one of them hears from a leader, that replica is kept.
     2. Otherwise, suppose that one is a branch of the other. If both hear from a leader, the
-       original history is kept. If neither does, the branch is kept.
+       original history is kept, because it still has its majority. If neither does, the branch is
+       kept, because it continues the original.
     3. Otherwise the ranking in `grid.protocol.branches.precedes` decides.
     """
     has_leader = one.loop.hears_leader()

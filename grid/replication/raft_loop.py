@@ -15,10 +15,15 @@ A member therefore never sends a vote or an acknowledgement before the matching 
 While the disk is busy, new events wait in the inbox.
 
 Signs of life must not wait for a round, or a slow disk would look like a dead machine. While its
-round is slow or its heartbeats go unanswered, a leader therefore sends pulses (see `AppendEntries`)
-from a second task. A follower answers a pulse on arrival, and the leader renews its lease on the
-answer's arrival. Both messages overtake the other traffic on their connection. A member whose disk
-fails or hangs sends neither, so that its group continues without it.
+round is slow or its heartbeats go unanswered, a leader therefore sends *pulses* from a second task. A
+pulse is a heartbeat that says nothing about the log, and so needs no write. A follower answers it on
+arrival, and promises to ignore candidates for one election timeout. The leader counts the answer on
+arrival too, towards its *lease*: the time for which a majority's promises hold. Both messages
+overtake the other traffic on their connection. A member whose disk fails or hangs sends neither, so
+that its group continues without it.
+
+The loop also reports late messages and slow writes to `Delays`. That class turns them into a *grace
+period*, which lengthens the election timeout. The loop copies it into `raft.grace_s` before use.
 
 Before sending each message, the loop calls the hook `Journal.at` with the name of that protocol
 step. A test can use the hook to kill the process at any such step.
@@ -122,6 +127,7 @@ class RaftLoop:
         self._clock = clock
         self._wake = trio.lowlevel.ParkingLot()
         self._wake_s = math.inf
+        """The time at which the state machine wants its next `Tick`."""
         self._round_began_s = clock()
         """The start of the round in progress, or infinity between rounds."""
         self._until_leading = trio.lowlevel.ParkingLot()
@@ -142,15 +148,18 @@ class RaftLoop:
     def mail(self, sender: NodeId, data: bytes) -> None:
         """Queue a message from another member, or drop it if the inbox is full.
 
-        Raises CodecError if the message is malformed.
+        Signs of life take effect here, before the message is queued. A pulse from the current
+        leader needs nothing more, and is not queued. Raises CodecError if the message is malformed.
         """
         raft = self.raft
         now_s = self._clock()
         if data == STEPPED_DOWN:
+            # The sender's silence from now on is deliberate, and must not count as a delay.
             self.delays.excuse(sender)
             if sender == raft.leader and raft.grace_s:
                 # If the chosen successor fails, the next election need not wait for a grace period.
                 raft.promise(now_s, 0.0)
+            # The successor's request for a vote may have overtaken this message, and been held.
             if held_vote_request := self._stickiness.release(sender):
                 self.push(held_vote_request)
             return
@@ -169,8 +178,9 @@ class RaftLoop:
         elif isinstance(message, AppendReply | SnapshotReply) and message.term == raft.term:
             self._renew_lease(sender, message, now_s)
         elif from_leader and isinstance(message, RequestVote) and message.term > raft.term:
-            # The leader has lost its lease. If it runs an earlier release, it knows nothing of this
-            # member's grace period, and the group would have no leader for all that time.
+            # Our leader is a candidate again, so it has lost its lease. An earlier release doesn't
+            # count grace periods, so this member's promise may still hold, and would block the
+            # election. `Disconnected` makes the state machine stop relying on that leader.
             self.push(fx.Disconnected(sender))
         if len(self._inbox) < INBOX_EVENTS_MAX and self._inbox_bytes + len(data) <= INBOX_BYTES_MAX:
             self.push(fx.Receive(sender, self.raft.node, message), len(data))
@@ -202,6 +212,7 @@ class RaftLoop:
         """
         until_s = self.raft.quorum_until_s()
         self.raft.heard(sender, reply, now_s)
+        # The lease depended on this reply if the reply has extended it, or came after its end.
         if self.raft.quorum_until_s() > until_s or now_s >= until_s:
             self.delays.saw(now_s - reply.sent_us / 1e6, now_s)
 
@@ -248,9 +259,11 @@ class RaftLoop:
             await self._run_rounds(take)
 
     async def _run_rounds(self, take: TakeEffect) -> None:
+        """Carry out each round's effects in the three steps that the module's docstring lists."""
         effects = self._first_effects
         while True:
             if self.raft.progress:
+                # This member leads and has followers, so `_send_pulses` has work.
                 self._until_leading.unpark()
             first_write = next(
                 (
@@ -267,7 +280,8 @@ class RaftLoop:
             ]:
                 began_s = self._clock()
                 await self._journal.write(persists)
-                # The timeout must cover an election's two writes. Four write times are enough.
+                # `Delays` makes the timeout eight times the reported delay. Reporting half gives
+                # four write times, which is enough for the two writes of an election.
                 self.delays.saw((self._clock() - began_s) / 2, self._clock())
             for effect in effects[first_write:]:
                 if not isinstance(effect, fx.Persist):
@@ -323,6 +337,8 @@ class RaftLoop:
         """
         now_s = self._round_began_s = self._clock()
         self.raft.grace_s = self.delays.grace_s(now_s)
+        # If the timer has fired a rounding error too early, act as if it were on time. Otherwise
+        # `_until_due` would keep returning while no tick is due.
         if now_s < self._wake_s <= now_s + CLOCK_SLACK_S:
             now_s = self._wake_s
         effects: list[fx.Effect] = []

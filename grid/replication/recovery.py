@@ -141,6 +141,7 @@ class QuorumRecovery:
         self._open = open_branch
         self._knowledge = knowledge
         self._awake_since_s = self._checked_s = clock()
+        """The end of the last suspension (or this task's start), and the end of the last check."""
         self._last_leaderless_s = clock() if found else -math.inf
         self._open_after_s = started_s + (RESTART_S if found else 0.0)
 
@@ -171,6 +172,7 @@ class QuorumRecovery:
         while True:
             await next_tick(CHECK_S)
             now_s = self._clock()
+            # A check that comes much too late means that the machine has just woken up.
             if now_s - self._checked_s > CHECK_S + SLEPT_S:
                 self._awake_since_s = now_s
                 self.may_be_superseded = True
@@ -191,6 +193,8 @@ class QuorumRecovery:
             or replica.job_state.outcome is not None
             or replica.loop.hears_leader()
         ):
+            # No recovery is needed. Hearing another peer lead also shows that this history is
+            # current. Leading it here doesn't, as the others may have moved on to a branch.
             self.waiting = ""
             if replica.leader != replica.node.peer and replica.loop.hears_leader():
                 self.may_be_superseded = False
@@ -199,16 +203,21 @@ class QuorumRecovery:
             self._knowledge.is_final(replica.job, replica.position)
             or await self._fetch_announced_outcome()
         ):
+            # The leader is silent because the job has ended, and this peer has the outcome.
             replica.stop(StopReason.FINAL)
         else:
             self.may_be_superseded = True
             await self._survey()
 
     async def _look_for_missed_end(self) -> None:
-        """End a resumed branch if the job has ended while this machine was off.
+        """End a branch that was opened on waking up, if the job ended while this machine was off.
 
-        A laptop often wakes before its network does, and opens a branch. That branch was not
-        running when the job failed on the other machine, so it must not outlive the failure.
+        A laptop often wakes before its network does, hears no leader, and opens a branch. The job
+        may have failed on the other machine long before. A running branch normally overrides a
+        failure in a minority partition, but this one did not run at that time, so it must end.
+
+        `resumed_at` marks such a branch. `provisional` lists the old groups of voters, and is None
+        once the branch is confirmed.
         """
         replica = self._replica
         provisional = self._replica.job_state.provisional
@@ -241,8 +250,15 @@ class QuorumRecovery:
         return await self._knowledge.learn_outcome(replica, holders)
 
     async def _survey(self) -> None:
-        """Ask the other members about their logs, and act on the answers."""
+        """Ask the other members about their logs, and act on the answers.
+
+        1. Stop the replica if a member is in a confirmed branch that has replaced this history
+           (`answer.overtaken`), or can supply the job's outcome (`answer.final`).
+        2. Otherwise `judge` decides whether a branch is needed, and which survivor opens it.
+        3. Open the branch if that falls to this replica, or else pause before the next survey.
+        """
         replica = self._replica
+        # `final_end` is the term and index of the last entry that may have been committed.
         surveys = {
             node: Survey(replica.job, replica.branch.name, *replica.final_end, node.incarnation)
             for node in replica.raft.log.config.members
@@ -258,7 +274,8 @@ class QuorumRecovery:
         if holders and await self._knowledge.learn_outcome(replica, holders):
             replica.stop(StopReason.FINAL)
             return
-        # A job that needs a leader only in order to be cancelled waits for nobody.
+        # `is_ending` means that the job needs a leader only to record its cancellation. Neither
+        # `strict` nor a report of an outcome that wasn't accepted above may prevent that branch.
         strict = replica.spec.options.strict and not replica.is_ending
         if replica.is_ending:
             answers = {node: answer for node, answer in answers.items() if not answer.final}
@@ -279,6 +296,7 @@ class QuorumRecovery:
             and not self._led_elsewhere()
             and not self._must_wait()
         ):
+            # An incarnation identifies one stored copy of the log, and 0 means no usable copy.
             await self._branch(
                 [PeerId(node.peer) for node, answer in answers.items() if answer.incarnation],
                 awaited_voters(replica, verdict.missing, answers),
@@ -304,9 +322,13 @@ class QuorumRecovery:
         """Open a branch from this replica's log, which most of `awaited` must join to confirm."""
         replica = self._replica
         raft_log = replica.raft.log
+        # The branch's log starts with the applied state, marked as provisional. The entries that
+        # are not applied yet follow, because the old leader may have committed them.
         provisional = replica.job_state.branched(awaited)
         state = encode_state(replica.job_state, provisional)
         payloads = replica.uncommitted()
+        # The branch records the old group's last announcement, and loses if a later one appears.
+        # The slack allows for announcements of a dead leader that are still in transit.
         epoch, version = base(replica, self._knowledge)
         branch = replica.standing_branch.child(
             raft_log.last_term,
@@ -324,6 +346,7 @@ class QuorumRecovery:
             raft_log.last_term,
         )
         position = replica.position
+        # No leader was heard since this machine started or woke up (see `_look_for_missed_end`).
         was_off = self._awake_since_s >= replica.loop.heard_s
         if opened := await self._open(replica, branch, state, payloads, survivors):
             opened.is_cancelled = replica.is_cancelled
@@ -342,6 +365,8 @@ def may_lack(branch: Branch, replica: Replica) -> bool:
 
 def may_lack_log(branch: Branch, own: Branch, end: tuple[int, int]) -> bool:
     """Do what `may_lack` does, for a log of the branch `own` that ends with this term and index."""
+    # If one history continues the other, only the point of the fork matters. Otherwise they are
+    # rivals, and `branch` counts as lacking entries if `own` ranks higher.
     if own.name in path(branch) or branch.name in own.ancestors:
         return branch.lacks(own.name, *end)
     return precedes(own, branch)

@@ -58,7 +58,12 @@ class Retries:
         wiring.methods(self.retryable)
 
     async def retryable(self, call: Call) -> Retryable:
-        """Check that a job can be retried. "folder" is where it was submitted here, or is empty."""
+        """Check that a job's files can still be fetched, and return what the user must know first.
+
+        That is the names of its `--env` variables, and the local files whose edits a retry would
+        miss. The parameter "folder" is the folder on this machine from which the job was submitted,
+        or is empty.
+        """
         pins = f"retry:{secrets.token_hex(8)}"
         try:
             old = await self.reuse.find(job_in(call.params), pins)
@@ -75,7 +80,11 @@ class Retries:
     async def make(
         self, submission: Mapping[str, Any], pins: str, key: bytes
     ) -> tuple[JobSpec, list[BlobRef]]:
-        """Return the unsigned spec of a retry, and its blobs. Raises ControlError."""
+        """Return the unsigned spec of a retry, and its blobs. Raises ControlError.
+
+        In `submission`, "retry" is the old job's id in hex. "env" and "after" are the new job's
+        variables and dependencies. `key` encrypts the variables.
+        """
         old = await self.reuse.find(JobId(bytes.fromhex(submission["retry"])), pins)
         if old.spec.sealed_env and not submission["env"]:
             text = f"job {short_id(old.job)} had --env variables, whose values are not kept"
@@ -94,6 +103,7 @@ class Retries:
             reuses=old.job,
         )
         blobs = [BlobRef(blob, path.stat().st_size) for blob, path in paths.items()]
+        # In place, only batches of commands can keep results. Any other job runs again in full.
         if in_place.always_starts_afresh(spec):
             return spec, blobs
         request = {**submission, "reuse": submission["retry"]}
@@ -102,12 +112,14 @@ class Retries:
             # "kept" is set by `--keep-finished`.
             if not submission["kept"]:
                 request["edited"] = await self._edited_in_place(old, paths, pins)
+        # `prepare` stores the book as a blob, and points `spec.reuse` at it.
         spec, book = await self.reuse.prepare(spec, request, pins)
         return spec, [*blobs, book]
 
     async def _fetch(self, old: Kept, pins: str) -> dict[bytes, Path]:
         """Fetch and pin all blobs that a job was submitted with, and return their paths."""
         mesh = self.reuse.queries.mesh
+        # The old job's own book is left out, because the retry doesn't use it.
         spec = replace(old.spec, reuse=None)
         holders = [
             peer for peer in dict.fromkeys([*old.holders, *mesh.connected()]) if peer != mesh.id
@@ -118,6 +130,8 @@ class Retries:
             return {b: await get(BlobId(b), size, holders, owner=pins) for b, size in sizes.items()}
 
         try:
+            # The spec names the code, the wheels and the manifest. The manifest in turn names the
+            # packs, which hold the content of the input files.
             paths = await fetch(input_copies.named(spec), holders)
             if spec.inputs is not None:
                 manifest = await trio.to_thread.run_sync(Manifest.read, paths[spec.inputs.id])
@@ -143,7 +157,8 @@ class Retries:
         spec = old.spec
         assert spec.in_place is not None
         assert spec.inputs is not None
-        # A retry that never got a result says nothing about when the kept results were made.
+        # `old` may itself be a retry that failed before it had a result. The results then come from
+        # the job that it repeated, so edits count from the end of that job.
         source = await self.reuse.with_results(old, pins)
         if not any(stage.results for stage in source.earlier.stages):
             return []
@@ -176,6 +191,8 @@ def _changed_since(folder: str, time_s: float) -> Iterator[str]:
 
 def _edited_since_submission(spec: JobSpec, paths: Mapping[bytes, Path], folder: str) -> list[str]:
     """Return the job's files that the user has modified in `folder` since they were sent."""
+    # Files were sent in the code's tarball or as inputs. Both kinds are listed here by their path
+    # in the tarball, where `spec.cwd` corresponds to `folder`.
     sent_mtimes = {
         member.name: member.mtime for _, member in members(paths[spec.code.id]) if member.isreg()
     }
@@ -189,7 +206,8 @@ def _edited_since_submission(spec: JobSpec, paths: Mapping[bytes, Path], folder:
     edited = []
     for name, time_s in sent_mtimes.items():
         path = posixpath.relpath(f"/{name}", f"/{spec.cwd}")
-        # A tarball's times may be rounded down to whole seconds.
+        # A tarball's times may be rounded down to whole seconds, so allow one second more. A change
+        # after the submission always counts.
         if _is_newer(os.path.join(folder, path), min(time_s + 1, spec.created_s)):
             edited.append(path)
     return edited

@@ -12,8 +12,15 @@ dependencies had run in the user's folders, one after another:
 - A symbolic link becomes a copy of its target, as it does when a file is sent.
 
 Paths are names in the job's tarball, whose root stands for "/" on the user's machine. Every file
-that a dependency can have written thus has a place. The functions block, and raise ValueError or
-OSError.
+that a dependency can have written thus has a place. Other names are converted on the way in and out.
+For a script "p/src/run.py" that starts in "p", the path "p/out/a.csv" appears as:
+
+- "out/a.csv" in warnings, and among the files of a dependency that also ran in "p";
+- "@up1/out/a.csv" in a manifest (a list of inputs), whose names are relative to the script's folder.
+  `manifest_name` writes "../" in this way, and `plain_name` reverses that.
+
+No content is copied, because an `InputFile` only points to a byte range of a blob. The functions
+block, and raise ValueError or OSError.
 """
 
 from __future__ import annotations
@@ -78,7 +85,9 @@ class Inheritance:
         self._spec = spec
         self._script_folder = posixpath.dirname(spec.script)
         self._files = dict(_in_tarball(spec, tarball))
-        """The job's files so far, by path. Those in the job's tarball have no name."""
+        """The job's files so far, by path. An empty `name` marks a file that arrives with the
+        tarball, and so needs no row in the manifest.
+        """
         self._unplaced: list[InputFile] = []
         """The inputs that have no path in the job's folder, such as the plan of its commands."""
         for file in _files_in(manifest):
@@ -136,7 +145,8 @@ class Inheritance:
             return False
         if is_edited := ended.shown.ended_s < self._files[path].changed_s < self._spec.created_s:
             self._add_warning(EDITED, path)
-            # The file must be listed, because the folder around it may be removed.
+            # A name gives the file a row in the manifest. Its copy from the tarball would be lost if
+            # `layout` removes the folder around it.
             self._files[path] = replace(self._files[path], name=path)
         return is_edited
 

@@ -13,6 +13,17 @@ dependencies' output files as further inputs (see `inheritance.py`).
   `JobRegistry.awaited`).
 - The result of the wait is noted in the job's log, and the inherited blobs get copies like the
   job's own inputs. From then on, the job doesn't depend on its dependencies being kept.
+
+`_Wait.run` takes these steps:
+
+1. `_outcomes` waits until every dependency (a `Step` in `spec.after`) has ended.
+2. `_inherit` merges their lists of files, and stores two new lists as blobs. `Inherited.inputs` is
+   the job's new manifest, and `Inherited.layout` has the paths to remove and the folders to create.
+3. `_keep` finds machines that have the files' content, and orders copies of it.
+4. The result is committed as a note (a key and a value in the log). A later leader that finds the
+   note repeats only step 3.
+
+A job with `--in-place` works in a shared folder and inherits nothing, so it skips steps 2 and 3.
 """
 
 from __future__ import annotations
@@ -171,6 +182,8 @@ class _Wait:
         while True:
             await next_tick(AGAIN_S)
             for dependency in run.spec.after:
+                # Missing files may be the only sign of a removal that this peer hasn't heard of.
+                # `show` is called just for its error, which says whether the job was removed.
                 if run.held_up == LOST_FILES or archive.was_removed(JobId(dependency.job)):
                     try:
                         await self._queries.show(JobId(dependency.job))
@@ -184,6 +197,7 @@ class _Wait:
         except (KeyError, codec.CodecError):
             return None
         for ref in (start.inherited.inputs, start.inherited.layout) if start.inherited else ():
+            # Asking for one byte at offset 0 downloads the whole blob, if any peer has it.
             if await self._copies.fetch(Stored(ref.id, ref.size, 0, 1)) is None:
                 return None
         return start
@@ -195,6 +209,7 @@ class _Wait:
         run = self._run
         outcomes = dict[Step, tuple[Description, Outcome]]()
         held = self._holdings.jobs.hosted[run.job]
+        # Users see the start of this list in the job's status, with the latest dependency first.
         held.waits_for = list(reversed(run.spec.after))
 
         async def watch(dependency: Step) -> None:
@@ -209,6 +224,7 @@ class _Wait:
         run = self._run
         job = JobId(dependency.job)
         while True:
+            # There is no need to ask while the dependency's leader still announces it as running.
             while recently_live(self._holdings.jobs.board.get(job)):
                 with trio.move_on_after(AGAIN_S):
                     await self._queries.announced.park()
@@ -270,6 +286,7 @@ class _Wait:
                 removed = listing.unpack_removed(outcome.removed)
                 await in_thread(merged.add, Ended(dependency, description, files, targets, removed))
             inputs = await self._store(await in_thread(merged.manifest))
+            # Read the new manifest back, so that an invalid one fails here with a clear message.
             await in_thread(Manifest.read, await self._path(inputs))
         except (ValueError, RefusedError) as error:
             raise DependencyFailed(
@@ -287,8 +304,11 @@ class _Wait:
         """Warn of each dependency that has only some items of an earlier job of its name.
 
         On a cluster, users repeat the failed items of an array as a new job, and the files of both
-        lie in one folder. Here the job would get only those of the second. `merged` also learns
-        which of the files that were sent are left from such a job.
+        lie in one folder. Here the job would get only those of the second. For example, "sim" runs
+        100 items, and a second "sim" repeats 3. A job after the second lacks the files of 97.
+
+        `merged.compare` also adds a warning to `merged` if the user has sent files of the first run
+        with this job, because those may be stale.
         """
         warnings = []
         dependency_ids = {description.id for _, description, _ in dependencies}
@@ -303,6 +323,7 @@ class _Wait:
             ]
             if not earlier_runs or features.COMMANDS not in description.needs:
                 continue
+            # Compare with the newest run that had more items, or else with the newest of all.
             total = sum(stage.total for stage in description.stages)
             row = next((each for each in earlier_runs if each.total > total), earlier_runs[0])
             missing = merged.compare(dependency, await self._listed_files(row.id))
@@ -367,9 +388,13 @@ class _Wait:
         for ref in (inherited.inputs, inherited.layout):
             copies.add(ref.id, ref.size, vital=True)
         manifest = await trio.to_thread.run_sync(Manifest.read, await self._path(inherited.inputs))
+        # Packs are the blobs with the files' content. `missing` has the sizes of those that `copies`
+        # doesn't track yet. Each round looks for their holders, and `spread` starts the copying.
         missing = {blob: pack.size for blob, pack in manifest.packs.items() if blob not in copies}
         while missing:
             parts = [(job, blob) for blob in missing]
+            # A census asks the connected machines, and then all known ones unless every blob has a
+            # holder. Peers of earlier releases take no part in it, and are asked separately.
             census = await self._holdings.census(parts, lambda each: all(each.states.values()), ())
             holders = {blob: [*peers] for (_, blob), peers in census.states.items() if peers}
             unseen = [blob for blob in missing if blob not in holders]

@@ -28,7 +28,9 @@ its favour.
 A *note* is a key and a value in the job's log. A run is *abandoned* when this peer loses the
 leadership, which cancels whatever the run is awaiting. Replicas that are cut off from the majority
 may continue the job in a *branch* (or history), which is their own fork of the log.
-`minority.unmet` lists the earlier Raft groups of which such a branch lacks a majority.
+`minority.unmet(replica, replica.voters)` lists the earlier Raft groups of which such a branch lacks
+a majority, so it is nonempty in a minority partition. With `()` in place of the voters, it also
+lists the groups whose return the log has not recorded yet.
 """
 
 from __future__ import annotations
@@ -132,7 +134,15 @@ class ReplicatedRun(JobRun):
     """The run of a job during one epoch (Raft term) in which this peer leads the job's log.
 
     `JobRun` runs the script, and this class overrides its hooks. Start reading at `_run`, which
-    calls `_attempt` to run the job here, and `_wait` while this machine can't.
+    calls `_attempt` to run the job here, and `_wait` while this machine can't. During an attempt,
+    `JobRun` calls the hooks in this order:
+
+    1. `_workspace` supplies the job's folder, packages and processes. The open workspace is called
+       `place`. Its owner is a `Tenancy`, which can keep it open beyond this run.
+    2. `_before_start` commits what must be in the log before the script starts.
+    3. `_drive` runs the script. Its process is `_execution.driver`, which is None until then.
+    4. `_weigh_failure` decides whether a failure of the job is final.
+    5. `_bequeath` passes running processes on, if the run was abandoned.
     """
 
     replica: Replica
@@ -146,6 +156,7 @@ class ReplicatedRun(JobRun):
     """True if, before this run began, an earlier leader had announced the job as running."""
     _has_timer = False
     _may_start: trio.Event | None = None
+    """The event that `delayed_start` sets at its end, or None if no delay was requested."""
     _error_code = ""
     """The error code of the outcome if the job fails for lack of a machine."""
     _exit_code: int | None = None
@@ -187,11 +198,14 @@ class ReplicatedRun(JobRun):
         self._was_running = self.output.state == RUNNING
         if self.replica.is_cancelled:
             self.end(CANCELLED, None, "")
+            # `end` has cancelled this call, which takes effect at the checkpoint.
             await trio.lowlevel.checkpoint()
         await self._await_turn(self)
         async with trio.open_nursery() as nursery:
             outcome = None
             while outcome is None:
+                # The job must wait if this machine's policy forbids it, or if its last start here
+                # has failed. A failed `_attempt` thus leads to `_wait` in the next iteration.
                 is_refused = self._services.refusal(self.spec)
                 must_wait = is_refused or self.readiness.is_in_doubt(self.job)
                 has_waited = queueing.read_note(self.replica.job_state.notes).counted_s > 0
@@ -199,6 +213,7 @@ class ReplicatedRun(JobRun):
                 if must_wait or has_waited or self.epoch > 1:
                     self._start_timer(nursery)
                 if must_wait:
+                    # A script from this peer's earlier leadership may still be running.
                     await self._kept.kill(self.job)
                     outcome = await self._wait()
                     if outcome is None:
@@ -222,7 +237,8 @@ class ReplicatedRun(JobRun):
         """True if some machine is known to have started the job."""
         state = self.replica.job_state
         # A leader of an older release doesn't write the note. If the note is missing, an earlier
-        # announcement that the job was running therefore counts as proof.
+        # announcement that the job was running therefore counts as proof. So does an entry in
+        # `tallies`, which has one for each peer that has run tasks of the job.
         return (
             bool(state.tallies)
             or state.notes.get(STARTABLE, YES if self._was_running else NO) == YES
@@ -246,7 +262,12 @@ class ReplicatedRun(JobRun):
         return self.is_ending or (driver is not None and driver.exited.is_set())
 
     async def _attempt(self) -> Outcome | None:
-        """Run the job and return its outcome, or return None if this machine failed to run it."""
+        """Run the job and return its outcome, or return None if this machine failed to run it.
+
+        The kind of failure decides two things. One is whether the attempt has proved the job to be
+        startable. The other is whether it counts towards the few tries after which this machine
+        gives the job up (`readiness.interrupted`).
+        """
         was_startable = self._is_startable
         try:
             await self._await_folder()
@@ -358,6 +379,9 @@ class ReplicatedRun(JobRun):
         if self._may_start is not None:
             with trio.move_on_after(DELAY_S):
                 await self._may_start.wait()
+        # Tasks of an earlier leader may still be running. Their machines get time to *claim* (report)
+        # them, so that they are not started again. A job with `--in-place` has a lease on a shared
+        # folder, and checks the other machines' leases there instead of waiting for late claims.
         await self._await_previous_leader(scheduler)
         if place.lease is not None:
             await in_place.take_folder(self.replica, scheduler, place.lease, nursery)
@@ -367,6 +391,9 @@ class ReplicatedRun(JobRun):
             await late_claims.await_claims(stages.values(), self.helpers, voters)
         if not self._can_move:
             return await super()._drive(place, scheduler, nursery)
+        # A full or broken disk looks like an ordinary error of a task or the script. `blame` takes
+        # the error's text, examines the disk, and returns a DiskError if the disk explains it.
+        # Raising that error fails only this attempt, so the job can move to another machine.
         blame = partial(blame_disk, place.folder, self._services.store)
         place.runner.supervisor.blame_machine = blame
         outcome = await super()._drive(place, scheduler, nursery)
@@ -389,6 +416,8 @@ class ReplicatedRun(JobRun):
         if all(stage.opened.options.pure for stage in self.replica.job_state.stages.values()):
             return
         with trio.move_on_after(CLAIMS_S):
+            # `leaders[-1:]` holds the previous leader and its epoch, or nothing. The wait ends with
+            # its first claims, or if it is disconnected or of a release without `QUEUE`.
             for peer in (PeerId(peer) for peer, _ in scheduler.granted.leaders[-1:]):
                 mesh = self.candidates.mesh
                 claims = scheduler.claims
@@ -462,7 +491,8 @@ class ReplicatedRun(JobRun):
             return False
         if replica.stuck or replica.stop_reason in (StopReason.FAILED, StopReason.BROKEN):
             return False
-        # A failure without the majority counts only in this history.
+        # A script that has failed without the majority is not kept, because its exit status must
+        # not become the outcome of another history.
         has_failed_alone = script.driver.status and minority.unmet(replica, ())
         return is_placed_script(self.spec) and script.is_independent and not has_failed_alone
 
@@ -475,12 +505,14 @@ class ReplicatedRun(JobRun):
         script starts again and this call is cancelled. See `grid.replication.minority`.
         """
         replica = self.replica
+        # Remember the situation at the time of the failure. Machines may return during the waits.
         was_alone = bool(minority.unmet(replica, ()))
         present_before = minority.present(replica)
         # The lease says only that the majority was there a moment ago. A commit shows that it has
         # outlasted the failure, and brings all failed tasks into the state.
         await recorder.drain()
         await self.commit([Noted(FAILING, YES)])
+        # A new branch may not end the job until it is confirmed (see `grid.replication.recovery`).
         while replica.job_state.provisional is not None:
             await replica.progress.park()
         await self._await_missing_voters()
@@ -489,6 +521,8 @@ class ReplicatedRun(JobRun):
         unmet_groups = minority.unmet(replica, replica.voters)
         has_regained = was_alone and minority.has_regained(replica, unmet_groups, present_before)
         if has_regained or replica.job_state.notes.get(minority.IN_DOUBT):
+            # Machines have returned, just now or since some tasks failed. Reopen the failed tasks,
+            # and force an election, because a script starts only once in each epoch.
             recorder.tell("in-doubt", FAILED_IN_DOUBT)
             await recorder.drain()
             await self.commit(minority.second_attempt(replica))
@@ -573,6 +607,7 @@ class ReplicatedRun(JobRun):
         mesh = self.candidates.mesh
         answers = [self._own_readiness, *(self.search.answers.values() if self.search else ())]
         reasons = [answer.reason for answer in answers if answer]
+        # Machines recognize the shared folder of `--in-place` by a marker that the job has there.
         if any(map(marker.reports_timeout, reasons)):
             # The file server may come back.
             return False
@@ -587,6 +622,7 @@ class ReplicatedRun(JobRun):
             # The machines that are missing may be the only ones with the job's files. They may also
             # have finished the job, which removes its marker.
             return not minority.unmet(self.replica, self.replica.voters)
+        # The job has run before. It fails only if no absent replica could still take it over.
         return self.readiness.has_given_up(self.job) and all(
             peer == me or mesh.hello(peer) for peer in self.replica.members
         )

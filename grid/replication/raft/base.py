@@ -97,8 +97,9 @@ class RaftBase:
         self.leader_heard_s = -math.inf
         """The time at which this member last received a message from a leader."""
         self.grace_s = 0.0
-        """The time that this member adds to `ELECTION_S`. The caller sets it, from the delays that
-        it has seen. It must fall more slowly than time passes, or a promise would be shortened.
+        """The *grace period*, which this member adds to the election timeout `ELECTION_S`. The
+        caller sets it from the delays that it has seen. It must shrink by less than a second per
+        second, or a new call of `promise` would move `promised_s` back.
         """
         self.promised_s = -math.inf
         """The time until which this member has promised its leader to ignore candidates."""
@@ -107,9 +108,14 @@ class RaftBase:
         self._rng = rng
         self._now_s = now_s
         self._wake_s = math.nan
+        """The time in the last `WakeAt`. NaN equals nothing, so the first one is always emitted."""
         self._snapshot_asked = False
+        """True from a `SnapshotWanted` until the caller has supplied the snapshot."""
         self._hard_saved = durable.hard
         self._hard_point = Point.PERSIST_TERM
+        """The label of the next write of the hard state, at which tests can crash the member.
+        Voting and becoming a candidate set their own label, which lasts for one write.
+        """
         self._effects: list[Effect] = []
         self._require(
             self.log.last_term <= self.term,
@@ -212,7 +218,7 @@ class RaftBase:
     def promise(self, now_s: float, grace_s: float) -> None:
         """Ignore candidates, and start no election, for `ELECTION_S` plus `grace_s` from now.
 
-        This has no effects, so the caller may use it while it still carries out earlier ones.
+        This emits no effects, so the caller may use it even during a slow write.
         """
         self.leader_heard_s = self._now_s = max(self._now_s, now_s)
         self.promised_s = self._now_s + ELECTION_S + grace_s
@@ -244,6 +250,8 @@ class RaftBase:
         A split vote should be repeated soon, but on slow disks no election may fit into
         `ELECTION_S`. The timeout therefore grows with each failed term, up to the grace period.
         """
+        # Every leader appends an entry, so the terms after that of the last entry have had no
+        # leader that reached this member. The current term may still get one, and isn't counted.
         failed_terms = max(0, self.term - self.log.last_term - 1)
         scale = 1 + min(2 * failed_terms, self.grace_s / ELECTION_S)
         timeout_s = ELECTION_S + ELECTION_SPREAD_S * self._rng.random()

@@ -13,6 +13,13 @@ Section numbers refer to Diego Ongaro's dissertation on Raft.
   an entry from the leader's own term (4.1, with the correction published on raft-dev in July 2015).
 - It sends entries to the followers while its own disk is still writing them (10.2.1). Its own copy
   counts towards the majority only once that write has finished.
+
+Methods such as `_send`, `_persist` and `_commit_to` only add an *effect* to a list. The caller
+carries the list out in order, and finishes each write before it begins a later effect. The order of
+these calls is therefore what keeps the last rule. Their `Point` argument is a label for crash tests.
+
+A member's election timeout is `ELECTION_S` plus a *grace period*, which grows when disks or links
+are slow (see `grid.replication.delays`).
 """
 
 from __future__ import annotations
@@ -103,6 +110,8 @@ class LeaderRole(RaftBase):
         config = self.log.config
         me = self.node
         progress = self.progress
+        # The leader's own support never expires. With five voters, the third latest time is the
+        # last at which three promises still hold.
         times = sorted(
             [math.inf if node == me else progress[node].promised_s for node in config.voters]
         )
@@ -141,7 +150,8 @@ class LeaderRole(RaftBase):
     def heard(self, sender: NodeId, reply: AppendReply | SnapshotReply, now_s: float) -> None:
         """Renew the lease with a reply in this term, unless the lease has already ended.
 
-        This has no effects, so the caller may use it while it still carries out earlier ones.
+        This emits no effects, so the caller may use it as soon as a reply arrives, even during a
+        slow write. `reply.sent_us` echoes the time at which this leader sent its message.
         """
         progress = self.progress.get(sender)
         if progress is not None and now_s < self.quorum_until_s():
@@ -151,7 +161,11 @@ class LeaderRole(RaftBase):
             progress.promised_s = max(progress.promised_s, sent_s + ELECTION_S + grace_s)
 
     def pulse(self, now_s: float) -> AppendEntries:
-        """Return a heartbeat that is independent of the log (see `AppendEntries`)."""
+        """Return a *pulse*, a heartbeat that serves only to renew the lease.
+
+        Its previous index, previous term and commit index are 0, so it matches every log and may
+        overtake other messages.
+        """
         self._now_s = max(self._now_s, now_s)
         return AppendEntries(self.term, 0, 0, 0, (), self._now_us(), self.grace_ms)
 
@@ -183,6 +197,8 @@ class LeaderRole(RaftBase):
         if any(entry.kind is Kind.CONFIG for entry in entries):
             self._track_members()
         self._persist_hard()
+        # The messages precede the write, so that all disks work in parallel. The write must precede
+        # `_advance_commit`, which counts these entries as stored here.
         for node, progress in self.progress.items():
             self._replicate(node, progress)
         self._persist(Point.PERSIST_LEADER_ENTRIES, (Appended(entries),))
@@ -265,6 +281,7 @@ class LeaderRole(RaftBase):
             f"{sender} has inconsistent progress: {progress}",
         )
         self._advance_commit()
+        # The leader has stepped down if it has just committed its own removal.
         if self.role is Role.LEADER:
             self._replicate(sender, progress)
 
@@ -272,7 +289,7 @@ class LeaderRole(RaftBase):
         """Handle a follower's rejection of entries.
 
         The leader probes for the last entry on which both logs agree, starting from the hint in the
-        reply.
+        reply. `reply.index` is the `prev_index` of the rejected message.
         """
         if reply.index <= progress.match or progress.mode is Mode.SNAPSHOT:
             # The rejection is outdated: the logs are known to match at the rejected index, or a
@@ -281,7 +298,9 @@ class LeaderRole(RaftBase):
         if reply.index != progress.next - 1 and (
             progress.mode is Mode.PROBE or reply.index >= progress.next
         ):
-            # The rejection does not answer the latest probe.
+            # The rejected message was sent before `next` was last moved back. In PROBE mode, the
+            # current message has the `prev_index` `next - 1`. In REPLICATE mode, several are in
+            # flight, so any index below `next` may be current.
             return
         last_possible_match = self.log.agree_at_most(
             min(reply.hint_index, reply.index - 1), reply.hint_term
@@ -293,11 +312,15 @@ class LeaderRole(RaftBase):
         """Commit up to the last entry that a majority of the voters has stored, provided that the
         entry is from this term.
         """
+        # The leader counts its whole log as stored, although the write may not have happened yet.
+        # That is safe because `_append` has already emitted the write. The `Commit` effect, and any
+        # message with the new commit index, come later in the list and so wait for the disk.
         last = self.log.last_index
         config = self.log.config
         stored_indexes = sorted(
             last if node == self.node else self.progress[node].match for node in config.voters
         )
+        # For example, if five voters have stored up to [3, 5, 7, 9, 9], a majority has entry 7.
         index = stored_indexes[-config.quorum]
         if index > self.commit and self._committable(index):
             self._commit_to(index)
