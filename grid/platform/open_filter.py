@@ -70,6 +70,8 @@ the answer "yes" is the error ECANCELED.
 _LOAD, _EQUAL, _AT_LEAST, _ANY_BIT, _RETURN = 0x20, 0x15, 0x35, 0x45, 0x06
 _NUMBER_AT, _ARCHITECTURE_AT, _ADDRESS_AT, _ARGUMENTS_AT = 0, 4, 8, 16  # in struct seccomp_data
 _ALLOW, _NOTIFY = (_RETURN, 0, 0, 0x7FFF0000), (_RETURN, 0, 0, 0x7FC00000)
+# These are an operation of seccomp(2) and its flags. `_SPEC_ALLOW` keeps the filter from turning on
+# a slow Spectre mitigation. `_ALL_THREADS` is TSYNC | TSYNC_ESRCH, as a listener requires both.
 _SET_MODE_FILTER, _SPEC_ALLOW, _NEW_LISTENER, _ALL_THREADS, _WAIT_KILLABLE = 1, 4, 8, 17, 32
 _SET_NO_NEW_PRIVILEGES: Final = 38
 _WORD: Final = 1 << 32
@@ -227,6 +229,8 @@ def widen(request: str = LATER) -> bool:
         with contextlib.suppress(OSError), ours, theirs:
             socket.send_fds(_connection, [_message(request)], [theirs.fileno()])
             theirs.close()
+            # The fork server sends a byte once it has closed the old listener. It refuses by
+            # closing its end of the socket.
             if ours.recv(1):
                 _is_wide = _begin(WIDE)
                 disconnect()
@@ -248,6 +252,7 @@ def _install(connection: socket.socket, kind: str, flags: int) -> bool:
     assert ABI is not None
     instructions = _instructions(ABI, kind == WIDE)
     message = _message(kind)
+    # `code` is an array of `struct sock_filter`, and `program` is the `sock_fprog` pointing to it.
     code = ctypes.create_string_buffer(
         b"".join(struct.pack("=HBBI", *each) for each in instructions)
     )
@@ -256,6 +261,7 @@ def _install(connection: socket.socket, kind: str, flags: int) -> bool:
     if WAITS_KILLABLY:
         flags |= _WAIT_KILLABLE
     numbers = map(ctypes.c_long, (ABI.seccomp, _SET_MODE_FILTER, flags))
+    # Unlike `CDLL`, `PyDLL` holds the GIL during a call.
     install = functools.partial(ctypes.PyDLL(None).syscall, *numbers)
     # Another thread that opened a file while holding the GIL would wait forever if the listener had
     # not been sent yet. The filter is therefore installed by a lazy iterator, which `sendmsg`
@@ -275,7 +281,12 @@ def _install(connection: socket.socket, kind: str, flags: int) -> bool:
 
 
 def _instructions(abi: Abi, is_wide: bool) -> _Program:
-    """Return a filter's BPF program."""
+    """Return a filter's BPF program.
+
+    It allows all calls of a foreign architecture. It then compares the call's number with each one
+    in `abi.calls`, and skips that call's rule unless they are equal. Every rule ends the program,
+    with `_NOTIFY` (pause the call) or `_ALLOW`.
+    """
     program = [(_LOAD, 0, 0, _ARCHITECTURE_AT), (_EQUAL, 1, 0, abi.audit), _ALLOW]
     program.append((_LOAD, 0, 0, _NUMBER_AT))
     for number, call in abi.calls.items():
@@ -287,6 +298,7 @@ def _instructions(abi: Abi, is_wide: bool) -> _Program:
 def _rule(call: Call, is_wide: bool) -> _Program:
     """Return the instructions that decide on one system call."""
     if call.purpose == OPEN:
+        # The flags are the argument after the path, and each argument takes 8 bytes.
         load_flags = (_LOAD, 0, 0, _ARGUMENTS_AT + 8 * (call.path_at + 1))
         if is_wide:
             # Pause every `open` without O_DIRECTORY.
@@ -308,5 +320,6 @@ def _rule(call: Call, is_wide: bool) -> _Program:
     # calls are paused.
     high, start = divmod(_libc_addresses().start, _WORD)
     end = min(start + len(_libc_addresses()), _WORD - 1)
+    # Allow the call if the address's upper half is `high`, and `start` <= its lower half < `end`.
     rule = [(_LOAD, 0, 0, _ADDRESS_AT + 4), (_EQUAL, 0, 4, high), (_LOAD, 0, 0, _ADDRESS_AT)]
     return [*rule, (_AT_LEAST, 0, 2, start), (_AT_LEAST, 1, 0, end), _ALLOW, _NOTIFY]

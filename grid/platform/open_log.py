@@ -85,6 +85,7 @@ class Entry(NamedTuple):
 
 def kinds_of_open(flags: int, size: int) -> list[str]:
     """Return the kinds of entry for an `open` with these flags, of a file with this size."""
+    # There is nothing to merge if the call starts the file afresh, or only reads it.
     if flags & (os.O_TRUNC | os.O_EXCL) or not flags & (os.O_ACCMODE | os.O_CREAT):
         return []
     if not flags & os.O_APPEND:
@@ -139,8 +140,15 @@ def read(log: str, remove: bool) -> Iterator[Entry]:
 def origins(entries: Iterable[Entry]) -> dict[str, str]:
     """Return how the script's process got each file that its log names.
 
-    `CONTINUED` means that the file was begun by appending. `KEPT` means that its content may depend
-    on an earlier version in some other way. `REPLACED` and `SENT` mean that neither is the case.
+    The question is what the script would have done to an *earlier version*, a file of the same name
+    that it didn't have in its folder. The answers reuse the constants for the kinds of entry:
+
+    - `CONTINUED`: it would have extended that version. For example, it appended to a missing file.
+    - `KEPT`: the content may depend on that version in another way. For example, the script tried
+      to read the file, found nothing, and then wrote it.
+    - `REPLACED`: that version doesn't matter, because the script overwrote or removed it unseen.
+    - `SENT`: the file is an input. Later entries don't change this answer.
+
     Nothing is known of a file that the log doesn't name, because C code or a program wrote it.
     """
     origin_by_name: dict[str, str] = {}
@@ -159,6 +167,7 @@ def origins(entries: Iterable[Entry]) -> dict[str, str]:
             kind == KEPT and number <= 0 and earlier_origin != CONTINUED
         ):
             origin_by_name[name] = kind
+        # A lookup by a library (the number `BY_LIBRARY`) doesn't influence the script.
         elif kind == UNREAD or (kind == SOUGHT and not number):
             seen_missing.add(name)
         # The script appends to a file that it found missing, and so would extend an earlier one.

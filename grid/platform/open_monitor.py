@@ -19,6 +19,20 @@ then, such a file is a stub: a sparse placeholder, which the peer fills with the
   in the numbers is the only trace of that. A process learns of it when it asks, with a call of its
   own, which also reveals a gap at the end (see `open_filter.was_interrupted`).
 
+Each filter has a *listener*, the descriptor from which its paused calls are read. A worker starts
+with the *narrow* filter, which mainly pauses writes that keep a file's content. With its first stub
+it gets the *wide* one, which pauses reads too. An input file can lie in three places:
+
+- `watched.root` is the process's own, writable copy of the job's folder.
+- `watched.inputs` has the read-only files that all of the job's processes here share.
+- `overlays.snapshot` has the job's initial files. If `root` is an overlay mount, this is its
+  *lower* layer. To *adopt* a file is to copy it up into the process's own layer, and register the
+  copy.
+
+For example, a task opens the stub data.csv. `handle` receives the call, and `_Process.answer`
+returns the stub's path instead of answering. `_answer` puts the call into `_waiting` and asks the
+peer. When the peer is done, `filled` examines the call afresh, finds a normal file, and resumes it.
+
 The fork server serves all of a job's processes on this machine, so nothing here may wait for the
 peer or for the job's code.
 """
@@ -112,6 +126,8 @@ class OpenMonitor:
                 for listener in self._listeners:
                     os.close(listener)
             elif self._listeners:
+                # Nothing is ever sent. `recv` returns when the child leaves the `with` block, which
+                # closes the last copy of `theirs`.
                 theirs.close()
                 ours.recv(1)
         return pid
@@ -131,13 +147,21 @@ class OpenMonitor:
         if call.flags & CHECK_FLAGS != CHECK_FLAGS:
             self._answer(call, process, 0)
             return
+        # A call that was withdrawn while it waited for the peer leaves no gap, so check those too.
         for waiting_call, owner, _ in self._waiting.values():
             with owner.noting_interruption():
                 waiting_call.check()
         call.fail(errno.ECANCELED if process.was_interrupted else errno.ENOENT)
 
     def _receive(self, kind: str, watched: Watched, descriptor: int) -> None:
-        """Take a new listener, or answer a request for the wide filter on `descriptor`."""
+        """Handle a child's message, which comes with one descriptor.
+
+        With `NARROW` or `WIDE`, the descriptor is the listener of a new filter. With `AT_START` or
+        `LATER`, the child asks whether it may install the wide filter, and the descriptor is a
+        socket for the answer. To agree, we close the narrow filter's listener and send a byte. To
+        refuse, we just close the socket. We refuse while a program that the child has started may
+        be running, because that program would not get the new filter.
+        """
         if kind not in (open_filter.AT_START, open_filter.LATER):
             self._listeners[descriptor] = _Process(watched, kind == WIDE)
             self._poll.register(descriptor, select.POLLIN)
@@ -151,7 +175,11 @@ class OpenMonitor:
                 asker.send(b"1")
 
     def _has_programs(self, pid: int) -> bool:
-        """Return True if a program that this process has started may still be running."""
+        """Return True if a program that this process has started may still be running.
+
+        The fork server inherits orphans. A child that it has not forked itself may therefore stem
+        from this process.
+        """
         threads = os.listdir(f"/proc/{pid}/task")
         return any(processes.children(int(thread)) for thread in threads) or any(
             orphan not in self._children for orphan in processes.children(os.getpid())
@@ -181,6 +209,7 @@ class _Process:
     def __init__(self, watched: Watched, is_wide: bool) -> None:
         self.watched = watched
         self._table = stubs.Table(watched.stubs) if is_wide else None
+        """The table that says which files are stubs. Under the narrow filter there are none."""
         self._overlays = stubs.Table(watched.stubs).overlays if watched.is_overlay else None
         self._log = open_log.path_for(watched.root)
         self._logged: set[Entry] = set()
@@ -213,6 +242,8 @@ class _Process:
                 self._rename_or_link(call)
                 return ""
             call.read_path()
+            # `file` is a descriptor of the file. If that doesn't exist, it is one of the deepest
+            # folder that does, and `missing_suffix` is the rest of the path.
             file, missing_suffix = call.find()
             try:
                 path = os.readlink(f"/proc/self/fd/{file}")
@@ -223,9 +254,9 @@ class _Process:
             finally:
                 os.close(file)
         except (OSError, OverflowError) as error:
-            # If resumed, the call would usually fail with the same error, but it might also reach
-            # a stub and read zeros.
-            # An append that went unlogged for lack of descriptors would count as an overwrite.
+            # The call could not be examined. It is resumed only if that can do no harm. A call that
+            # needs content might reach a stub and read zeros. If we have merely run out of
+            # descriptors, an append would succeed unlogged, and later count as an overwrite.
             error_number = getattr(error, "errno", None) or errno.EFAULT
             if needs_content or is_overlay_move or error_number in (errno.EMFILE, errno.ENFILE):
                 call.fail(error_number)
@@ -247,7 +278,8 @@ class _Process:
         if is_link and source in overlay_paths:
             open_log.ask_for_scan(root)
         if source in overlay_paths and self._overlays.is_lower(source):
-            # A lower folder is rebuilt, which would strand a process that works in it.
+            # `prepare` replaces a lower folder with a new one, so a process inside it loses its
+            # working folder. Reporting an interruption makes the task run again in a plain copy.
             for pid in (call.pid, self.watched.pid):
                 folder = os.readlink(f"/proc/{pid}/cwd")
                 self.was_interrupted |= f"{folder}/".startswith(f"{source}/")
@@ -257,7 +289,8 @@ class _Process:
         crosses_mount = len(overlay_paths) == 1 and all(
             path.startswith(self._overlays.work) for path in paths
         )
-        # The kernel refuses the call if it must not simply replace an existing target.
+        # `cross` overwrites an existing target, which is right only for a rename without flags. In
+        # the other cases the call goes to the kernel, which refuses it.
         if crosses_mount and not ((is_link or call.options) and os.path.lexists(target)):
             self._overlays.cross(root, source, target, is_link)
             call.fail(0)  # Error number 0 reports success.
@@ -304,6 +337,13 @@ class _Process:
         """Answer a call that needs the content of the existing `file` at `path`, and return "".
 
         If the peer must fill a stub first, leave the call paused and return that stub's path.
+        Apart from calls that the kernel will refuse anyway, there are four cases:
+
+        1. The file is not a stub, and the caller gets it.
+        2. It is a stub in the snapshot. The caller reads a filled stand-in.
+        3. It is the process's own stub, and `_should_share` holds. The caller reads the shared
+           file.
+        4. Otherwise the process's own stub is filled, or just emptied if the call truncates it.
         """
         assert self._table is not None
         inputs = self.watched.inputs
@@ -315,12 +355,15 @@ class _Process:
             call.resume()  # The kernel will refuse the call.
             return ""
         if self._overlays and call.flags & os.O_NOFOLLOW and os.path.isdir(file):
-            # Filling a stub would set its folder's change time, and tar would then fail.
+            # This may be tar, which fails if a folder changes while it is being read. Filling a
+            # stub would copy it up and so set the folder's change time, so the entries are copied
+            # now.
             self._overlays.copy_entries_up(path)
         if content is None:  # The file is not a stub.
             if is_shared and _only_reads(call):
                 _answer_with_file(call, fd_path)
             else:
+                # An earlier pass over this call sets `outdates` below, while the file is a stub.
                 if call.outdates:
                     self._redirect_readers(call, path)
                 call.resume()
@@ -337,7 +380,8 @@ class _Process:
         # place, or the stub itself must be filled.
         name = os.path.relpath(path, self.watched.script_folder)
         shared_path = f"{inputs}/{name}"
-        # The origins differ if the stub was renamed. The shared path is then another file's.
+        # `origin` is a checksum of the stub's original name. If the stub was renamed, it doesn't
+        # match, and `shared_path` belongs to another file.
         if content.origin == stubs.origin_of(name) and self._should_share(call, file):
             return self._share(call, fd_path, shared_path)
         if shared_path in self._shared and not _only_reads(call):
@@ -354,10 +398,13 @@ class _Process:
     def _should_share(self, call: PausedCall, file: int) -> bool:
         """Return True if a call should get the shared version of an input, and not fill its own.
 
-        Other programs than Python often look at the descriptor. For example, gzip refuses a file
-        with several links. They seldom read many files in one task, so they share only a file that
-        has twice the size of the limit by itself. Readers that care about a file's identity, such
-        as gzip, tar and SQLite, refuse to follow links, and get the higher limit.
+        Sharing begins once the task has read more than a limit. It can break programs that inspect
+        the descriptor. For example, gzip refuses a file with several links. Two rules protect them:
+
+        - Programs that care about a file's identity, such as gzip, tar and SQLite, open it with
+          O_NOFOLLOW. Such a call gets the higher limit, `copy_bytes_max`.
+        - Programs other than Python seldom read many files in one task. They share only a file that
+          is by itself more than twice as large as the limit.
         """
         watched = self.watched
         bytes_max = watched.copy_bytes_max if call.flags & os.O_NOFOLLOW else watched.share_bytes
@@ -390,6 +437,7 @@ class _Process:
         """
         for number in _descriptors(call.pid, call.outdates):
             with open(f"/proc/{call.pid}/fdinfo/{number}", "rb") as facts:
+                # The text begins with "pos: OFFSET flags: OCTAL".
                 _, offset, _, flags, *_ = facts.read().split()
             with open(path, "rb", buffering=0) as file:
                 file.seek(int(offset))

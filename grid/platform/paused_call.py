@@ -50,6 +50,9 @@ class Abi(NamedTuple):
     calls: dict[int, Call]
 
 
+# The keys are system call numbers. Position 1 marks the variant that takes a folder's descriptor
+# first, such as openat. The calls for x86_64 are, in order: open, openat, unlink, unlinkat, link,
+# linkat, rename, renameat, renameat2, execve, truncate, creat and execveat.
 # The sandbox blocks openat2 and io_uring, so no other call reaches a stub's content.
 # fmt: off
 ABI: Final = {
@@ -69,6 +72,8 @@ ABI: Final = {
 # These are the requests of `ioctl` on a listener.
 _RECEIVE, _SEND, _ADD_DESCRIPTOR, _SET_FLAGS = 0xC0502100, 0xC0182101, 0x40182103, 0x40082104
 _IS_VALID: Final = 0x40082102
+# These are flags for `_SEND`, `_SET_FLAGS` and `_ADD_DESCRIPTOR` respectively. The last request
+# takes the call's id, its flags, our descriptor, the number for the caller's copy, and O_CLOEXEC.
 _CONTINUE, _WAKE_ON_SAME_CORE, _SET_NUMBER = 1, 1, 1
 _NOTIFICATION: Final = struct.Struct("=QIIiIQ6Q")
 """A `struct seccomp_notif`: id, pid, flags, call number, architecture, address and arguments."""
@@ -139,6 +144,7 @@ class PausedCall:
         of the last folder that exists, and the rest of the path. The caller closes the descriptor.
         Raises OSError for any other failure.
         """
+        # This is a stack with the next name on top. A link pushes the names of its target.
         remaining_names = self.path.split("/")[::-1]
         links_followed = 0
         current_fd = os.open(self._start(), O_PATH)
@@ -175,6 +181,7 @@ class PausedCall:
             path = os.readlink(f"/proc/self/fd/{file}")
             os.close(file)
             yield f"{path}/{missing}" if missing else path
+            # Drop the source's arguments, so that the target's move into the same positions.
             del self._arguments[: self._path_at + 1]
 
     @property
@@ -196,7 +203,8 @@ class PausedCall:
     def _follow(self, folder: int, link: str) -> tuple[int, list[str]]:
         """Return a descriptor from which to go on after a link, and the names to resolve there."""
         if os.fstat(folder).st_dev == _proc_device():
-            # The other links in /proc lead straight to a file, whatever their text says.
+            # "self" must mean the caller. The kernel follows any other link in /proc for us,
+            # because its text, such as "pipe:[7]", need not be a path.
             name = str(self.pid) if link in ("self", "thread-self") else link
             return os.open(name, O_PATH, dir_fd=folder), []
         target = os.readlink(link, dir_fd=folder)

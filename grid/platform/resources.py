@@ -112,6 +112,7 @@ def tree(pid: int) -> Iterator[int]:
 
 def newest_process() -> bytes:
     """Return a value that changes whenever a process or a thread starts on this machine."""
+    # The file's last field is the most recently assigned process id.
     return read_kernel_file("/proc/loadavg").rpartition(b" ")[2]
 
 
@@ -162,6 +163,9 @@ def proportional_bytes(pids: Iterable[int]) -> tuple[int, int]:
     # processes. We skip the ended process so that those pages don't count twice.
     for pid, _ in living(sizes):
         kib = sizes[pid]
+        # Private memory is anonymous pages, swapped pages and page tables (VmPTE). A "Pss" field
+        # divides each page among the processes that map it. Where it is missing, the plain field
+        # stands in, which counts the page in full.
         private_kib += (
             kib.get(b"Pss_Anon", kib.get(b"RssAnon", 0))
             + kib.get(b"SwapPss", kib.get(b"VmSwap", 0))
@@ -183,6 +187,7 @@ def living(pids: Iterable[int]) -> Iterator[tuple[int, int]]:
 
 
 def _has_memory(thread: int) -> bool:
+    # The first field is the size of the address space, which is 0 once the thread has exited.
     return read_kernel_file(f"/proc/{thread}/statm")[:1] not in (b"", b"0")
 
 

@@ -27,10 +27,11 @@ and C have in fact continued, they later announce (1, 8). That shows that the ro
 majority, so the root wins when the network recovers. If they were switched off instead, the root's
 latest announcement is still (1, 7), and the branch wins.
 
-**Names.** A branch's name is a *rank* of 8 bytes, followed by a hash of 12 that makes it unique. The
-rank is the term and index of the last entry that was copied from the parent, each subtracted from
-`END_MAX`. A copy that ends at (1, 9) thus has a lower name than one that ends at (1, 5). Names alone
-therefore tell which sibling has more of the parent's log, and whether a branch has a given entry.
+**Names.** A branch's name is a *rank* of 8 bytes, followed by a hash of 12 that makes it unique.
+The rank is the term and index of the last entry that was copied from the parent, each subtracted
+from `END_MAX`. A copy that ends at (1, 9) thus has a lower name than one that ends at (1, 5). Names
+alone therefore tell which sibling has more of the parent's log, and whether a branch has a given
+entry.
 
 `simulations/model/branches.pml` is a model of these rules, and must change together with them.
 """
@@ -304,8 +305,8 @@ def wins(a: Standing, b: Standing) -> bool:
 def outlives(other: Standing, failed: Branch) -> bool:
     """Return whether announcement `other` wins over a minority failure on the branch `failed`.
 
-    A rival or a descendant of `failed` always wins. An ancestor wins only if it has ended or gone on
-    since the fork, because its announcement may be merely the last one before its machines died.
+    A rival or a descendant of `failed` always wins. An ancestor wins only if it has ended or gone
+    on since the fork, because its announcement may be merely the last one before its machines died.
     """
     name = other[0].name
     if name in failed.ancestors:

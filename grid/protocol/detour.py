@@ -51,6 +51,7 @@ class Detour:
         self.hub = b""
         """The hub to use, if any. The helper decides, and the leader follows its letters."""
         self.sent = self.received = 0
+        """The numbers of the last message sent and the last one delivered. Numbers start at 1."""
         self.owes_receipt = False
         """True if messages have arrived that this end has not acknowledged yet."""
         self._cipher = AESGCM(key)
@@ -97,15 +98,24 @@ class Detour:
         return Numbered(self.session, earlier_count, self.received, hub, tuple(messages))
 
     def take(self, numbered: Numbered, is_direct: bool) -> list[Ordered]:
-        """Take in the other end's messages, and return those whose turn has come."""
+        """Take in the other end's messages, and return those whose turn has come.
+
+        They are numbered from `numbered.before + 1`. `numbered.received` acknowledges this end's
+        messages up to that number.
+        """
+        # Drop what is acknowledged. The queue holds consecutive messages, ending with number
+        # `sent`.
         while self._unacknowledged and self.sent - len(self._unacknowledged) < numbered.received:
             self._unacknowledged.popleft()
         if self.is_leader:
             self.hub = numbered.hub
         if is_direct and numbered.before > self.received:
-            # The sender's queue was discarded, so the missing messages will never come.
+            # Direct messages come behind copies of all that went through a hub. A gap thus means
+            # that the sender's queue was discarded, and the missing messages will never come.
             self.received = numbered.before
             self._early = {}
+        # Every new message passes through `_early`. `EARLY_MAX` doesn't apply to direct ones,
+        # because the sender never repeats those.
         for number, message in enumerate(numbered.messages, numbered.before + 1):
             self.owes_receipt = True
             if number > self.received and (is_direct or number <= self.received + EARLY_MAX):

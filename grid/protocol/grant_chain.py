@@ -91,6 +91,7 @@ def open_chain(chain: Sequence[Signed], job: bytes) -> list[Link]:
     damaged grant, and RefusedError for a chain that is too long, a grant of another job, or an
     invalid range.
     """
+    # The extra link is the new grant, which follows the chain that proves it.
     if len(chain) > LINKS_MAX + 1:
         raise RefusedError(f"a chain of {len(chain)} grants is too long (at most {LINKS_MAX + 1})")
     links = [Link(*open_signed(signed, GRANT_DOMAIN, Grant), signed) for signed in chain]
@@ -183,6 +184,7 @@ def check_chain(links: Sequence[Link], leaders: Container[Leadership]) -> None:
     table.prove(links[-1].signer, links[:-1], lambda link, stage: link.is_from(leaders))
     if not all(table.covers(links[-1].signer, *work) for work in grant.works):
         raise RefusedError("the grant passes on tasks that its signer was not granted")
+    # `segments` refer by hash to the tasks' pickled arguments, which a helper must not substitute.
     leader_segments = {
         ref for link in links if link.is_from(leaders) for ref in link.grant.segments
     }

@@ -127,7 +127,7 @@ class Batch:
 
     def due_s(self) -> float:
         """Return the time at which the queued events should be proposed, or inf if there are
-        none.
+        none. -inf means at once.
         """
         if not self._waiting:
             return math.inf
@@ -148,6 +148,7 @@ class Batch:
         waiting = self._waiting
         packed_count = 0
         while next_events := waiting[packed_count : packed_count + BATCH_EVENTS]:
+            # Take as many events as fit into `BATCH_BYTES`, but at least one.
             count = max(1, bisect_right(list(accumulate(map(len, next_events))), BATCH_BYTES))
             packed_count += count
             payload = codec.encode(list(map(msgspec.Raw, next_events[:count])))

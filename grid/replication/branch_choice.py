@@ -77,8 +77,9 @@ class BranchChoice:
     seconds). A `Standing` is (branch, epoch, version, whether the job has ended). Below,
     `announcement[0][0]` is thus the announced branch, and `announcement[1]` is its leader.
 
-    To *enlist* a peer is to ask it to create a replica. That replica is `empty` until the leader has
-    sent it the log. A branch `is_shown` if it may be confirmed, so that users may see its output.
+    To *enlist* a peer is to ask it to create a replica. That replica is `empty` until the leader
+    has sent it the log. A branch `is_shown` if it may be confirmed, so that users may see its
+    output.
     """
 
     me: PeerId

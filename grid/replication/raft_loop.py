@@ -15,10 +15,10 @@ A member therefore never sends a vote or an acknowledgement before the matching 
 While the disk is busy, new events wait in the inbox.
 
 Signs of life must not wait for a round, or a slow disk would look like a dead machine. While its
-round is slow or its heartbeats go unanswered, a leader therefore sends *pulses* from a second task. A
-pulse is a heartbeat that says nothing about the log, and so needs no write. A follower answers it on
-arrival, and promises to ignore candidates for one election timeout. The leader counts the answer on
-arrival too, towards its *lease*: the time for which a majority's promises hold. Both messages
+round is slow or its heartbeats go unanswered, a leader therefore sends *pulses* from a second task.
+A pulse is a heartbeat that says nothing about the log, and so needs no write. A follower answers it
+on arrival, and promises to ignore candidates for one election timeout. The leader counts the answer
+on arrival too, towards its *lease*: the time for which a majority's promises hold. Both messages
 overtake the other traffic on their connection. A member whose disk fails or hangs sends neither, so
 that its group continues without it.
 

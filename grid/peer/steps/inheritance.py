@@ -12,12 +12,12 @@ dependencies had run in the user's folders, one after another:
 - A symbolic link becomes a copy of its target, as it does when a file is sent.
 
 Paths are names in the job's tarball, whose root stands for "/" on the user's machine. Every file
-that a dependency can have written thus has a place. Other names are converted on the way in and out.
-For a script "p/src/run.py" that starts in "p", the path "p/out/a.csv" appears as:
+that a dependency can have written thus has a place. Other names are converted on the way in and
+out. For a script "p/src/run.py" that starts in "p", the path "p/out/a.csv" appears as:
 
 - "out/a.csv" in warnings, and among the files of a dependency that also ran in "p";
-- "@up1/out/a.csv" in a manifest (a list of inputs), whose names are relative to the script's folder.
-  `manifest_name` writes "../" in this way, and `plain_name` reverses that.
+- "@up1/out/a.csv" in a manifest (a list of inputs), whose names are relative to the script's
+  folder. `manifest_name` writes "../" in this way, and `plain_name` reverses that.
 
 No content is copied, because an `InputFile` only points to a byte range of a blob. The functions
 block, and raise ValueError or OSError.
@@ -145,8 +145,8 @@ class Inheritance:
             return False
         if is_edited := ended.shown.ended_s < self._files[path].changed_s < self._spec.created_s:
             self._add_warning(EDITED, path)
-            # A name gives the file a row in the manifest. Its copy from the tarball would be lost if
-            # `layout` removes the folder around it.
+            # A name gives the file a row in the manifest. Its copy from the tarball would be lost
+            # if `layout` removes the folder around it.
             self._files[path] = replace(self._files[path], name=path)
         return is_edited
 

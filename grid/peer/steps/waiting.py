@@ -388,8 +388,9 @@ class _Wait:
         for ref in (inherited.inputs, inherited.layout):
             copies.add(ref.id, ref.size, vital=True)
         manifest = await trio.to_thread.run_sync(Manifest.read, await self._path(inherited.inputs))
-        # Packs are the blobs with the files' content. `missing` has the sizes of those that `copies`
-        # doesn't track yet. Each round looks for their holders, and `spread` starts the copying.
+        # Packs are the blobs with the files' content. `missing` has the sizes of those that
+        # `copies` doesn't track yet. Each round looks for their holders, and `spread` starts the
+        # copying.
         missing = {blob: pack.size for blob, pack in manifest.packs.items() if blob not in copies}
         while missing:
             parts = [(job, blob) for blob in missing]

@@ -379,9 +379,10 @@ class ReplicatedRun(JobRun):
         if self._may_start is not None:
             with trio.move_on_after(DELAY_S):
                 await self._may_start.wait()
-        # Tasks of an earlier leader may still be running. Their machines get time to *claim* (report)
-        # them, so that they are not started again. A job with `--in-place` has a lease on a shared
-        # folder, and checks the other machines' leases there instead of waiting for late claims.
+        # Tasks of an earlier leader may still be running. Their machines get time to *claim*
+        # (report) them, so that they are not started again. A job with `--in-place` has a lease on
+        # a shared folder, and checks the other machines' leases there instead of waiting for late
+        # claims.
         await self._await_previous_leader(scheduler)
         if place.lease is not None:
             await in_place.take_folder(self.replica, scheduler, place.lease, nursery)

@@ -91,6 +91,7 @@ class Polls:
                 slots_by_job: Counter[str] = Counter()
                 for holder in occupancy.holders:
                     slots_by_job[holder.job.hex()] += holder.slots
+                # The unary plus drops the jobs with no slots.
                 loads[peer.hex()] = MachineLoad(**asdict(occupancy.load), runs=dict(+slots_by_job))
         return Pulse(loads, changes, rows, self.is_paused(), sorted(gone_peers))
 
@@ -101,6 +102,8 @@ class Polls:
         unfinished jobs, stalest first. Queued jobs that no leader is announcing are not refreshed.
         """
         positions = {job: position for position, job in enumerate(unfinished)}
+        # Both lists hold (sort key, job, peer to ask). A job has a position only if the client
+        # believes it to be unfinished, and `entry.live` says whether it still is.
         new_or_ended = []
         active = []
         for job, entry in self.jobs.board.entries():
@@ -146,6 +149,7 @@ class Polls:
             return (await self.queries.ask(job, "poll", {stream: at}))[1]
 
         length = await length_of(read, client_offset)
+        # If the stream is shorter than the client believes, the client's offset is ignored.
         offset = max(length - size, client_offset if client_offset <= length else 0)
         data = await read(offset) if offset < length else b""
         return Tail(offset, data[: length - offset])
@@ -156,6 +160,10 @@ async def length_of(read: Callable[[int], Awaitable[bytes]], guess: int) -> int:
 
     The protocol has no request for the length. `read` only returns up to `CHUNK_BYTES_MAX` bytes
     from an offset. An exponential search finds the end of a gigabyte in about 25 reads.
+
+    A partial chunk reveals the exact end. A full chunk gives only a lower bound, and an empty one
+    an upper bound. The search starts one byte before `guess`, so that a stream that has not grown
+    returns a partial chunk at once.
     """
     first_offset = offset = max(guess - 1, 0)
     low, high = 0, 1 << 62  # low <= length <= high

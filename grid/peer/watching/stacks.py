@@ -82,6 +82,7 @@ class Stacks:
                     nursery.start_soon(of_script, child)
             for runner in self.slots.runners:
                 for worker in runner.workers if runner.party.job == wanted.job else ():
+                    # A worker without bundles (batches of tasks) is idle.
                     if worker.bundles and not worker.gone:
                         nursery.start_soon(of_task, runner, worker)
         room_bytes = ANSWER_BYTES_MAX
@@ -115,6 +116,9 @@ class Stacks:
         involved = [peer_from_hex(peer) for peer in description.peers]
         answers: dict[PeerId, MachineStacks | str] = {}
 
+        # There are two waves of requests: first the leader and all connected peers, and after the
+        # leader's request, any further helpers. A peer is entered as `SILENT` when it is asked.
+        # That prevents a second request, and remains its answer if the time runs out.
         def ask_all(peers: Iterable[PeerId]) -> None:
             for peer in filter(None, peers):
                 if peer not in answers:

@@ -12,7 +12,11 @@ that says which versions the asker already has:
 
 Nothing waits for any of this, and a pull that fails is covered by the next. Only machines that are
 connected already are asked. Pulls become rarer as a job gets older or its trace larger. After the
-job's end, each replica pulls a last time and stores the trace beside the job's results.
+job's end, each replica pulls a last time and stores the trace beside the job's results. The
+trace is then *final*, and is never pulled again.
+
+`run` (routine pulls), `command` (a user) and `answer` (another peer) all pull through `_refresh`,
+which limits the rate and saves the result. `_pull_all` chooses whom to ask, and `_pull` asks one.
 """
 
 from __future__ import annotations
@@ -155,6 +159,8 @@ class Traces:
                 interval_s = min(SAVE_S, age_s * PULL_AGE_SHARE)
                 if loaded.lock.locked():
                     continue
+                # A running job is pulled when that is due. An ended job is pulled on every tick,
+                # until its trace is final or its attempts are used up.
                 if loaded.trace.is_final or self._ending.get(job) == 0:
                     self._ending.pop(job, None)
                 elif job in self._ending or loaded.is_due(interval_s, PULL_BYTES_PER_S):
@@ -171,7 +177,9 @@ class Traces:
         run = self._jobs.running(job)
         if local_job is None:
             return None
-        # These cases avoid the full description, which lists all stages of the job.
+        # A full description lists all stages of the job, which is costly. The leader therefore asks
+        # for 0 stages. A follower reads its log, whose `tallies` name the peers that have run
+        # tasks.
         if run is not None:
             sources = _Sources.of(run.describe(0))
             helpers = run.helpers.machines if run.helpers is not None else ()
@@ -218,6 +226,8 @@ class Traces:
             part = await self._pull(job, loaded, sources.leader, keeps_job=True, fresh=fresh)
             if part is not None and (part.is_final or not sources.has_ended):
                 return part.is_final
+        # This peer is the leader itself, or the leader gave no answer, or it has only an incomplete
+        # trace of an ended job. Ask every machine that may have a lane.
         answers: list[TracePart | None] = []
 
         async def pull(peer: PeerId) -> None:
@@ -261,6 +271,7 @@ class Traces:
                     loaded.pulled_bytes += len(lane.data)
             if not part.has_more:
                 return part
+            # The leader has just pulled, and need not do so again for the remaining parts.
             fresh = False
         return None
 
@@ -283,6 +294,7 @@ class Traces:
             inactive_jobs = [
                 other_job for other_job in self._loaded if not self._is_active(other_job)
             ]
+            # `_loaded` is in order of last use. Keep the newest `LOADED_MAX - 1`, besides this one.
             for other_job in inactive_jobs[: 1 - LOADED_MAX]:
                 del self._loaded[other_job]
         self._loaded[job] = loaded
@@ -312,6 +324,7 @@ class Traces:
         sources = self._sources(job) if wanted.fresh else None
         if sources is not None and sources.leader == self._jobs.me:
             await self._refresh(job, sources, is_watched=True)
+        # Without `of_all`, the asker wants only this machine's lane, so start from an empty trace.
         trace = self._load(job).trace if wanted.of_all else Trace()
         # A leader packs its lane once for each of its own pulls, and not once for each replica.
         if job not in self._jobs.led or not wanted.of_all:

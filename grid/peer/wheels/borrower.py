@@ -7,8 +7,14 @@ skip the first attempt, and so lose no time on it.
 
 Members are not trusted. A wheel is accepted only if the job's lock (its list of pinned packages)
 has its hash. The lock has the hashes of all platforms' wheels, however, and a wheel's name is not
-hashed. The platform that is recorded inside the wheel is therefore checked too. `own_package.py`
-describes the one package that has no hash. Only for that package is `Wanted.vouchers` not empty.
+hashed. The platform that is recorded inside the wheel is therefore checked too.
+
+One package has no hash: msgspec, which peergrid itself needs in a job (see `own_package.py`). It is
+trusted by its origin, which is called its *voucher*. A test of `wanted.vouchers` therefore means
+"this is that package".
+
+This peer can be among the members that are asked. Its own `Supplier` then downloads single wheels
+from the index, as it would for others. The index `is_suspect` if it was recently unreachable.
 """
 
 from __future__ import annotations
@@ -141,6 +147,8 @@ class Borrower:
         was_suspect = index.is_suspect
         if await self.try_index(partial(from_index, pins)):
             return []
+        # The quick attempt has failed or was skipped, so look for single wheels. Leave out the pins
+        # (lines of the lock) for other platforms, and those that have a URL instead of a version.
         target = await Target.of(python, folder.parent)
         pins = await trio.to_thread.run_sync(list, filter(target.needs, pins))
         package_by_pin = {pin: Wanted.of(pin) for pin in pins if pin.version}
@@ -159,9 +167,11 @@ class Borrower:
         if remaining_pins := [pin for pin in pins if pin not in supplied_pins]:
             try:
                 with index.watched():
-                    # The index may have failed by chance, so it gets uv's usual retries once.
+                    # A first failure may be chance, so the index gets uv's usual retries. If it was
+                    # already unreachable before this job, `IMPATIENT` turns them off again.
                     await from_index(remaining_pins, IMPATIENT if was_suspect else {})
             except IndexFailed as error:
+                # If only pins with a URL were left, members play no part in the error.
                 if not search.missing:
                     raise
                 detail = str(error).removeprefix(CANT_BUILD)
@@ -176,6 +186,8 @@ class Borrower:
         """Unpack a msgspec that fits `python` into `site`. Raises EnvironmentFailed."""
         me = self.services.me
         submitter = first_leader(self.spec)
+        # The arguments of `wanted` are the vouchers that a cached copy may have. A copy from
+        # another member is unverified code, and may run only in a sandbox.
         if self.services.sandbox is None:
             wanted = own_package.wanted(me)
             members = []
@@ -204,7 +216,11 @@ class Borrower:
     # ---- members ----
 
     def _members(self, may_supply: PeerPredicate = lambda peer: True) -> list[PeerId]:
-        """Return the members to ask, in order. The submitter has most likely reached an index."""
+        """Return the members to ask, in order.
+
+        The last member that supplied a wheel comes first. Next is the submitter, which has most
+        likely reached an index. The job's replicas and random neighbours follow.
+        """
         entry = self.jobs.board.get(self.job)
         connected = sorted(self.mesh.connected())
         holders = entry.holders if entry is not None else self.spec.replicas
@@ -243,6 +259,8 @@ class Borrower:
         for member in members:
             if not search.missing:
                 break
+            # This reason stands unless both the questions and the fetches in the nursery end in
+            # time.
             reason = f"it took longer than {MEMBER_S_MAX:.0f} s"
             with trio.move_on_after(MEMBER_S_MAX):
                 async with trio.open_nursery() as nursery:
@@ -266,6 +284,7 @@ class Borrower:
             async with limiter:
                 await self._take(search, wanted, wheel, member)
 
+        # A package that is neither offered nor lacking is still being downloaded, so ask again.
         while unanswered:
             next_s = trio.current_time() + ASK_S_MIN
             answer = await self._ask(member, list(unanswered.values())[:WHEELS_MAX], search.tags)
@@ -342,6 +361,7 @@ class Borrower:
                 )
                 search.note(wanted.key, member, "it has offered a file that is not the job's wheel")
                 sha256 = ""
+        # The wheel was refused. Delete it now that it is unpinned, unless the store had it before.
         if not sha256:
             if not was_stored:
                 store.discard(blob)

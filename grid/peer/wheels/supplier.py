@@ -137,6 +137,8 @@ class Supplier:
         self._orders = {
             key: order for key, order in self._orders.items() if now_s - order.failed_s < AGAIN_S
         }
+        # Start or join a download for each package that is not cached. `orders` holds the ones that
+        # this request waits for.
         orders: dict[Wanted, _Order] = {}
         failure_codes: dict[str, str] = {}
         for wanted in packages:
@@ -156,6 +158,7 @@ class Supplier:
                 await order.done.wait()
         failure_codes |= {wanted.key: order.code for wanted, order in orders.items() if order.code}
         cached_wheels = {wanted.key: self.cache.find(wanted, ranks) for wanted in packages}
+        # Return the offers and the failures. An unfinished download is in neither list.
         return Wheels(
             tuple((key, wheel) for key, wheel in cached_wheels.items() if wheel),
             tuple((key, code) for key, code in failure_codes.items() if not cached_wheels[key]),
@@ -216,6 +219,8 @@ class Supplier:
         self._download_folder.mkdir(parents=True, exist_ok=True)
         path = self._download_folder / secrets.token_hex(8)
         try:
+            # Only msgspec has vouchers (see `own_package.py`). If this peer's own installation of
+            # it fits the asking machine, that is packed as a wheel, and no index is needed.
             name = own_package.installed_name() if wanted.vouchers else ""
             if wanted.rank(name, ranks) is not None:
                 await trio.to_thread.run_sync(own_package.pack, path)

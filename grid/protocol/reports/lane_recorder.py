@@ -58,7 +58,9 @@ class LaneRecorder:
         self._began_s = wall_s()
         self._now_us = 0
         self._version = 0
+        """A counter that grows whenever the lane changes, so that peers can tell the newer copy."""
         self._had_running = False
+        """True if the last `pack` listed running tasks, which the next one must update or drop."""
         self._tracks: dict[tuple[str, int], list[Span]] = {}
         """The finished spans, by their kind and track."""
         self._span_count = 0
@@ -66,9 +68,11 @@ class LaneRecorder:
         # Each unfinished span has its start, and the number of activities that keep it open.
         self._open: dict[tuple[str, int], tuple[int, int]] = {}
         self._blobs: set[bytes] = set()
+        """The blobs for which a `during` block is open."""
         self._peers = {b"": 0}
         """The track of each peer. Track 0 stands for unknown peers."""
         self._numbers: dict[str, int] = {}
+        """The position of each function in `_functions`, by name."""
         self._functions: list[Function] = []
         self._slowest: list[tuple[int, int, Task]] = []
         """A min-heap of (elapsed_us, tie-breaker, task), so the fastest task is dropped first."""
@@ -103,7 +107,10 @@ class LaneRecorder:
         self.add(Span(kind, self.track_of(peer), now_us, now_us, count=count))
 
     def begin(self, kind: str, peer: bytes = b"") -> None:
-        """Begin an activity. Activities of one kind that overlap share their spans."""
+        """Begin an activity. Overlapping activities on one track divide the time between them.
+
+        For example, downloads from one peer during 0-5 s and 2-8 s give the spans 0-5 and 5-8.
+        """
         key = kind, self.track_of(peer)
         start_us, depth = self._open.get(key) or (self.now_us(), 0)
         self._open[key] = start_us, depth + 1

@@ -3,6 +3,14 @@
 A journal is a sequence of numbered frames. `journal.py` writes each frame in one piece. It syncs
 one frame before it begins the next. This module builds and parses frames, and does no I/O.
 
+A frame has these parts, with their sizes in bytes:
+
+    header:   _BEGIN (1), payload length (4), frame number (8), CRC-32 of these (4), _MAGIC (4)
+    payload
+    trailer:  running checksum (16), _END (1)
+
+`_MAGIC` and the CRC make it possible to find a header even if an earlier frame is corrupt.
+
 The hard part is to classify an invalid frame after a crash. If a power cut interrupted the write,
 that frame was never acknowledged and can safely be dropped. This is called a torn write. But the
 disk may instead have corrupted the frame later. Dropping that frame would make the member forget
@@ -179,14 +187,18 @@ class Frames:
     def _is_cut_short(self, rest: bytes) -> bool:
         """Return whether the invalid frame at the start of `rest` looks like a torn write."""
         fields = self._chain.fields(rest[:HEAD_BYTES])
+        # A torn write can't produce a valid header with the wrong frame number.
         if fields is not None and fields[1] != self._chain.number:
             return False
+        # `span` is the size of the frame. If the header is invalid, the tear must lie in the
+        # header.
         span = HEAD_BYTES if fields is None else OVERHEAD_BYTES + fields[0]
         if len(rest.rstrip(b"\0")) < span:
             # The end of the frame is missing or consists of zeroes.
             return True
         start = 0
-        # Look for a sector that was never written.
+        # Look for a sector that was never written. Sectors are aligned within the file, in which
+        # `rest` begins at `good_bytes`.
         while start < span:
             end = start + SECTOR_BYTES - (self.good_bytes + start) % SECTOR_BYTES
             if not any(rest[start:end]):

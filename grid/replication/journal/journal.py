@@ -308,6 +308,8 @@ def _read(place: Path, disk: Disk) -> tuple[_First, Durable]:
         if why := frames.damage():
             raise JournalDamaged(f"this replica's journal is damaged: {why}")
         first = codec.decode(frames.payloads[0], _First)
+        # The mark's length applies only to the file of its own generation. An older mark is normal
+        # after a crash, because the mark is written last and is never synced.
         if generation > first.generation:
             raise JournalDamaged("this replica's journal has been replaced by an older copy")
         if generation == first.generation and (why := frames.damage(synced_bytes)):

@@ -110,7 +110,7 @@ class RaftBase:
         self._wake_s = math.nan
         """The time in the last `WakeAt`. NaN equals nothing, so the first one is always emitted."""
         self._snapshot_asked = False
-        """True from a `SnapshotWanted` until the caller has supplied the snapshot."""
+        """True from a `SnapshotWanted` until a new snapshot is stored."""
         self._hard_saved = durable.hard
         self._hard_point = Point.PERSIST_TERM
         """The label of the next write of the hard state, at which tests can crash the member.

@@ -16,7 +16,8 @@ Section numbers refer to Diego Ongaro's dissertation on Raft.
 
 Methods such as `_send`, `_persist` and `_commit_to` only add an *effect* to a list. The caller
 carries the list out in order, and finishes each write before it begins a later effect. The order of
-these calls is therefore what keeps the last rule. Their `Point` argument is a label for crash tests.
+these calls is therefore what keeps the last rule. Their `Point` argument is a label for crash
+tests.
 
 A member's election timeout is `ELECTION_S` plus a *grace period*, which grows when disks or links
 are slow (see `grid.replication.delays`).
