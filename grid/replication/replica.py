@@ -14,6 +14,18 @@ in the peer, and `Hooks` reports to the rest of it what happens to them.
 - A leader may act only during its lease. The lease ends an election timeout after a majority last
   answered. When a laptop wakes from sleep, any trio task may run before the timer that ends the
   lease. `leads` therefore reads a clock on every call, and that clock keeps running during sleep.
+
+A member becomes the acting leader in three steps, which `_lose` undoes:
+
+1. It wins Raft's election, and appends the no-op that begins its term.
+2. `_apply` reaches that no-op, sets `_leading_term`, and has the voters' signatures collected.
+3. `take_over` gets the signatures, sets `_active_term`, and calls `Hooks.took_over`.
+
+Unlike in plain Raft, a job survives the loss of its majority. The survivors found a new group, a
+*branch*, from a copy of the log. The missing members may be running the job too, so the branch is
+*provisional*, and shows no output, until it logs `Confirmed`. `standing_branch`, `final_end` and
+`position` describe this replica to the code that chooses among rival branches. The job's original
+group has the branch name b"".
 """
 
 from __future__ import annotations
@@ -332,11 +344,15 @@ class Replica:
 
     @property
     def final_end(self) -> tuple[int, int]:
-        """The term and index of the last entry that a provisional branch must have.
+        """The term and index of the last entry here that may have been committed.
 
-        Any entry may have been committed, and its output shown, without this replica knowing: the
-        news may not have arrived, and a restart forgets it. Two voters are the exception. They
-        commit nothing without each other, so the one that opened the branch has those entries too.
+        Users may have seen the output up to there, so this replica refuses a provisional branch
+        that lacks the entry. It is normally the log's last entry, because the news of a commit may
+        not have arrived, and a restart forgets it.
+
+        A group of two voters commits nothing without both, so a branch that the other voter opens
+        has every committed entry anyway. Only the known commits and the latest change of members
+        count then.
         """
         raft_log = self.raft.log
         index = raft_log.last_index
@@ -457,6 +473,7 @@ class Replica:
             self._hooks.changed(self)
         else:
             self._active_term = term
+            # An unplanned election or a branch means that something has failed (see `NO_DELAY_S`).
             if term > self.planned_term or self.branch.name:
                 self._batch.be_quick(self._clock(), NO_DELAY_S)
             self._hooks.took_over(self, term)
@@ -535,7 +552,8 @@ class Replica:
                         await self._require_features(event.needs)
                     self.job_state.apply(event)
                     self._hooks.applied(self, event)
-                    # A queued job changes its leader on purpose.
+                    # A queued job changes its leader on purpose. Its note about the queue therefore
+                    # counts as progress, so that those takeovers don't look futile.
                     is_queued = type(event) is events.Noted and event.key == queueing.NOTE
                     if is_queued or isinstance(event, events.PROGRESS):
                         self._takeovers = 0
@@ -557,6 +575,7 @@ class Replica:
         self.progress.unpark_all()
 
     def _count_takeover(self) -> None:
+        """Count a change of leader, and lengthen the election timeout after too many in a row."""
         self._takeovers += 1
         if self._takeovers >= FUTILE_TAKEOVERS:
             self._futile_takeovers = self._takeovers

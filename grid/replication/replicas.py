@@ -15,6 +15,10 @@ replicas after a restart, and routes messages to them.
 - A removed replica's files are deleted, unless they are unreadable (see `aside.py`).
 - The sender of a request is identified by its authenticated connection. `BranchChoice.may_end`
   decides which peers are allowed to stop a replica.
+
+A replica begins in `_found` (a new job or branch), `_answer_enlist` (another peer's request) or
+`_load` (a restart or a waking). It then passes through `_start`, `_run` and `_leave`. Variables
+named `place` hold the folder of a journal.
 """
 
 from __future__ import annotations
@@ -197,6 +201,8 @@ class ReplicaManager:
             async with trio.open_nursery() as nursery:
                 self._nursery = Supervisor(nursery)
                 for place in self._store.places():
+                    # A dormant replica stays closed. The record lies beside the journals of all the
+                    # job's branches, so it counts only for the one that it names.
                     if (record := dormant.load(place)) and self._place(record.info) == place:
                         self._note_dormant(record)
                     else:
@@ -212,6 +218,7 @@ class ReplicaManager:
         """Start the replica in the folder `place`. If it is damaged, its group will replace it."""
         try:
             await self._start(await self._store.open(place), loaded=True)
+            # An earlier attempt may have reported the journal to the user as unreadable.
             aside.withdraw(self._store.folder.parent, place)
         except (JournalDamaged, JournalTooNew) as error:
             if self._store.holds_data(place):
@@ -368,8 +375,13 @@ class ReplicaManager:
         await collect_endorsements(self._identity, self._client, replica, term)
 
     async def _leave(self, replica: Replica) -> None:
-        """Clean up after an ended replica. `Replica.stop_reason` decides whether its files are
-        kept.
+        """Clean up after an ended replica. `Replica.stop_reason` decides what becomes of its files.
+
+        - `NONE` (the peer is stopping) and `DORMANT`: they stay, to be loaded again.
+        - `FAILED`: they stay for one more try at the peer's next start. After a second failure,
+          `aside.failed` moves them aside.
+        - `BROKEN`: they are moved aside if they hold data, as they may be the job's only copy.
+        - Otherwise they are deleted.
         """
         place = self._place(replica.info)
         unreadable = replica.stop_reason == StopReason.BROKEN and self._store.holds_data(place)
@@ -390,6 +402,7 @@ class ReplicaManager:
                 self._former.add(replica)
             await self._forget(place)
         self._remove(replica)
+        # Stop reconnecting to the members with which this peer shares no other group.
         self._client.release(
             {*replica.members} - {peer for other in self.all() for peer in other.members}
         )
@@ -417,13 +430,18 @@ class ReplicaManager:
     # ---- dormant groups (see `dormant.py`) ----
 
     def needs_repair(self, spec: JobSpec, members: Collection[PeerId]) -> bool:
-        """Return True if a leader would change a group with these members."""
+        """Return True if a group with these members has work for a leader, and so must be awake.
+
+        It has if the submitter was revoked, if a member was revoked or has left, or if too few
+        members are connected and another peer could join.
+        """
         client = self._client
         revoked = self._admission.revoked()
         if first_leader(spec) in revoked or any(
             p in revoked or client.has_left(p) for p in members
         ):
             return True
+        # `features_of` returns None for a peer that is not connected.
         connected_count = sum(
             peer == self.me or client.features_of(peer) is not None for peer in members
         )
@@ -481,6 +499,7 @@ class ReplicaManager:
         if (replica := self.get(job)) is None:
             self._hooks.unreadable(job)
             return
+        # The election that follows a waking is expected, and must not count as a takeover.
         replica.planned_term = record.term + 1
         if to_lead:
             # Other members may have woken the job for the same reason. The last leader goes first.
@@ -533,6 +552,7 @@ class ReplicaManager:
         # There is nobody to wait for if the group has no other member, or if one is connected.
         if not others or any(client.features_of(peer) is not None for peer in others):
             return False
+        # Wait only for a queued job that this peer submitted and another machine may have started.
         if isinstance(group, dormant.Dormant):
             spec = codec.decode(group.info.signed.payload, JobSpec)
             return queueing.was_left_to_others(spec, group.notes, self.me)
@@ -600,6 +620,7 @@ class ReplicaManager:
             self._abandon(replica)
             raise
         self._abandon(replica)
+        # The next attempt uses the same folder, so wait until `_leave` has deleted this journal.
         with trio.CancelScope(shield=True):
             while replica in self.all():
                 await self.changed.park()
@@ -630,6 +651,7 @@ class ReplicaManager:
 
     def _new_node(self) -> NodeId:
         """Return a member id for this peer with a new random incarnation."""
+        # The shift leaves 62 bits, because `NodeId` allows no incarnation above 2**62.
         return NodeId(self.me, int.from_bytes(self._environment.entropy(8), "big") >> 2)
 
     async def _open_branch(
@@ -661,6 +683,7 @@ class ReplicaManager:
         others = placement.newcomers(self._client.candidates(parent.spec), [self.me, *survivors])
         info = replace(parent.info, branch=branch, node=self._new_node())
         async with self._lock(parent.job):
+            # By now, the old group may have a leader again, or the branch may exist here already.
             if parent.loop.hears_leader() or branch.name in self._held.get(parent.job, {}):
                 return None
             try:
@@ -731,6 +754,7 @@ class ReplicaManager:
 
     def _deliver(self, peer: PeerId, mail: Mail) -> None:
         """Pass a Raft message to its replica, or dismiss a sender that is not a member any more."""
+        # `mail.sender` and `mail.to` are the incarnations of the two replicas.
         sender = NodeId(peer, mail.sender)
         replica = self._replica_of_branch(mail.job, mail.branch)
         if replica is None or replica.node.incarnation != mail.to:
@@ -743,6 +767,7 @@ class ReplicaManager:
             if sender == replica.raft.leader and self._may_sleep(replica):
                 self._close(replica)
         elif replica.leads() and not is_member and membership.is_settled(replica.raft):
+            # `is_settled` means that the list of members is committed, so the removal is final.
             self._client.dismiss(mail.job, mail.branch, sender)
         elif self._branches.may_write(peer, replica):
             replica.loop.mail(sender, mail.data)
@@ -787,18 +812,23 @@ class ReplicaManager:
             raise RefusedError(f"this peer lacks {in_words(missing)}")
         if not self._admission.has_room():
             raise RefusedError("this machine's disk is full")
-        # These calls raise unless the chain of signatures includes both the sender and this peer,
-        # and the key decrypts the job's environment.
+        # The *lineage* is a chain of signatures by which each replica has enlisted the next,
+        # beginning with those in the job's spec. These calls raise unless it includes both the
+        # sender and this peer, and the key decrypts the job's environment.
         prove(enlist.lineage, job, spec, peer)
         lineage = prove(enlist.lineage, job, spec, self.me)
         env_encryption.decrypt_env(spec, enlist.key)
         wrapped_key = env_encryption.wrap(enlist.key, job, self._identity)
+        # The checks below see only open replicas. `wake` takes the job's lock, so it comes first.
         await self.wake(job, to_lead=False)
         async with self._lock(job):
             if self._knowledge.is_final(job):
                 raise RefusedError("the job is over")
             if len(self.all()) >= REPLICAS_HELD_MAX:
                 raise RefusedError("this peer holds as many replicas as it can")
+            # Both checks raise RefusedError if this peer must not join the branch. Otherwise a
+            # replica of the same branch, or an empty one, makes way at once. One with another
+            # branch's data stays until the new one has data too (`BranchChoice.settle`).
             if all(replica.empty for replica in self._of(job)):
                 self._branches.check_first_enlist(peer, job, enlist.branch, self._former.get(job))
             for replica in self._of(job):

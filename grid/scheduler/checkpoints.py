@@ -212,6 +212,13 @@ class LoggedCheckpoints(Checkpoints):
             await trio.sleep(AGAIN_S)
 
     async def _checkpoint(self, message: wire.Checkpoint, body: bytes) -> None:
+        """Log the script's state `body` as a checkpoint, or skip the checkpoint if that is unsafe.
+
+        1. Record the script's output so far.
+        2. Copy the blobs to which the state refers (`message.blobs`) to the replicas.
+        3. Retire the loop's stages, and commit the event.
+        4. Delete the blobs that neither the log nor the running script (`message.used`) needs.
+        """
         scheduler = self._scheduler
         recorder = self._recorder
         next_stage = scheduler.ledger.next_stage
@@ -291,7 +298,8 @@ class LoggedCheckpoints(Checkpoints):
                 lost = [blob for blob in blobs if not self._copies.holders(blob)]
                 for blob in lost:
                     await self._place.data.recover(None, blob)
-                # A disk that stays full would otherwise hold up the script at each checkpoint.
+                # Give up at once if so many voters have refused a blob that no majority is left. A
+                # disk that stays full would otherwise hold up the script at each checkpoint.
                 voters = self._replica.voters
                 if not lost and 2 * len(self._copies.willing(voters, blobs)) <= len(voters):
                     time_limit.cancel()

@@ -17,6 +17,17 @@ that log. If the log already has events, an earlier leader has died or resigned.
 
 To follow a job, read `run`, `_run` (setup), `_drive` (the script's life) and `_write_outcome`. A
 *helper* is another peer that runs the job's tasks. Variables named `place` hold the workspace.
+
+A run ends in one of four ways:
+
+- The script exits. `_drive` returns its outcome, and `_conclude` writes it.
+- `end` is called, as for a cancellation or a timeout. It stores the reason in `_ending` and cancels
+  `_scope`. `_conclude` catches the cancellation, and stores the script's files. Whatever outcome is
+  then written, `_final` replaces its state and error with those of `_ending`.
+- An error is raised, and `run` writes it as a failure.
+- `abandon` is called, because the leadership is lost. Nothing is written.
+
+Both `_conclude` and `run` write through `_settle`, and only the first outcome counts.
 """
 
 from __future__ import annotations
@@ -342,7 +353,8 @@ class JobRun:
         outcome = Outcome(FAILED, None, "the peer that led the job stopped", code="leader-stopped")
         try:
             outcome = await self._drive(place, scheduler, nursery)
-        # This is usually `trio.Cancelled` inside an exception group.
+        # This is usually `trio.Cancelled` inside an exception group. If `end` has caused it, the
+        # files that the script has written so far are stored before the workspace is removed.
         except BaseException:
             ending = self._ending if self._scope.cancel_called and not self.abandoned else None
             # A job that ran out of disk or hit a limit keeps no files. Its outcome is written after
@@ -367,6 +379,7 @@ class JobRun:
         if has_room(self._services.store):
             await self._settle(outcome)
         elif outcome.state == FAILED and outcome.files and self._ending is None:
+            # The script has failed on a full disk. The code "disk" makes `_final` delete its files.
             why = outcome.error or (
                 "the disk is full: the files that the script left are not kept. "
                 "Free some space, and submit the job again"
@@ -387,7 +400,18 @@ class JobRun:
             await self._write_outcome(Outcome(FAILED, outcome.exit_code, why, code="failed"))
 
     async def _write_outcome(self, outcome: Outcome) -> None:
-        """Write the outcome to this disk, or to a majority of the replicas if the job has a log."""
+        """Write the outcome to this disk, or to a majority of the replicas if the job has a log.
+
+        With a log, the steps are:
+
+        1. If the job fails, note whether it does so in a minority partition. The first call of
+           `_final` only finds out the state, which `_ending` may override.
+        2. Wait for copies of the output files, so that they outlive this machine as the outcome
+           does.
+        3. Wait briefly for copies that a later job can reuse: the inputs after a success, and
+           otherwise the tasks' results.
+        4. Log the outcome, and wait until it is applied here.
+        """
         recorder = self._recorder
         if self.replica is None:
             self._finish(outcome)
@@ -436,7 +460,8 @@ class JobRun:
         blobs = {ref.id: ref.size for ref in refs if ref.id not in spread}
         await _copy_files(blobs, copies, replica)
         if await copies.settled(spread) < FILE_COPIES:
-            # The submitter's own copy never counts, but it may be the only one.
+            # Some spread blob has too few copies. The one on this machine may be the only one, even
+            # if it is the submitter's, which `settled` doesn't count. Pin it and flush it to disk.
             for blob in map(BlobId, spread):
                 if self._services.store.has(blob):
                     await self._services.store.secure(blob, self._output_owner)
@@ -515,6 +540,7 @@ class JobRun:
             gpus=spec.gpus,
         )
         job_state = self.replica.job_state if self.replica is not None else None
+        # This has the calls and results of earlier leaders, or is None if there are none to replay.
         recorded = await read_record(job_state, self.copies, self.folder) if job_state else None
         scheduler = self._execution.scheduler = Scheduler(
             self.job,
@@ -529,6 +555,8 @@ class JobRun:
             try:
                 if spec.gpus:
                     await self.find_gpus()
+                # The workspace closes at the end of the `enter` block, which kills its processes,
+                # unless `_bequeath` has passed it on to this machine's next role in the job.
                 tenancy = self._execution.tenancy = self._workspace(scheduler)
                 tenancy.find = self.find
                 async with tenancy.enter():
@@ -644,11 +672,16 @@ class JobRun:
         )
         place.data.stored = partial(recorder.stored, self._services.me)
         nursery.start_soon(recorder.run)
+        # Log this peer as the leader of its epoch, and get the list of the earlier leaders.
         leaders = recorder.succeed(first_leader(self.spec), self.epoch)
+        # The *exposure* is a set of flags that say what the tasks could reach outside the job.
         recorder.exposure.begin(self.epoch, replica.job_state.notes)
         scheduler.exposure = lambda: place.data.exposure
         scheduler.record_to(recorder, replica.job_state, leaders)
         if recorded is not None:
+            # If the script writes other files than before, the replay can still use the results
+            # that don't depend on them. It must then call `require`, which keeps earlier releases
+            # from leading the job. None forbids such use (see `replay/changed_files.py`).
             require = (
                 partial(self.record_need, features.FILE_FINGERPRINTS)
                 if self._replicas_have(features.FILE_FINGERPRINTS)
@@ -657,6 +690,7 @@ class JobRun:
             scheduler.start_replay(
                 Replayer(recorded, scheduler, recorder, copies, nursery, place.data.counts, require)
             )
+            # This file will tell the script how the earlier run cut its tasks into segments.
             place.setup = msgspec.structs.replace(place.setup, replay=place.spool.path("cuts"))
         self._execution.written = DriverOutput(
             recorder, replica.job_state, self.output, self.disk_failed
@@ -671,6 +705,7 @@ class JobRun:
             recorder.flushed,
         )
         place.data.recover = lost_blobs.recover
+        # Keep the uncommitted results of this machine's workers, to offer them to the next leader.
         scheduler.own_work = OwnWork(scheduler, place.data)
         nursery.start_soon(scheduler.own_work.run)
 
@@ -771,6 +806,7 @@ class JobRun:
         for extension in self.extensions:
             await extension.prepare()
         execution = self._execution
+        # There is a script already if this run has adopted the process of an earlier term.
         if (script := execution.script) is None:
             assert execution.tenancy is not None
             driver, pipes = await start_driver(place, spec.stdin)
@@ -804,6 +840,8 @@ class JobRun:
         exit_code = status if status >= 0 else 128 - status
         files, error, *_ = await self._keep_files(place)
         error = await self._find_files() or error
+        # A broken protocol is reported first, and then lost files. The extensions' objections count
+        # only if the script has exited with 0.
         if driver_error:
             return Outcome(FAILED, exit_code, driver_error, files=files)
         if error := error or ("" if exit_code else "; ".join(objections)):

@@ -14,6 +14,11 @@ job's.
   take too much memory, some are written to disk. Those that are needed last are written first.
 - The process is asked to pause while too many of its tasks are unfinished.
 - A frame that breaks the protocol raises RefusedError, and the caller then ends the process.
+
+After a change of leader, the script runs again, which is a *replay*. The `Replayer` matches each
+new stage with one in the job's log, and supplies the recorded results. It recognises a stage by its
+first segment and by `Function.same`, an id of the function that is equal in every run. With
+`--reuse`, the `_reuser` supplies the results of an earlier job.
 """
 
 from __future__ import annotations
@@ -87,9 +92,13 @@ class Producer(StageOwner):
         self._numbers: dict[int, int] = {}
         """Maps a stage's index in the job to the stage number that the process uses."""
         self._deliveries: dict[int, Delivery[Item]] = {}
+        """The outcomes that wait to be sent, by stage index. An abandoned stage has no entry."""
         self._limits = WeakValueDictionary[tuple[int, int], CallLimit]()
+        """The limit of each executor with `max_workers`, for as long as some stage uses it."""
         self._throttled: set[int] = set()
+        """The indices of the stages for which the process was asked to send no more pages."""
         self._result_bytes = 0
+        """The memory that the results in `_deliveries` take."""
         self.closed = False
         self._actors = actors or Actors(scheduler)
         self.link = Link(post, scheduler.me, end)
@@ -100,10 +109,15 @@ class Producer(StageOwner):
     # ---- from the process ----
 
     def handle(self, message: wire.Message, body: Payload) -> None:
-        """Handle a frame from the process. Raises RefusedError if it breaks the protocol."""
+        """Handle a frame from the process. Raises RefusedError if it breaks the protocol.
+
+        In the patterns below, `stage` is the process's number for a stage, and `number` is the id
+        that pairs a request with its answer.
+        """
         if self._replayer is not None and self._replayer.stopped:
             self._replayer = None
         if self._replayer is not None and not self._nested:
+            # The replayer watches this count to tell whether the script is still making progress.
             self._replayer.frames += 1
         match message:
             # Late frames about a stage that has been removed are ignored.
@@ -127,11 +141,14 @@ class Producer(StageOwner):
                 self._open(message)
             case wire.Cancel(stage, lo, hi):
                 index = self._stage(stage).index
+                # A negative `hi` cancels the whole rest of the stage.
                 if hi < 0:
                     self._abandon(index)
                 self._scheduler.cancel(index, lo, hi, record=True)
                 if self._replayer is not None:
+                    # Later results must not wait for these tasks' places in the recorded order.
                     self._replayer.strike(index, lo, hi)
+            # A progress bar asks for "DONE FAILED", and for the seconds left if it knows the total.
             case wire.CountEnded(number, stage) if self._lacks(stage):
                 self._post(wire.Reply(number, error=f"stage {stage} is not open"), b"")
             case wire.CountEnded(number, stage, total):
@@ -142,6 +159,8 @@ class Producer(StageOwner):
                 self._post(wire.Reply(number, text=text), b"")
             case wire.CommandCounts() if not self._nested:
                 self._scheduler.count_commands(message)
+            # A replayed script prefetches the results of its next maps, to save round trips. It
+            # sends `Repeated` for a stage that has used them, and that stage is never opened here.
             case wire.Preview(number, stage, count):
                 self._post(wire.Reply(number, text=self._preview(stage, count)), b"")
             case wire.Repeated(stage, fn, index) if fn in self._functions and not self._nested:
@@ -163,10 +182,12 @@ class Producer(StageOwner):
                     scheduler.defaults, message.options, nested=True, gpus_max=scheduler.gpus_max
                 )
                 self._actors.create(self.link, message, function, options)
+            # With `--reuse`, this precedes each page, and has the script's verdict on its tasks.
             case wire.Reusable(stage) if self._reuser is not None:
                 self._reuser.expect(stage, payloads.read(body))
             case wire.Need():
                 self._scheduler.hooks.need(message, self._post)
+            # This is the script's answer to `compare`.
             case wire.Same(number, ranges, difference) if not self._nested:
                 if self._replayer is not None:
                     self._replayer.same(number, ranges, difference)
@@ -244,6 +265,8 @@ class Producer(StageOwner):
             self._scheduler.defaults, message.options, self._nested, self._scheduler.gpus_max
         )
         name = message.name or function.name
+        # Unlike its index, a stage's place is the same in every attempt of its opener. It is (the
+        # actor's call that the opener is running or -1, the number of its earlier stages).
         place = message.place or (-1, message.stage)
         if parent is not None and self._actors.exist:
             options = msgspec.structs.replace(options, seed=self._actors.seed_of(parent, place))
@@ -271,6 +294,7 @@ class Producer(StageOwner):
         self._actors.opened(stage)
         self._stages[message.stage] = stage
         self._numbers[stage.index] = message.stage
+        # The script of a batch job (`commands`) takes results as they come, and orders them itself.
         self._deliveries[stage.index] = Delivery(message.ordered and not self._scheduler.commands)
         return stage
 
@@ -293,10 +317,14 @@ class Producer(StageOwner):
         pieces = list(zip(message.counts, message.lengths, refs, strict=True))
         digests = self._digests(message.lengths, body)
         first = (pieces[0][0], digests[0]) if digests else None
-        # If task 0 is reserved, the stage is not empty, but its first segment is not known.
+        # A stage's first page begins after task 0 if that task still waits for futures. (0, b"")
+        # then stands for an unknown first segment, whereas None would mean an empty stage.
         stage = self._stage(message.stage, (0, b"") if message.first else first)
+        # `declare` lets the replayer or the reuser answer tasks, and returns those that must run.
         declare: Declare | None = self._replayer.declare if self._replayer is not None else None
         if self._replayer is not None:
+            # Note which of the script's files the arguments name. A recorded result is invalid if
+            # such a file differs in this run (see `replay/changed_files.py`).
             table = zip(message.counts, message.lengths, strict=True)
             self._replayer.files.search(stage.index, message.first, table, body)
         if self._reuser is not None:
@@ -367,6 +395,8 @@ class Producer(StageOwner):
     def settle(self, stage: StageState, lo: int, hi: int, item: Item) -> None:
         """Take the outcome of tasks [lo, hi), and send it when order and flow control allow."""
         replayer = self._replayer
+        # A replayed script must get unordered results in their recorded order. `in_order` may hold
+        # this one back, or release others that have waited for it, even those of other stages.
         if replayer is not None and not self._nested and not stage.ordered:
             for index, a, b, part in replayer.in_order(stage.index, lo, hi, item):
                 self._scheduler.deliver(index, a, b, part)
@@ -445,6 +475,7 @@ class Producer(StageOwner):
         if not items:
             return
         file: SpoolFile = self._scheduler.spool.write("results", b"".join(data))
+        # `owners` is the file's reference count, and each slice holds one reference.
         file.owners = len(items)
         offset = 0
         for item, piece in zip(items, data, strict=True):

@@ -98,7 +98,16 @@ class Run(msgspec.Struct, array_like=True, gc=False):
 
 
 class Caller(msgspec.Struct, array_like=True, gc=False):
-    """The calls of one caller, by position. The earlier ones are in `runs`, the rest in `calls`."""
+    """The calls of one caller, by position. The earlier ones are in `runs`, the rest in `calls`.
+
+    `origin` says who the caller is, and so for how long its answers are needed:
+
+    - The script has an empty `identity`. A checkpoint drops the calls that it replaces.
+    - A task that descends from one of the script's stages has that stage as its `root`. It is
+      dropped when a checkpoint drops the stage.
+    - A method of an actor, or a task that descends from it, has that actor as its `owner` and the
+      number of the method's call as `call`. It is dropped once a snapshot covers that call.
+    """
 
     origin: Origin
     calls: dict[int, Made]
@@ -152,7 +161,8 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
     def compress(self) -> int:
         """Move the first calls into runs, if enough are answered. Return the bytes saved."""
         saved_bytes = 0
-        # Calls are mostly answered in order, so one look usually shows that there is nothing to do.
+        # A run needs answers to all of the first `RUN_CALLS` calls. Calls are mostly answered in
+        # order, so testing only the last of them usually shows that it is too early.
         while len(self.calls) >= RUN_CALLS and (
             next(itertools.islice(self.calls.values(), RUN_CALLS - 1, None)).answer is not None
         ):
@@ -176,6 +186,8 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
             return {position: call for position, call in calls.items() if not lo <= position < hi}
 
         old_size = self.size
+        # A run outside [lo, hi) stays, and one inside goes. One that straddles an end of the range
+        # is compressed again with its remaining calls.
         runs = []
         for run in self.runs:
             if run.hi <= lo or hi <= run.lo:
@@ -202,7 +214,13 @@ class Received(msgspec.Struct, array_like=True, gc=False):
 
 
 class Actor(msgspec.Struct, array_like=True):
-    """One actor. Its calls are numbered from 0, and `calls` starts with number `base`."""
+    """One actor. Its calls are numbered from 0, and are divided like this:
+
+    [0, start)          are covered by `snapshot`
+    [start, base)       are in volumes
+    [base, answered)    are in `calls`, with their answers
+    [answered, end)     are in `calls`, and wait for their answers
+    """
 
     created: ActorCreated
     calls: list[Received]
@@ -307,6 +325,7 @@ class ActorTable(msgspec.Struct, array_like=True):
         if isinstance(event, ActorsArchived):
             self._compacted(event)
             return []
+        # First update the actor's view, and collect the calls that the event answers.
         actor = self.actors.get(event.actor)
         answers: list[Answer] = []
         if isinstance(event, ActorCreated):
@@ -326,6 +345,7 @@ class ActorTable(msgspec.Struct, array_like=True):
                 self._forget(actor, event.count, event.snapshot)
         else:
             answers = self._died(actor, event)
+        # Then copy each answer into its caller's view, unless the call was dropped from there.
         for identity, position, answer in answers:
             caller = self.callers.get(identity)
             if caller is not None and (call := caller.calls.get(position)) is not None:
@@ -346,6 +366,7 @@ class ActorTable(msgspec.Struct, array_like=True):
             caller = self.callers[identity] = Caller(event.origin, {})
             self.size += 2 * RECORD_BYTES
         elif not caller.origin.path:
+            # An earlier release may have logged the caller without the path that a volume needs.
             caller.origin = event.origin
         caller.end = max(caller.end, event.first + len(event.calls))
         refusal = event.refusal or actor.failure
@@ -371,6 +392,7 @@ class ActorTable(msgspec.Struct, array_like=True):
             self.size += size_of(answer)
             answers.append((call.caller, call.position, answer))
         actor.answered += len(calls)
+        # A stateless actor is rebuilt by its constructor alone, so no answered call is kept for it.
         if actor.created.stateless:
             self._forget(actor, actor.answered, None)
         return answers
@@ -391,7 +413,11 @@ class ActorTable(msgspec.Struct, array_like=True):
         actor.snapshot = snapshot
 
     def _compacted(self, event: ActorsArchived) -> None:
-        """Drop the calls that a new volume holds, and keep a summary of them."""
+        """Drop the calls that a new volume holds, and keep a summary of them.
+
+        The event lists three things: callers that leave the table whole (`finished`), ranges of
+        other callers' calls (`calls`), and the oldest calls in the actors' own lists (`lists`).
+        """
         volume = self.volumes.setdefault(
             event.blob, Volume(event.size, event.spans, event.first_turn)
         )
@@ -411,6 +437,8 @@ class ActorTable(msgspec.Struct, array_like=True):
                 volume.blobs.update(blob for call in calls for blob in call.blobs)
                 volume.arguments += tuple(dict(own_blobs(call.arguments for call in calls)))
                 volume.owners[identity] = max(count - 1, volume.owners.get(identity, -1))
+                # `_forget` moves both `base` and `start` to `count`. There is no new snapshot here,
+                # so `archived` is then set to move `start` back.
                 self._forget(actor, count, actor.snapshot)
                 actor.archived = count - start
 
@@ -421,6 +449,7 @@ class ActorTable(msgspec.Struct, array_like=True):
         """
         if (script := self.callers.get(SCRIPT.identity)) is not None:
             self.size -= script.drop(*calls)
+            # If no call follows the dropped range, a rerun must repeat only the calls before it.
             if script.end <= calls[1]:
                 script.end = min(script.end, calls[0])
         self._remove(lambda origin: origin.root >= 0 and origin.root not in stages)
@@ -462,10 +491,11 @@ class ActorTable(msgspec.Struct, array_like=True):
         ]
 
     def was_trimmed(self, identity: bytes) -> bool:
-        """Return whether this caller is a task that made calls, and was then dropped."""
+        """Return whether this caller is a task whose answers an earlier release has dropped."""
         stage = identity[:-TASK_BYTES]
         task = int.from_bytes(identity[-TASK_BYTES:])
         task_ranges = self.trimmed.get(stage, (0, []))[1]
+        # Only the first range that ends after the task can contain it.
         index = bisect.bisect_right(task_ranges, task, key=lambda each: each[1])
         return index < len(task_ranges) and task_ranges[index][0] <= task
 
@@ -508,7 +538,11 @@ _run_decoder: Final[msgpack.Decoder[dict[int, Made]]] = msgpack.Decoder(dict[int
 
 
 def own_blobs(parcels: Iterable[Parcel | None]) -> list[SizedBlob]:
-    """Return the blobs that hold these parcels. Nothing else refers to such a blob."""
+    """Return the blobs that hold the values of these parcels. Nothing else refers to such a blob.
+
+    A large parcel has the marker `STORED_PARCEL` as its data, and its value in its first blob. Any
+    other blob of a parcel is one that the value merely refers to.
+    """
     return [
         blob
         for parcel in parcels

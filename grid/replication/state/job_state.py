@@ -134,6 +134,7 @@ class JobState:
         self.inline_bytes = 0
         """The size of the arguments and results that are stored in this state itself."""
         self.next_turn = 0
+        """The first turn that no result has yet. All stages and actors share one sequence."""
         self.names = Names()
         self.checkpoints: dict[int, events.Checkpointed] = {}
         """The latest checkpoint of each `grid.resume` loop in the script."""
@@ -195,6 +196,7 @@ class JobState:
             yield Stored(blob, size, 0, size, peers)
 
     def _blob_numbers(self) -> dict[int, None]:
+        """Return the numbers in `names.blobs` that some stage's table uses, as an ordered set."""
         used: dict[int, None] = {}
         for stage in self.stages.values():
             for table in (stage.segments, stage.results, stage.left_segments, stage.left_results):
@@ -230,15 +232,22 @@ class JobState:
         if event.stage in self.stages or not 0 <= event.stage < NUMBER_MAX:
             return
         stage = self.stages[event.stage] = StageRecord(self.names, event)
+        # A replay may reopen a stage that was compacted. The stage then gets back the list of the
+        # blobs that its tasks have stored.
         if event.stage in self.compacted_history.task_blobs:
             _, stage.blobs = self.compacted_history.task_blobs.pop(event.stage)
         self.next_stage = max(self.next_stage, event.stage + 1)
 
     def _cut(self, event: events.SegmentsCut) -> None:
-        """Declare the tasks of new segments, in place of any earlier tasks with their numbers."""
+        """Declare the tasks of new segments, in place of any earlier tasks with their numbers.
+
+        A segment holds the pickled arguments of consecutive tasks. `event.arguments` is the
+        concatenation of all new segments, and each of `event.pieces` describes one of them.
+        """
         stage = self.stages.get(event.stage)
         if stage is None or not event.pieces or not _is_in_bounds(event.arguments):
             return
+        # Check all pieces first, so that an invalid event changes nothing.
         end = event.first
         total_bytes = 0
         for count, size, digest in event.pieces:
@@ -249,8 +258,10 @@ class JobState:
         if event.first < 0 or end > limits.TASKS_MAX:
             return
         self._make_room(stage, event.first, end)
+        # A replay has declared more tasks than the run that closed the stage, so it is open again.
         if stage.total is not None and end > stage.total:
             stage.total = None
+        # Arguments of the wrong length can't be split into the pieces, and count as not kept.
         all_arguments = (
             event.arguments
             if event.arguments is not None and _length(event.arguments) == total_bytes
@@ -273,11 +284,15 @@ class JobState:
         stage = self.stages.get(event.stage)
         if stage is None or not 0 <= event.total <= limits.TASKS_MAX:
             return
+        # An earlier run of the script may have declared tasks beyond this total.
         self._make_room(stage, event.total, limits.TASKS_MAX)
         stage.total = event.total
 
     def _make_room(self, stage: StageRecord, lo: int, hi: int) -> None:
-        """Make room for the tasks [lo, hi). That is necessary only during a replay."""
+        """Remove anything that an earlier run of the script has recorded for the tasks [lo, hi).
+
+        `stage.weight` is the stage's share of `inline_bytes`, which shrinks accordingly.
+        """
         if stage.blobs or stage.left_segments or not stage.segments.is_free(lo, hi):
             old_bytes = stage.weight
             self._invalidate(stage, lo, hi)
@@ -289,7 +304,11 @@ class JobState:
         A segment holds the arguments of consecutive tasks, so it may also have tasks outside [lo,
         hi). The arguments and results of those tasks move to the stage's `left_segments` and
         `left_results`. A replay can still find them there.
+
+        For example, an old segment has the tasks [0, 10), and a replay declares [0, 4). All ten
+        stop being declared or done. The records of [0, 4) are deleted, and those of [4, 10) move.
         """
+        # 1. Delete what earlier calls have set aside for [lo, hi), and forget these tasks' blobs.
         for table in (stage.left_segments, stage.left_results):
             if table is not None:
                 table.cut(lo, hi)
@@ -298,6 +317,7 @@ class JobState:
         overlapped = stage.segments.overlapping(lo, hi)
         if not overlapped:
             return
+        # 2. The overlapped segments span [first, last). Withdraw those tasks and their outcomes.
         first = overlapped[0].lo
         last = overlapped[-1].hi
         stage.declared.remove(first, last)
@@ -308,6 +328,8 @@ class JobState:
             for index in range(lo_failed, hi_failed):
                 del stage.failures[index]
         self._forget(stage.results.between(first, last), stage)
+        # 3. Set aside the parts before `lo` and after `hi`, and delete the rest. `cut` removes a
+        # range from a table, and returns the removed rows.
         for a, b in ((first, lo), (hi, last)):
             if a < b:
                 if stage.left_segments is None or stage.left_results is None:
@@ -415,15 +437,18 @@ class JobState:
         the turn of task `lo`. Otherwise, tasks whose results were lost get their old turns, and the
         others get new ones.
         """
+        # Only the script's own unordered stages have turns. -1 means "no turn".
         if stage.ordered or stage.parent is not None:
             return [(a, b, -1)]
         if stage.lost is None and turn < 0:
             return [(a, b, self._next_turn(b - a))]
+        # A replay dictates the turn. The bound leaves room to add task numbers within 64 bits.
         if 0 <= turn < NUMBER_MAX // 2:
             self.next_turn = max(self.next_turn, turn + b - lo)
             if stage.lost is not None:
                 stage.lost.cut(a, b)
             return [(a, b, turn + a - lo)]
+        # Move `a` through the range. Lost results get their old turns, and the gaps get new ones.
         turn_ranges = []
         if stage.lost is not None:
             for row in stage.lost.cut(a, b):
@@ -458,6 +483,10 @@ class JobState:
         )
 
     def _cancelled(self, event: events.RangeCancelled) -> None:
+        """Cancel those of the event's tasks that have no outcome yet.
+
+        An `event.hi` of -1 means all tasks from `event.lo` on, even those that are declared later.
+        """
         stage = self.stages.get(event.stage)
         if (
             stage is None
@@ -481,6 +510,8 @@ class JobState:
         old_bytes = stage.weight
         rows = stage.results.cut(event.lo, event.hi)
         self._forget(rows, stage)
+        # A failed task has blobs if its exception refers to files that it wrote. It is reopened
+        # when those are forgotten. Other failed tasks are reopened only with `with_failures`.
         for task in among(stage.blobs, event.lo, event.hi):
             del stage.blobs[task]
             if stage.failures.pop(task, None):
@@ -490,6 +521,7 @@ class JobState:
                 del stage.failures[task]
         if stage.left_results is not None:
             stage.left_results.cut(event.lo, event.hi)
+        # `queues` means that the stage's results have turns. The rows in `lost` hold no result.
         if stage.queues and rows:
             if stage.lost is None:
                 stage.lost = Results(self.names)
@@ -501,6 +533,11 @@ class JobState:
     # ---- the job ----
 
     def _checkpointed(self, event: events.Checkpointed) -> None:
+        """Store a checkpoint, and drop the work that a replay from there will skip.
+
+        `event.stages` has the stages that existed when the checkpoint's loop began. They stay, as
+        do the earlier `answers`, because a replay needs them to reach that loop again.
+        """
         if not 0 <= event.loop < limits.LOOPS_MAX or not all(
             0 <= lo < hi < NUMBER_MAX for lo, hi in event.stages
         ):
@@ -521,8 +558,14 @@ class JobState:
         self._drop(dropped_parts)
 
     def _compacted(self, event: events.Sealed) -> None:
-        """Remove the finished work that has moved to a volume on disk (see `history.py`)."""
+        """Remove the finished work that has moved to a volume on disk (see `history.py`).
+
+        The stages in `event.finished` leave the state whole, and those in `event.parts` lose a
+        range of tasks. The first failures, and the lists of the tasks' blobs, stay in memory. Each
+        is filed under its stage's root (`root_of`), by which a checkpoint keeps or drops it.
+        """
         stage_ranges = [*event.parts, *((index, 0, limits.TASKS_MAX) for index in event.finished)]
+        # Find all roots before any stage is removed, because `root_of` follows the parents.
         parts = sorted(
             (index, self.root_of(self.stages[index]), lo, hi)
             for index, lo, hi in stage_ranges
@@ -541,7 +584,8 @@ class JobState:
             if index in finished:
                 self.stages.pop(index, None)
                 if stage.blobs:
-                    # A replica that has loaded a snapshot must encode the same state alike.
+                    # Loading a snapshot sorts `stage.blobs`. Sort here too, so that all replicas
+                    # encode the same bytes, whether or not they have loaded one.
                     compacted_history.task_blobs[index] = root, dict(sorted(stage.blobs.items()))
         self._drop(dropped_parts)
 
@@ -570,12 +614,14 @@ class JobState:
     def _restored(self, event: events.Unsealed) -> None:
         """Stop counting the outcomes of compacted tasks that a replay is about to declare again."""
         dropped = Counter(dict(self.dropped.tallies))
+        # `&` takes the minimum for each peer, so no more is subtracted than was counted.
         restored_tallies = dropped & Counter(dict(event.tallies))
         self.tallies = dict(Counter(self.tallies) - restored_tallies)
         self.dropped.tallies = tuple(sorted((dropped - restored_tallies).items()))
         self.dropped.failed -= max(0, min(self.dropped.failed, event.failed))
 
     def _restarted(self, event: events.Restarted) -> None:
+        """Forget all calls and checkpoints, so that the script starts afresh. The output stays."""
         # The stages get the same numbers again, and so their tasks get the same seeds.
         self.next_stage = 0
         for key in [key for key in self.notes if key.startswith(TASK_CHECKPOINT_NOTE)]:
@@ -600,6 +646,7 @@ class JobState:
             return False
         self.output_length[fd] += len(data)
         kept = self.output[fd]
+        # `kept` must be a prefix of the stream, so nothing is added once a write has not fitted.
         if len(kept) == at and sum(map(len, self.output.values())) + len(data) <= OUTPUT_KEPT_BYTES:
             kept += data
         return True

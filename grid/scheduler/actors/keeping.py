@@ -109,6 +109,7 @@ async def _fetch(
 
     Raises OSError, StoreFull or BlobLostError.
     """
+    # Asking for one byte downloads the whole blob to this machine.
     if copies is None or await copies.fetch(Stored(volume.id, volume.size, 0, 1)):
         return await data.read(volume)
     if tries == QUIET_TRIES_MAX:

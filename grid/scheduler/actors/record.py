@@ -143,8 +143,11 @@ class ActorRecord:
         self._scheduler.recorder.actor(event, blobs)
         self._lag_share += size / LAG_BYTES_MAX
         if blobs:
+            # The log may lag by `LAG_BYTES_MAX` of events or by one step of blobs. Both are
+            # converted into shares of their limit, and the record is backlogged above a sum of 1.
             steps = stored_bytes(parcels) / self._step_bytes
             self._lag_share += steps
+            # `tidy` need not track a snapshot, because `Hosts` frees it when the next one arrives.
             if not isinstance(event, ActorSaved):
                 self._growth_steps += steps
                 self._blobs.update(dict(own_blobs(parcels)))
@@ -187,6 +190,7 @@ class ActorRecord:
             while (steps := self._lag_share) > 0.5:
                 await self._scheduler.recorder.flushed()
                 await self._delivered()
+                # Events that were added during the waits still count as lag.
                 self._lag_share -= steps
                 self.caught_up()
             self._is_flushing = False
@@ -194,7 +198,14 @@ class ActorRecord:
     # ---- keeping the table small ----
 
     def tidy(self) -> None:
-        """Free blobs and begin a volume, if that is due. Call this when the table has grown."""
+        """Shrink the table if it has grown by `VOLUME_BYTES`, or its blobs by a step.
+
+        Call this after adding an event. The cheap remedies come first:
+
+        1. Log `ActorsTrimmed`, which drops the calls and volumes that no rerun or rebuild needs.
+        2. Delete the blobs to which only those referred.
+        3. If the table has still grown by half a volume, begin to move its answered calls to disk.
+        """
         table = self.table
         self._size = min(self._size, table.size)
         if self._is_compacting or (
@@ -202,6 +213,7 @@ class ActorRecord:
         ):
             return
         self._growth_steps = 0.0
+        # List these before the event below removes the obsolete volumes from the table.
         obsolete_blobs = [
             blob
             for volume_hash in table.obsolete_volumes()
@@ -221,6 +233,8 @@ class ActorRecord:
         recorder = self._scheduler.recorder
         try:
             while True:
+                # A volume must have the order in which the script got its answers (their turns).
+                # Only the replica's table has that, so wait until it has caught up.
                 await recorder.flushed()
                 draft = Draft(self.committed(), self._open_work())
                 if draft.callers or draft.lists:
@@ -246,6 +260,7 @@ class ActorRecord:
         data = await trio.to_thread.run_sync(draft.encode)
         blob = await self.volume_store.put(data)
         event = draft.event(blob, len(data), self.table, self._open_work())
+        # The dummy parcel has the volume copied to the replicas before the event is logged.
         self.add(event, [Parcel(b"", ((blob, len(data)),))])
         self._blobs.difference_update(self.table.volumes[blob].blobs)
 

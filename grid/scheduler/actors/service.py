@@ -15,6 +15,18 @@ Every change is an event. It is applied to the leader's own `ActorTable` and giv
 before control returns to the event loop. Whatever a process does with an answer therefore enters
 the log after that answer. A rerun's calls may have to wait while their records are read from the
 volumes. All other calls are handled at once.
+
+A call takes this path:
+
+1. `call` queues it on its link, and `_drain` finds out whether the caller has made it before.
+2. `_append` records a new call, which `Hosts` sends to the actor's worker. `_repeat` instead
+   compares a known call with its record in `link.page`, the recorded calls that are loaded at
+   present. Both enter the call's position into `link.wanted`.
+3. `publish` stores the actor's answer in `link.wanted`, unless `_repeat` has found a recorded one.
+4. `_release` decides when the caller may have the answer, and `_send` sends and removes it.
+
+A rerun could also end before it has repeated all its calls. `_reach` therefore counts the calls of
+each run, and `may_complete` and `check_script` compare that count with the record.
 """
 
 from __future__ import annotations
@@ -138,8 +150,14 @@ class Actors:
             stage.options = msgspec.structs.replace(stage.options, pure=False)
 
     def seed_of(self, parent: Task, place: tuple[int, int]) -> int:
-        """Return `StageOptions.seed` for the stage that the task `parent` opens in `place`."""
+        """Return `StageOptions.seed` for the stage that the task `parent` opens in `place`.
+
+        A task that runs again opens its stages under new indices. Their tasks must still make the
+        same calls, so the seed is a hash (`step`) of the opener's identity instead. `place` is the
+        `call` of the opener's `wire.Caller`, and the number of stages that it has opened before.
+        """
         opener = origin_of(self._scheduler.ledger, self.hosts.stages, (*parent, place[0]))
+        # The high bit keeps the seed from being 0, which means "use the stage's index".
         return 1 << 62 | int.from_bytes(step(opener.identity, place[1])[:7])
 
     # ---- calls ----
@@ -150,6 +168,8 @@ class Actors:
         """Make an actor, unless an earlier attempt of the caller has. Reply with its identity."""
         if not self._admit(link, message.caller, message.position):
             return
+        # Creating an actor takes a position, as a call does. The actor's identity is a hash of the
+        # caller and that position, so a rerun finds the same actor.
         self._reach(link.origin.identity, link.peer, message.caller[0], message.position + 1)
         identity = step(link.origin.identity, "actor", message.position)
         existing_actor = self.table.actors.get(identity)
@@ -185,6 +205,7 @@ class Actors:
     def call(self, link: Link, message: wire.ActorCalls) -> None:
         """Take consecutive calls of one caller. Calls that are known get their earlier answers."""
         link.queued.append(message)
+        # If earlier messages are queued, a volume is being read, and `_drain` follows that read.
         if len(link.queued) == 1:
             self._drain(link)
 
@@ -198,11 +219,13 @@ class Actors:
             if caller is None and self.table.was_trimmed(origin.identity):
                 self._dropped(message)
                 return
-            # The caller may have finished in an earlier run, and moved to a volume.
+            # The caller may have finished in an earlier run, and moved to a volume. `HEADER` is the
+            # pseudo-position under which a volume lists such a caller.
             if caller is None and self.record.volume_store.may_have((origin.path, HEADER)):
                 self._drain_after(link, partial(self._reload_caller, origin))
                 return
-            # The caller has made these calls before, so their records are needed.
+            # The caller has made these calls before. Look for their records in the loaded page,
+            # then in the table, then in the volumes. `repeated` gets the positions that are found.
             if caller is not None and message.first < caller.end:
                 if message.first not in link.page:
                     link.page = caller.page(message.first)
@@ -231,9 +254,12 @@ class Actors:
         """Add new calls to their actor's list."""
         origin = link.origin
         end = message.first + len(message.calls)
+        # `origin.owner` is the actor on whose behalf the calls are made, if any. It then waits for
+        # the called actor, and `waits` tracks that in order to detect deadlocks.
         refusal = self._cycle_error(origin.owner, message.actor) if origin.owner else None
         event = ActorCalled(message.actor, origin, message.first, message.calls, refusal)
         if origin.owner and refusal is None and self.table.actors[message.actor].failure is None:
+            # `publish` checks this too, but would raise only after the wait has been counted.
             check_size(event)
             self.waits.add(origin.owner, message.actor, len(message.calls))
         link.wanted.update(dict.fromkeys(range(message.first, end)))
@@ -255,6 +281,7 @@ class Actors:
             link.wanted[position] = recorded_call.answer if arguments.data else wire.ANSWERED_AHEAD
             if recorded_call.answer is not None:
                 answered.append(position)
+        # The actor doesn't get these calls again, so the new copies of the arguments are unneeded.
         self.record.free(arguments for _, arguments in message.calls)
         self._reach(link.origin.identity, link.peer, message.caller[0], end)
         self._release(link, answered)
@@ -300,6 +327,7 @@ class Actors:
             if stored_caller is not None and position in (page := stored_caller.page(position)):
                 if link is self.script and self.script_replay is not None:
                     await self.script_replay.place(blob, stored_caller)
+                # The process may have moved on to another caller during the read.
                 if link.origin.path == path:
                     link.page = page
                     link.recorded = stored_caller
@@ -327,6 +355,9 @@ class Actors:
         ledger = self._scheduler.ledger
         if (link is self.script) != (caller[0] < 0):
             raise RefusedError("an actor was called outside the script and its tasks")
+        # These are the three refusals, in the order above. `link.serves` and `hosts.stages` both
+        # give b"" for an ordinary task. A call at position 0 begins a new attempt, so it is
+        # admitted even from a superseded process.
         if link is not self.script and (
             caller[1] in ledger.stage(caller[0]).settled
             or link.serves != self.hosts.stages.get(caller[0], b"")
@@ -334,6 +365,8 @@ class Actors:
         ):
             self.dismiss(link)
             return False
+        # A new attempt begins in this process. An older one that waits for an answer is ended at
+        # once. Any other is only marked, and is refused above if it calls again.
         if link.caller != caller or link.is_superseded:
             self._leave(link)
             link.caller, link.origin = caller, origin_of(ledger, self.hosts.stages, caller)
@@ -479,6 +512,7 @@ class Actors:
     def _release(self, link: Link, positions: list[int]) -> None:
         """Send answers. A replayed script gets them in their recorded order among its results."""
         replayer = self.replayer
+        # An actor needs a slot. Make the task wait, and ask it to give up its own (see `sweep`).
         if self._is_starved and link is not self.script:
             link.held += positions
             link.post(wire.ActorStalled(), b"")
@@ -486,7 +520,9 @@ class Actors:
         if link is not self.script or replayer is None or replayer.order.over:
             self._send(link, positions)
             return
-        # Consecutive positions have the same distance from their places in the list.
+        # The replayer takes ranges, as if the calls were tasks of the pseudo-stage `ACTOR_CALLS`.
+        # Grouping by position minus list index splits [4, 5, 9] into [4, 5] and [9]. The answers
+        # stay in `link.wanted` until the scheduler calls `deliver`, so the `Item` is empty.
         for _, group in itertools.groupby(enumerate(positions), lambda pair: pair[1] - pair[0]):
             run = list(group)
             for offer in replayer.in_order(wire.ACTOR_CALLS, run[0][1], run[-1][1] + 1, Item()):

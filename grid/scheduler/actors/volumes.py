@@ -72,7 +72,12 @@ decoder: Final[msgpack.Decoder[Contents]] = msgpack.Decoder(Contents)
 
 
 class OpenWork:
-    """The callers that are running or have yet to run, at one moment."""
+    """The callers that are running or have yet to run, at one moment.
+
+    A path is a series of numbers of `TASK_BYTES` each, which name a stage and a task in turn. Task
+    7 of the script's stage 2 has the path (2, 7), and task 5 of the first stage that this task
+    opens has (2, 7, 0, 5). Without its last number, a task's path is thus its stage's path.
+    """
 
     def __init__(
         self, ledger: Ledger, actors: Mapping[int, bytes], links: Mapping[bytes, Sequence[Link]]
@@ -80,6 +85,7 @@ class OpenWork:
         """`actors` has the actors by their stages, and `links` has each caller's processes."""
         self._links = links
         self._stages: dict[bytes, StageState] = {}
+        """The stages that are not complete, by path."""
         for stage in ledger.live:
             # A stage whose parent has been removed is about to be cancelled.
             with contextlib.suppress(RefusedError):
@@ -115,8 +121,12 @@ class OpenWork:
         """Return a value that two finished callers share only if no open work lies between them.
 
         It names the innermost open stage on the path, and that stage's next unsettled task.
+
+        Callers with the same value share a span. If only tasks 0 to 99 and 500 to 599 of a stage
+        are settled, the former get (the stage's path, 100), and the latter (the stage's path, 600).
         """
         # Outside open stages, callers are grouped by the actor at which their path starts, if any.
+        # Such a path begins with `ACTOR_PATH` and the actor's identity, which is two numbers long.
         key = path[: len(ACTOR_PATH) + 2 * TASK_BYTES] if path.startswith(ACTOR_PATH) else b"", 0
         for end in range(TASK_BYTES, len(path), TASK_BYTES):
             if (stage := self._stages.get(path[:end])) is not None:
@@ -127,7 +137,12 @@ class OpenWork:
 
 
 class Draft:
-    """The calls that the next volume takes from `table`. The table may change afterwards."""
+    """The calls that the next volume takes from `table`. The table may change afterwards.
+
+    The constructor chooses the calls, and `encode` packs them. Once the blob is stored, `event`
+    returns the event that removes them from the table. `encode` must come first, because it also
+    finds the lowest turn (place in the script's order of results), which the event includes.
+    """
 
     def __init__(self, table: ActorTable, work: OpenWork) -> None:
         self.callers: dict[bytes, Caller] = {}
@@ -139,7 +154,11 @@ class Draft:
         """The calls taken from unfinished callers, as (identity, lo, hi)."""
         self._first_turn: tuple[int, int] | None = None
         self._spans: dict[object, tuple[VolumeKey, VolumeKey]] = {}
+        """The span of each group. A group is an actor's identity for its list, an unfinished
+        caller's origin, or the `OpenWork.group` of finished callers.
+        """
         self._listed_bytes = 0
+        """An estimate of the size of the event, not of the volume."""
         self._take_lists(table)
         for caller in table.callers.values():
             # Lists get a volume of their own, so that the actors' next snapshots free it.
@@ -176,6 +195,8 @@ class Draft:
             self._finished.append(part)
             self._cover(work.group(origin.path), origin.path, HEADER, caller.end)
         elif answered or caller.runs:
+            # `runs` has the oldest calls, which are compressed and all answered. Take the first
+            # `RANGES_MAX` ranges between unanswered calls, and leave later calls in the table.
             lo = caller.runs[0].lo if caller.runs else min(answered)
             unanswered = RangeSet(
                 (position, position + 1) for position in caller.calls if position not in answered

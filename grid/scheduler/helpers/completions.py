@@ -150,6 +150,8 @@ class Completions:
             self._acknowledge(key, session)
             return
         batch = _Batch(key, session, completion.number, signed.key, completion.epoch)
+        # Only tasks that were granted to the sender count. Small results and exceptions are passed
+        # on at once. Large ones are collected in `transfers`, and the batch ends when they arrive.
         allows = self._scheduler.granted.allows
         results = [
             result
@@ -170,6 +172,8 @@ class Completions:
             hi = failure.index + 1
             if not allows(peer, failure.stage, lo, hi):
                 continue
+            # A large exception is sent as the hash and size of a blob. That is recognised by its
+            # length, because no pickled exception is so short.
             if len(failure.exception) != EXCEPTION_BLOB.size:
                 self._fail(peer, failure, batch.epoch)
                 continue
@@ -237,6 +241,8 @@ class Completions:
                 self._check_arguments(result)
             replayer = scheduler.replayer
             stage = result.stage
+            # A function's id covers the files that the script has written, and may thus change in a
+            # replay. A result under the old id counts if the files that it used are the same.
             if replayer and replayer.files.excuses(stage, result.lo, result.function, body):
                 result = replace(result, function=scheduler.ledger.stage(stage).function)
             scheduler.gate.helper_result(peer, batch.public_key, result, body, stored)
@@ -251,7 +257,9 @@ class Completions:
         # enough, because all tasks of a result share a segment.
         awaited = scheduler.ledger.stage(result.stage).settled.gaps(result.lo, result.hi)
         task = awaited[0][0] if awaited else result.lo
-        # A long task is reported by itself. A receipt of `--verify` holds only for its segment.
+        # `check_call` also accepts a task that a replay has merely put into another segment. It
+        # checks one task, which suffices to save long tasks, as those are reported singly. It can't
+        # be used with a receipt of `--verify`, which holds only for the original segment.
         if result.hi - result.lo > 1 or result.receipt:
             scheduler.check_segment(result.stage, task, result.segment)
         else:

@@ -134,7 +134,12 @@ class Forecast:
         return self._quotas
 
     def _compute(self, tasks: int, now_s: float) -> dict[PeerId, int]:
-        """Return the quota of each slow machine, and set the time at which the quotas end."""
+        """Return the quota of each slow machine, and set the time at which the quotas end.
+
+        Each machine gets the benefit of the doubt: it is slow only if its best speed is clearly
+        below the fastest machine's mean speed. Its quota is what it can deliver at that best speed
+        within the makespan, `end_s`, which is computed from the mean speeds.
+        """
         mean_speeds: list[Speed] = []
         # This has the best speed that each machine may have, and its number of samples.
         best_speeds: dict[PeerId, tuple[Speed, int]] = {}
@@ -157,7 +162,8 @@ class Forecast:
         quotas = {}
         end_s = 0.0
         for peer, (speed, sample_count) in best_speeds.items():
-            # A machine with few samples may just have drawn the long tasks.
+            # A machine with few samples may just have drawn the long tasks. If tasks differ by a
+            # factor of 16, its time is divided by 16 after one sample, by 4 after two, and so on.
             optimistic_speed = speed._replace(
                 task_s=speed.task_s / unevenness ** (1 / sample_count)
             )

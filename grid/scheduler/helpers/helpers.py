@@ -16,6 +16,22 @@ passes all these messages to the job's `Helpers` object.
   *referral*). It also sends the peer a wake-up (`Poke`) when new tasks arrive.
 - A slow helper holds no more tasks than its quota (`forecast.py`), except under `--verify`.
 - Grants and results pass through the scheduler's *gate*, which is where `--verify` checks results.
+
+`Helpers` mostly routes messages and timer ticks to these parts:
+
+    scheduler.granted   knows which tasks each peer was given, and so may report on
+    scheduler.claims    knows which tasks each peer holds at present
+    scheduler.runner    has the leader's queue, and runs tasks on this machine
+    granter             takes tasks from that queue, and signs the grants
+    _placement          sends tasks to their data; its `asked` has each able peer's last request
+    _idle               lists the refused peers; the *parked* ones are promised a wake-up
+    _referrals          tracks the helpers' spare tasks; its `heard` recounts those of one peer
+    _speculator         finds late tasks, and chooses duplicates (`copies`) of them
+    _reclaimer          takes queued tasks back from helpers
+    _completions        receives results
+    _calls              serves the nested calls of tasks that run on helpers
+
+Under `--verify`, only the leader grants tasks, and `gate.allows_referrals` is False.
 """
 
 from __future__ import annotations
@@ -273,7 +289,9 @@ class Helpers:
             for stage, quotas in self._quotas()
             if thief in quotas
         }
+        # The thief is full if it has reached any of its quotas.
         is_full = min(room.values(), default=1) <= 0
+        # This is the ordinary way to choose tasks. The gate decides whether to use it.
         by_stealing = partial(self._share, thief, steal, room, is_full)
         grant = None
         # A request for no slots only makes a busy machine known.
@@ -287,7 +305,9 @@ class Helpers:
             self._idle.remove(thief)
             return give
         self._idle.add(thief)
-        # Other helpers don't know the quotas, so a peer that has reached one is not sent to them.
+        # Other helpers don't know the quotas, so a full peer is not sent to them. In a job with
+        # many helpers, any other peer asks its neighbours for `away_ms`. That time is chosen so
+        # that all helpers together ask the leader only `THIEVES_PER_S_MAX` times a second.
         helpers = len(self.scheduler.claims.peers()) if self._sends_away and not is_full else 0
         return Nothing(
             () if is_full else self.hints(thief),
@@ -390,6 +410,7 @@ class Helpers:
         return self._forecasts[key]
 
     def _working_slots(self, peer: PeerId) -> int:
+        """Return the slots that a forecast counts on: 0 for a lost, resting or blocked helper."""
         if peer == self.scheduler.me:
             return self.scheduler.runner.width
         return self._slots_of(peer) if peer in self._placement.asked else 0
@@ -401,6 +422,7 @@ class Helpers:
     def _quotas(self) -> Iterator[tuple[int, dict[PeerId, int]]]:
         """Yield each stage that has open tasks, with the quotas of the machines that are slow."""
         ledger = self.scheduler.ledger
+        # This value changes when the job gets new tasks, which makes a forecast renew its quotas.
         version = ledger.next_stage, sum(stage.declared for stage in ledger.live)
         tasks = ledger.unsettled
         now_s = trio.current_time()
@@ -431,6 +453,7 @@ class Helpers:
             raise RefusedError("the peer is quarantined")
         granted = self.scheduler.granted
         match message:
+            # The peer has got tasks from another peer, and proves that they stem from a leader.
             case GrantChain(chain=chain):
                 granted.show(peer, chain)
                 if self.scheduler.replayer is not None:
@@ -454,6 +477,7 @@ class Helpers:
                     raise FencedError("this peer has stopped leading the job")
                 self._completions.take(peer, signed, message.exposure)
             case Printed(lines=lines, dropped_bytes=dropped):
+                # Each line is (stage, task, fd, data).
                 lines = tuple(
                     line for line in lines if granted.allows(peer, line[0], line[1], line[1] + 1)
                 )
@@ -466,6 +490,8 @@ class Helpers:
                         "out: its tasks print too fast; print less, or write to a file)\n"
                     )
                     self.scheduler.print_from(peer, stage, index, 2, text.encode())
+            # The peer has these blobs. If its own tasks have stored them, `tasks` has the (stage,
+            # task) for each. For mere copies, `sizes` and `tasks` are empty.
             case Have(blobs=blobs, sizes=sizes, tasks=tasks):
                 for blob, size, task in zip(blobs[: limits.HAVE_MAX], sizes, tasks, strict=False):
                     self._data.counts.add(blob, task)
@@ -474,6 +500,8 @@ class Helpers:
                             peer, task, blob, size, blob in message.files
                         )
                 self._holds(peer, blobs[: limits.HAVE_MAX])
+            # A `Relay` carries a nested call from the worker `token`. If the peer may not hold
+            # tasks, that worker is ended. With the reason "given back", its task is not blamed.
             case Relay() if peer not in granted or self._policy.lacks_feature(peer):
                 self._calls.end(peer, message.token, "given back")
             case Relay():
@@ -512,6 +540,8 @@ class Helpers:
             self.installing[peer] = None
             return
         self.installing.pop(peer, None)
+        # 1. Replace the peer's claims, believing only those for which it has a grant. The old
+        # claims are kept for `_requeue`, because a peer can return only tasks that it held.
         held, unproven = self.scheduler.granted.sift(peer, message.held)
         previous_claims = self.scheduler.claims.table(peer)
         allows = partial(self.scheduler.granted.allows, peer)
@@ -522,6 +552,8 @@ class Helpers:
         self.scheduler.claims.claim(peer, dict(held), trio.current_time())
         if message.returned:
             self._requeue(previous_claims, message.returned)
+        # 2. Update the peer's slots and whether it seeks work. The interval between heartbeats
+        # grows with the number of helpers, and `Beat` tells the peer of a change.
         _, previous_interval_ms = self._known.get(peer, (1, BEAT_MS))
         interval_ms = round(self.scheduler.claims.pace() * 1e3)
         self._known[peer] = (message.slots, interval_ms)
@@ -532,6 +564,7 @@ class Helpers:
             self._idle.add(peer)
         if interval_ms != previous_interval_ms:
             self._outgoing.post(peer, Beat(self.scheduler.job, interval_ms))
+        # 3. `blocked` says why the peer can't run the job's tasks. Report it when it first appears.
         if message.blocked:
             self._placement.asked.pop(peer, None)
             if peer not in self.reasons:
@@ -539,6 +572,7 @@ class Helpers:
             self.reasons[peer] = message.blocked[: limits.TEXT_MAX]
         else:
             self.reasons.pop(peer, None)
+        # 4. Note the blobs that the peer has downloaded, and tell it which tasks to drop.
         self._holds(peer, message.have[: limits.HAVE_MAX])
         if tasks_to_drop := (*self._over(message), *unproven):
             self._outgoing.post(peer, Drop(self.scheduler.job, self.epoch, tasks_to_drop))
@@ -556,6 +590,7 @@ class Helpers:
             if stage in claimed and stage in scheduler.ledger and lo < hi
             for part in claimed[stage].intersect(lo, hi)
         )
+        # Subtract the tasks that this machine or any helper still holds, and queue the rest.
         tables = [scheduler.runner.held(), *map(claims.table, claims.holders())]
         for stage, tasks in by_stage(parts, {}).items():
             for table in tables:
@@ -606,6 +641,7 @@ class Helpers:
             is_slow = (self._data.bytes_per_s or 0) < SLOW_BYTES_PER_S
             is_behind = any(arrival.after_s > limits.HEARTBEAT_S for arrival in arrivals)
             self._copies.set_congested(is_slow or is_behind)
+        # An exclusive job (`--in-place`) must never run a task on two machines at once.
         if not self.scheduler.runner.is_exclusive and self._speculator.sweep(now_s, arrivals):
             self._duplicate_here()
             self.wake_idle_peers()

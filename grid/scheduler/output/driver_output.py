@@ -77,7 +77,19 @@ def _script_length(job_state: JobState, fd: int) -> int:
 
 
 class DriverOutput(Extension):
-    """The output of one run of a script. `shown` holds the output of earlier runs."""
+    """The output of one run of a script. `shown` holds the output of earlier runs.
+
+    Bytes pass from a pipe (`_receive`) through a filter (`_compare`) into the log (`_record`). Each
+    stream has its own filter, a `ReplayedOutput`, whose `feed` returns only the bytes that users
+    have not seen. On a first run it passes everything. This class reads the filter's state:
+
+    - `is_repeating`: all output so far equals the earlier output, of which more remains.
+    - `differs`: the output has deviated, after which it is compared line by line.
+    - `may_repeat`: in either mode, some earlier output has not been reached yet.
+    - `pending`: the bytes that await a decision, usually half a line. `flush` passes them
+      unchecked.
+    - `is_busy`: `feed` has stopped early to let other trio tasks run, and must be called again.
+    """
 
     def __init__(
         self,
@@ -136,6 +148,8 @@ class DriverOutput(Extension):
             read = partial(self._read_shown, fd)
             self._replayed[fd] = ReplayedOutput(length, read, notices)
             self._tails[fd] = _Tail(_script_length(self._job_state, fd))
+        # An adopted script doesn't start over, so its filters carry on. Output that the previous
+        # run has read, but that never reached this log, is recorded again from the tails.
         if earlier is not None:
             self._replayed, self._tails = earlier._replayed, earlier._tails
             self.last_stderr = earlier.last_stderr
@@ -155,6 +169,7 @@ class DriverOutput(Extension):
         replayed = self._replayed[fd]
         async with self._pipes[fd] as pipe:
             try:
+                # An adopted filter may have been interrupted in the middle of a comparison.
                 if replayed.is_busy:
                     await self._compare(fd, b"")
                 while data := await self._receive(fd, pipe):
@@ -237,7 +252,10 @@ class DriverOutput(Extension):
         if fd == 2:
             self.last_stderr = (self.last_stderr + data)[-TAIL_BYTES:]
         replayed = self._replayed[fd]
+        # The wait of `HOLD_S` starts again only with a new line, and not when a held line grows.
         begins_line = not replayed.pending or b"\n" in data
+        # With these spellings of the current time, the filter recognises a line that differs from
+        # an earlier one only in its timestamp.
         readings = clock_readings(time.time(), self._zone) if replayed.is_comparing else ()
         await self._record(fd, replayed.feed(data, readings))
         while replayed.is_busy:
@@ -253,7 +271,8 @@ class DriverOutput(Extension):
         tail = self._tails[fd]
         state = self._job_state
         tail.data += data
-        # A provisional branch may yet lose even what it has committed.
+        # Committed output is safe, unless the log is provisional: it then continues without most of
+        # its former replicas, and their version of the log may still replace it.
         tail.forget_before(0 if state.provisional else _script_length(state, fd))
         try:
             await self._recorder.output(fd, data)

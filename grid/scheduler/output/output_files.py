@@ -115,11 +115,19 @@ async def _keep(
     owner: str,
     progress: Callable[[], object],
 ) -> KeptOutput:
-    """Do the work of `keep_output`. `top` is an open file descriptor of `root`."""
+    """Do the work of `keep_output`. `top` is an open file descriptor of `root`.
+
+    If storing fails midway, the files that are stored by then are still returned. `tally` counts
+    all files that were found, so the difference is reported as lost, with `why` as the reason.
+    """
+    # This is the script's working directory, relative to `root`. The search names files relative to
+    # `root`, but the outcome names them relative to this directory.
     workdir = place.setup.workdir.removeprefix(place.setup.code).strip("/") or "."
     tally = Tally()
     file_list = _FileList(services.store, owner)
     why = ""
+    # 1. Compare the folder with the submitted files. `origins` finds what sizes and times don't
+    # show: files that were `edited` without changing either, and files begun by appending.
     origins = await trio.to_thread.run_sync(Origins, place, root)
     base_states = await trio.to_thread.run_sync(submitted, place)
     edited = await origins.edited(top, base_states)
@@ -132,6 +140,8 @@ async def _keep(
     if exceeded_limit := tally.passed():
         why = f"a job can return at most {exceeded_limit}. Write fewer files, or write to grid://"
         changed_files = await trio.to_thread.run_sync(within_limits, changed_files)
+    # 2. Store each batch as one blob, in which its files follow each other from `start` on. A stub
+    # is alone in its batch, and has a blob already. `batch[0][0]` is the first file's name.
     try:
         stub_contents = await trio.to_thread.run_sync(_stub_contents, place, top, changed_files)
         for batch in batches(changed_files, stub_contents):
@@ -147,11 +157,14 @@ async def _keep(
                     if name.startswith(f"{workdir}/")
                     else posixpath.relpath(name, workdir)
                 )
+                # Spare bits of the mode mark a file that was begun by appending, so that the
+                # download doesn't overwrite the user's own file of that name.
                 marked_mode = origins.mode_of(name, mode)
                 await file_list.add(OutputFile(relative, blob, marked_mode, start, length, time_ns))
                 start += length
     except _TROUBLES as error:
         why = str(error)
+    # 3. Finish the list, even after an error.
     try:
         await file_list.close()
     except _TROUBLES as error:
@@ -201,7 +214,8 @@ def _stub_contents(place: Workspace, top: int, found: list[Found]) -> dict[str, 
                     content = place.stubs.content_of(file.fileno())
                 if content is None:
                     continue
-                # The job can write to the table, and can lengthen a file without opening it.
+                # Neither size can be trusted. The job can write to the table of stubs, from which
+                # `content` comes, and can lengthen a stub without opening it.
                 if not content.offset + size <= content.blob_size <= BLOB_BYTES_MAX:
                     raise PeerError(
                         f"{name} was resized before its content had arrived: "
@@ -214,7 +228,11 @@ def _stub_contents(place: Workspace, top: int, found: list[Found]) -> dict[str, 
 async def _store(
     batch: list[Found], place: Workspace, top: int, root: Path, store: BlobStore, owner: str
 ) -> BlobRef:
-    """Store the files of a batch in one durable blob. Raises one of `_TROUBLES`."""
+    """Store the files of a batch in one durable blob. Raises one of `_TROUBLES`.
+
+    The blob is first prepared in the private folder of the `exchange`. A large file is moved there,
+    and so leaves the script's folder. Small files are copied into one pack.
+    """
     exchange = place.spool.exchange
     first_name = batch[0][0]
     if has_own_blob := _alone(batch[0]):
@@ -287,6 +305,7 @@ class _FileList:
         page = BlobRef(
             bytes(await self._store.put(data, durable=True, owner=self._owner)), len(data)
         )
+        # In the placeholder of a page, `start` is the number of files on that page.
         self._pages.append(OutputFile(listing.PLACEHOLDER, page, start=len(self._pending)))
         self._pending = []
         self._pending_bytes = 0
@@ -348,6 +367,7 @@ def _pack(top: int, root: Path, batch: list[Found], path: Path) -> None:
         for parent, files in groupby(batch, folder_of):
             with trees.opened(top, parent) as folder:
                 for name, mode, length, _ in files:
+                    # Asking for one byte more than `length` reveals a file that has grown.
                     if (
                         not stat.S_ISDIR(mode)
                         and pack.write(_content(folder, root, name, mode, length + 1)) != length

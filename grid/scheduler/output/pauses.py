@@ -111,6 +111,8 @@ class Pauses(Extension):
 
     async def _free(self) -> None:
         """Delete the files that have arrived in the script's folder and are not there any more."""
+        # Copy the (name, blob) pairs first. The search may miss a file that arrives meanwhile, and
+        # that file must not count as removed.
         arrived = dict.fromkeys(self._arrived)
         data = self._place.data
         blob_by_name = await trio.to_thread.run_sync(blobs_by_name, self._place, self._root())
@@ -139,5 +141,6 @@ class Pauses(Extension):
         self._helpers.discard({blob: copies.remove(blob) for blob in freed})
         data.delete(data.discarded(freed))
         for blob in freed:
-            # Unlike after `grid.discard`, a request for the blob is no error.
+            # A blob in `counts.freed` is never recovered. The script has not discarded this one, so
+            # it must be recomputed if a task asks for it.
             data.counts.freed.pop(blob, None)
