@@ -14,6 +14,12 @@ recorded as stages and *segments* (the pickled arguments of consecutive tasks).
 - Recording a result never blocks and never fails. Storing the result can fail, for example because
   the disk is full. The event is then recorded without the bytes, and a replay runs the task again.
 
+The mechanism. An event that must wait enters a queue as a *placeholder* (`_Unstored`, `_Unhashed`
+or `_Uncopied`). `EventRecorder.run` does the work for which the head of the queue waits, replaces
+the placeholders with real events, and proposes those to the log. For example, two results of 10 KB
+arrive, and wait for others to share their blob. The script then prints a line. Output is urgent, so
+the wait ends: both results are stored in one blob, and the three events are proposed in order.
+
 A job without a log, as with a plain `python job.py` or `grid.connect`, uses the base class
 `Recorder`, which records nothing.
 """
@@ -121,6 +127,7 @@ compare their values. A smaller call usually holds a few scalars, whose pickle n
 """
 _MAP_HEADS: Final = tuple(MAGIC + bytes([kind]) for kind in (ONE, MANY))
 _CALLS_HEAD: Final = MAGIC + bytes([CALL])
+"""The first bytes of a segment with the items of a `map`, and of one with submitted calls."""
 KEY_BYTES_MAX: Final = 4096
 """The size limit of a stage's key, which leaves room for later releases."""
 COPY_BYTES_PER_S: Final = 100e6
@@ -156,8 +163,9 @@ recomputed, because the log doesn't say which task stored it.
 """
 FILES_NAMED_MAX: Final = 1 << 17
 FILES_PER_EVENT_MAX: Final = 2_000
-"""The log records this many of the tasks' large files in all, and with one result, which must fit
-into an entry. A result with further files is not kept, so a replay runs its tasks again.
+"""The log names at most `FILES_NAMED_MAX` of the large files that a job's tasks write. One result
+names at most `FILES_PER_EVENT_MAX`, because it must fit into a log entry. A result beyond either
+limit is not kept, so a replay runs its tasks again.
 """
 PATIENT: Final = (
     StageOpened,
@@ -199,7 +207,10 @@ class Recorder:
         """
 
     def exposed(self, peer: PeerId, stage: int, flags: int) -> None:
-        """Record what a stage's tasks on `peer` could reach, before their results."""
+        """Record what a stage's tasks on `peer` could reach outside the job.
+
+        `--reuse` needs these `flags` to judge the tasks' results, so record them first.
+        """
 
     def segments(
         self, stage: int, first: int, pieces: Sequence[tuple[int, int, bytes]], data: bytes | None
@@ -318,6 +329,7 @@ class EventRecorder(Recorder):
         self._file_count = len(self.files)
         self._inline_bytes = replica.job_state.inline_bytes
         self._argument_bytes = 0
+        """The bytes of arguments that this leader has put into blobs since the last checkpoint."""
         self._unstored_bytes = 0
         self._urgent = 0
         """The number of urgent events in the queue."""
@@ -338,8 +350,10 @@ class EventRecorder(Recorder):
         self.retirements = 0
         """The number of times that this leader has made stages obsolete, by a checkpoint."""
         self._proposed = 0
+        """How many of the `appended` events have been proposed to the log."""
         self._told: set[str] = set()
         self._passed_on = trio.lowlevel.ParkingLot()
+        """`flushed` waits here until more events are proposed, or the leadership is lost."""
 
     # ---- recording ----
 
@@ -409,13 +423,19 @@ class EventRecorder(Recorder):
     def segments(
         self, stage: int, first: int, pieces: Sequence[tuple[int, int, bytes]], data: bytes | None
     ) -> None:
+        """Record the segments' hashes, and also their bytes if those are useful and fit a budget.
+
+        A hash only tells a later run whether a whole segment is identical. With the bytes, it can
+        also find calls that are grouped differently, and equal values whose pickles differ.
+        """
         table = tuple([(count, size, digest[:DIGEST_BYTES]) for count, size, digest in pieces])
-        # If a segment holds only one task, a replay can match it by its hash alone. The bytes
-        # aren't needed.
+        # 1. Decide whether the bytes are useful. If each segment holds only one task, its hash
+        # identifies that task, which is enough with two exceptions.
         hash_suffices = max(pieces)[0] == 1
-        # `--reuse` needs them if the task may move into a larger segment of a map, or if they hold
-        # the script's code, whose line numbers may change. Those of a stage's first call let a
-        # replay name the argument that differs.
+        # The first exception is a small page of one of these kinds:
+        # - It starts the stage. A replay can then tell the user which argument differs.
+        # - It belongs to a map. Under `--reuse`, its task may be part of a larger segment.
+        # - It holds the script's code (`__main__`), whose line numbers may change before `--reuse`.
         if (
             hash_suffices
             and data is not None
@@ -427,6 +447,7 @@ class EventRecorder(Recorder):
         elif (
             hash_suffices and data and data.startswith(_CALLS_HEAD) and len(data) in LONE_CALL_BYTES
         ):
+            # The second is a submitted call that is large enough for its pickle to vary.
             self._lone_call_bytes += len(data)
             hash_suffices = self._lone_call_bytes > LONE_CALLS_BYTES_MAX
         if (
@@ -436,6 +457,7 @@ class EventRecorder(Recorder):
         ):
             self._append(SegmentsCut(stage, first, table))
             return
+        # 2. Put the bytes into the log itself if they fit, and otherwise into a blob.
         # Submitted calls that share a segment get more room in the log (see `GROUPED_BYTES_MAX`).
         size_max = INLINE_RANGE_BYTES
         if pieces[0][0] > 1 and data.startswith(_CALLS_HEAD):
@@ -461,6 +483,7 @@ class EventRecorder(Recorder):
 
     def large_segment(self, stage: int, held: HeldSegment) -> None:
         assert isinstance(held.body, FileSlice)
+        # `owners` is the file's reference count. `_hash` releases this reference.
         held.body.file.owners += 1
         self._append(_Unhashed(stage, held, held.body))
 
@@ -475,6 +498,14 @@ class EventRecorder(Recorder):
         elapsed_us: int,
         stored: Stored | None = None,
     ) -> None:
+        """Record the results in the first of these ways that applies:
+
+        1. Without their bytes, if the log can't name all the files that the tasks have written.
+        2. In the log itself, if they are small.
+        3. Without their bytes, if they are cheap to compute again.
+        4. As a reference to the existing blob `stored`.
+        5. In a new blob, for which the event waits in the queue.
+        """
         index = stage.index
         size = payloads.size_of(body)
         compute_s = elapsed_us / 1e6
@@ -485,6 +516,7 @@ class EventRecorder(Recorder):
             self._append(RangeDone(index, lo, hi, first, None, peer, elapsed_us))
             return
         if size <= INLINE_RANGE_BYTES and (data := self._inline(payloads.read(body))) is not None:
+            # -1 is the default of `turn`: the next free position in the order of delivery.
             self._append(RangeDone(index, lo, hi, first, data, peer, elapsed_us, -1, blobs))
             return
 
@@ -516,7 +548,7 @@ class EventRecorder(Recorder):
             self._append(_Unstored(body, size, compute_s, event))
 
     def _take_blobs(self, stage: int, lo: int, hi: int) -> TaskBlobs:
-        """Remove and return the blobs that the tasks [lo, hi) have stored."""
+        """Remove and return the blobs that the tasks [lo, hi) have stored, by offset from `lo`."""
         stored_by = self._blobs[stage]
         tasks = [task for task in stored_by if lo <= task < hi]
         if len(tasks) == len(stored_by):
@@ -524,7 +556,10 @@ class EventRecorder(Recorder):
         return tuple((task - lo, tuple(stored_by.pop(task))) for task in tasks)
 
     def _has_room_for(self, blobs: list[Stored]) -> bool:
-        """List the files among a finished task's blobs. Return True if the log can name them."""
+        """Return True if the log can name all files among the blobs of finished tasks.
+
+        In either case, this also adds the files to `self.files`, up to `FILES_NAMED_MAX`.
+        """
         files = [each for each in blobs if each.is_file]
         self.files += files[: max(0, FILES_NAMED_MAX - len(self.files))]
         return not files or (
@@ -538,6 +573,8 @@ class EventRecorder(Recorder):
             is_file and self._file_count >= limits.OUTPUT_FILES_MAX
         ):
             return
+        # Ask for copies of any file, and of other blobs only if this peer has stored them. The
+        # infinite cost of recomputing makes a copy always worthwhile.
         if is_file:
             self._spread(blob, size, [] if peer == self._me else [peer])
         elif peer == self._me:
@@ -588,6 +625,7 @@ class EventRecorder(Recorder):
             if stored is None:
                 # This is recorded like a result that wasn't kept, so a replay runs the task again.
                 return RangeDone(stage, index, index + 1, index, None, peer)
+            # The exception's blob is listed after the files. It is the one entry without `is_file`.
             return replace(failed, exception=b"", files=(*failed.files, stored))
 
         if len(exception) <= limits.EXCEPTION_INLINE_BYTES:
@@ -736,6 +774,8 @@ class EventRecorder(Recorder):
         uncopied = [e for e in self._queue if isinstance(e, _Uncopied)]
         if self.keep is not None:
             await self.keep({blob: size for item in uncopied for blob, size in item.blobs.items()})
+        # Release only the first `count` items. Later ones were queued during the copying, so their
+        # blobs were not included.
         released_items = [self._queue.popleft() for _ in range(count)]
         self._queue.extendleft(
             item.event if isinstance(item, _Uncopied) else item for item in reversed(released_items)
@@ -743,6 +783,8 @@ class EventRecorder(Recorder):
 
     async def _store_first(self) -> None:
         """Store the bytes of as many queued events as fit into one blob, starting at the head."""
+        # The keys are positions in the queue. They stay valid while the blob is being stored,
+        # because nothing leaves the queue as long as a placeholder is at its head.
         batch: dict[int, _Unstored] = {}
         total = 0
         for position, item in enumerate(self._queue):
@@ -782,6 +824,7 @@ class EventRecorder(Recorder):
                     self._store.root, total, "the job has used up its share of the store"
                 )
             if len(items) == 1 and isinstance(body := items[0].body, FileSlice) and body.whole:
+                # The bytes already are a whole file, so offer the store a link to that file.
                 name = Path(self._spool.link(body.file.path))
                 blob = bytes(
                     await self._store.adopt(

@@ -187,7 +187,13 @@ class TaskCheckpoints(Extension):
         post(answer)
 
     def _call(self, request: TaskResume) -> bytes:
-        """Return a digest of the task's function and arguments, which a replay doesn't change."""
+        """Return a digest of the task's function and arguments, for `Key.call`.
+
+        After a change of leader, the script runs again (a *replay*), and may make another call
+        under the same number. The digest must differ in that case, but should not if the call is
+        merely in another *segment* (the pickled arguments of consecutive tasks). It therefore
+        covers the task's own arguments if they can be isolated, and otherwise the whole segment.
+        """
         stage = self._scheduler.ledger.stage(request.stage)
         function = stage.function
         stored_stage = self._scheduler.runner.store.stages[request.stage]
@@ -202,11 +208,13 @@ class TaskCheckpoints(Extension):
         arguments = segment_name(segment.first, segment_data.digest)
         if segment_data.digest and request.runs not in (b"", function + arguments):
             # The sender got the task from an earlier leader, perhaps with other arguments.
+            # `runs` names the function and segment that it has, and gives it a separate key.
             return blake3(request.runs).digest()
         if segment.count == 1:
             arguments = segment_data.digest[:DIGEST_BYTES]
         elif segment.size <= limits.SEGMENT_INLINE_BYTES:
-            # A replay may group submitted calls into other segments.
+            # `split` gives each submitted call the hash of a segment with only that call, as in the
+            # branch above. A map's segment can't be split, and keeps the name of the whole.
             with contextlib.suppress(items.NotItemsError, IndexError):
                 arguments = items.split(payloads.read(segment_data.body))[
                     request.index - segment.first
@@ -295,6 +303,8 @@ class TaskCheckpoints(Extension):
                 # The writer has been restarted, and may have lost the blob that is being copied.
                 entry.stop_copying()
         elif entry.saved is not None and offer.count <= entry.saved.count:
+            # An answer that names the offered blob means "taken". This one therefore confirms a
+            # repeated offer of the saved checkpoint, and refuses any other.
             post(msgspec.structs.replace(refusal, blob=entry.saved.blob))
         # A checkpoint is deleted later, so it must not be a blob that the job has another use for.
         elif not 0 < offer.size <= BLOB_BYTES_MAX or self._is_in_use(peer, offer.blob):

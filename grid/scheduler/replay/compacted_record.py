@@ -12,7 +12,9 @@ few pages, and happens on the peer's thread.
 
 - `fragments` has each fragment, without the tasks that were recorded again later.
 - `stages` has a row for each stage. A stage is *free* until it is paired with a stage of the new
-  run, and *spent* once none of its results may be used any more.
+  run, and *spent* once none of its results may be used any more. Stages are paired by
+  `kind`, a hash of (function, ordered, parent), and by `first`, the number of tasks and the digest
+  of the first segment. `usable` counts the stored results and failures of the script's own stages.
 - `turns` has the positions of unordered results in the order of delivery (see `order.py`).
 """
 
@@ -135,6 +137,8 @@ class CompactedRecord(JobRecord):
         failed = self.compacted_counts.failed
         for full_fragment in newest_first(volume, data):
             stage = full_fragment.opened.stage
+            # The newest record of a task wins. Both the fragments that are already indexed and the
+            # stages in the job's state (`live`) are newer than this fragment.
             superseded_tasks = RangeSet(
                 self._overlapping("lo, hi", stage, full_fragment.lo, full_fragment.hi)
             )
@@ -210,6 +214,7 @@ class CompactedRecord(JobRecord):
         return bool(self._query("SELECT 1 FROM stages WHERE stage = ?", stage))
 
     def view(self, stage: int, lo: int = 0, hi: int = 0) -> StageRecord | None:
+        # With an empty range, the caller wants only facts about the whole stage, so any view does.
         if (cached := self._views.get(stage)) and (lo == hi or cached[0] <= lo < hi <= cached[1]):
             return cached[2]
         totals = self._query("SELECT total FROM stages WHERE stage = ?", stage)

@@ -26,6 +26,17 @@ same order as before. Each recorded result of the script's unordered stages ther
 which is its position in the order of delivery. Among equal recorded calls, the one with the lowest
 turn is used first.
 
+The record describes finished tasks as entries. `Entry.what` has one of four forms, and tasks run
+again in the last two cases:
+
+- A result is a tuple, in which `what[1]` holds the values or their location.
+- A failure is a `TaskFailed`.
+- A *bare* result is a tuple whose `what[1]` is None, because the values were never stored.
+- A *lost* result is None. A replay found its values missing, and only its turn remains.
+
+A long job moves finished tasks from its state into blobs called *volumes*. Such tasks are
+*compacted*. `record.live` has only what is still in the state, while `record.view` covers both.
+
 The matcher reads the record through `record.py`, and does no I/O of its own.
 Some recorded arguments are in blobs, outside the log. `needed` lists them, and the caller reads
 them and passes their bytes to `supply`.
@@ -110,20 +121,26 @@ class RecordMatcher:
             index: (stage.function, stage.ordered, stage.parent)
             for index, stage in record.live.items()
         }
+        """The (function, ordered, parent) of each stage, which rule 1 compares."""
         self._arguments = Arguments()
         self._alike: dict[tuple[bytes, bool], deque[bytes]] = {}
         """The recorded functions that may have an unpaired stage, by (loose identity, ordered)."""
         self.diverged: set[int] = set()
         """The stages in which a call's pickled arguments were not found in the record."""
         self._pools = BoundedTable[tuple[bytes, Parent], Pool](POOLS_MAX)
+        """An index of the unused recorded calls for each (function, parent), built on demand."""
         self._used: StageTasks = {}
         """The recorded tasks whose results have been handed out, by stage."""
         self._used_turns = RangeSet()
+        """The turns of those results. An earlier replay may have logged one result at a second
+        position. Both entries then have the same turn, so using one of them uses up the other.
+        """
         self._moved: StageTasks = {}
         """The moved tasks of each stage. A task has moved if every copy of its result was lost, and
         the task then ran again and was recorded under a different stage or task number.
         """
         self._used_count = 0
+        """The number of tasks marked as used so far, which tells when a pool must be rebuilt."""
         self._accounted = 0
         """The recorded results of forgotten stages that `unused` must not count."""
         self._submit_stages: set[int] = set()
@@ -146,7 +163,8 @@ class RecordMatcher:
             for task, blobs in stored[index].items():
                 self._attribute_blobs((index, task), blobs)
         # Collect the turns for which delivery must wait: those of recorded outcomes, of lost
-        # results, and of the actors' answers to the script.
+        # results, and of the actors' answers to the script. Lost results need a second pass,
+        # because `_lost_turns` compares them with the outcomes of all stages.
         turns = RangeSet()
         for stage in record.live.values():
             for entry in entries(stage) if stage.queues else ():
@@ -158,12 +176,17 @@ class RecordMatcher:
         self.order: Order[Any] = Order(turns, record.compacted_turns())
         self._has_actors = bool(job_state.actors.actors)
         script = job_state.actors.callers.get(SCRIPT.identity)
+        # `order` shares the set `turns`, so it expects these additions too. `ACTOR_CALLS` stands in
+        # for the number of a stage.
         for lo, hi, turn in script.turns() if script is not None else ():
             turns.add(turn, turn + hi - lo)
             self.order.place(ACTOR_CALLS, lo, hi, turn)
 
     def _attribute_blobs(self, task: Parent, blobs: Iterable[Stored]) -> None:
-        """Attribute blobs to the task that stored them, and to each task above it."""
+        """Attribute blobs to the task that stored them, and to each of its ancestors.
+
+        A parent's result may refer to blobs that its nested calls have stored.
+        """
         while task is not None:
             index = task[0]
             stage = self.record.view(task[0])
@@ -180,6 +203,7 @@ class RecordMatcher:
         lost_turns: list[Range] = []
         for lost in list(stage.lost.all()):
             end = lost.turn + lost.hi - lost.lo
+            # The new entry may be compacted, so first add the compacted turns near this range.
             for compacted in self.record.compacted_turns(lost.turn):
                 if compacted[0] >= end:
                     break
@@ -224,6 +248,8 @@ class RecordMatcher:
         while functions:
             if (index := self.open(functions[0], ordered, None, first)) is not None:
                 return index
+            # A stage with tasks accepts any unpaired stage, so its failure shows that this function
+            # has none left. An empty stage accepts only empty ones, so the function must stay.
             if first is None:
                 break
             functions.popleft()
@@ -257,8 +283,10 @@ class RecordMatcher:
 
     def upcoming(self, function: bytes, count: int) -> Iterator[Fragment]:
         """Yield up to `count` stages that the script's next ordered maps of `function` would
-        continue, as long as they are *plain*: each has one segment, which is in the record itself
-        like all of its results, and no task has stored a blob.
+        continue. The script prefetches these to save a round trip per map (`wire.Preview`).
+
+        This stops at the first stage that needs a blob or has tasks to run. Each yielded stage has
+        a single segment, its arguments and all its results are inline, and it has stored no blob.
         """
         for fragment in self.record.upcoming((function, True, None), count):
             piece = fragment.segments[0]
@@ -312,7 +340,8 @@ class RecordMatcher:
         is_call = self._is_call(stage, count, data)
         if is_call:
             self._submit_stages.add(stage)
-            # Cancelled calls have no results. This keeps a search from visiting them all again.
+            # Cancelled calls have no results, so nothing else marks them as used. `_calls` would
+            # then read them from the volumes again each time that it builds a pool.
             for tasks in cancelled if self.record.has_volumes else ():
                 self._used.setdefault(stage, RangeSet()).add(*tasks)
         # Rule 2 at the top of this file: an unchanged segment gets its recorded results.
@@ -351,7 +380,8 @@ class RecordMatcher:
         unmatched = list(self._unmatched(record, first, end, reuse))
         if is_call and unmatched:
             self.diverged.add(stage)
-        # Only submitted calls can be cut out of their segments.
+        # Submitted calls can be cut out of their segments and compared singly. A map's items can't,
+        # so the old and the new segment must cover exactly the same tasks.
         compare = [
             piece
             for piece in unmatched
@@ -423,6 +453,7 @@ class RecordMatcher:
         """
         stage = record.index
         recorded_entries = entries(record, lo, hi)
+        # Another call has taken a result from this position, or a result was recorded elsewhere.
         if any(map(self._is_used, recorded_entries)) or (
             stage in self._moved and self._moved[stage].touches(lo, hi)
         ):
@@ -431,6 +462,9 @@ class RecordMatcher:
         if settled + size_of(record.cancelled_ranges.intersect(lo, hi)) == hi - lo:
             return False
         function, _, parent = self._kinds[stage]
+        # Some of the calls have no entry. Search for them only if spare results may exist: in
+        # volumes, which are not counted here, among skipped calls, or in the function's other
+        # stages.
         return (
             self.record.has_volumes
             or (function, parent) in self._functions_with_skips
@@ -617,7 +651,8 @@ class RecordMatcher:
     def _take(self, stage: int, matched: Iterable[tuple[int, Entry]]) -> list[Reuse]:
         """Mark the matched entries as used, and return their results and failures.
 
-        Entries whose results are lost or were not stored are left out.
+        Each item of `matched` is (first task in this run, entry). Lost and bare results are left
+        out. Their tasks still get the recorded turns, so the new results arrive in the old order.
         """
         reuse: list[Reuse] = []
         for lo, entry in matched:

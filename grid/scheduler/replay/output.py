@@ -12,6 +12,17 @@ be taken back, so `differs` is set, and the caller notifies the user.
 For example, "took 10 s", "a" and "waiting" were shown, and the new run prints "took 9 s", "a" and
 "b". The user sees "took 10 s", "a", "waiting", "took 9 s" and "b".
 
+The filter is in one of three states. Only `skip_to` goes back to an earlier one.
+
+1. Comparing bytes (`_at < _length`). Equal bytes are dropped at once. A difference leads to state
+   2, and the end of the earlier output to state 3.
+2. Comparing lines (`_lines` is set). Bytes wait in `pending` until their line is complete. This
+   lasts until the script has evidently got further than the earlier run (`_lines.is_over`).
+3. Passing all output through.
+
+The earlier output may end in the middle of a line, such as "step 1". If the first line to be shown
+is "step 12", only "2" is added. A line that begins differently is preceded by a newline.
+
 Memory and the time of each call are bounded, whatever the amount of earlier output. This module
 does no I/O.
 """
@@ -45,6 +56,7 @@ class ReplayedOutput:
         """The number of bytes that the script itself wrote in earlier runs."""
         self._released = released
         self.differs = False
+        """True once the new output has differed from the earlier output."""
         self.is_busy = False
         """True if `feed` has left some work undone, and should be called again."""
         self.repetitions = 0
@@ -60,7 +72,9 @@ class ReplayedOutput:
         self._lines: ShownLines | None = None
         """The earlier lines, while the output is compared by lines."""
         self._continues_shown_line = False
-        """True while the rest of a line is being shown, because its start has been."""
+        """True if the script's next bytes directly follow the last bytes that the user sees. The
+        rest of their line is then shown as it is, without a comparison or an added newline.
+        """
         self._has_shown_new = False
         """True once something has been shown after the earlier output."""
         start = max(0, self._length - LINE_BYTES_MAX)
@@ -128,6 +142,8 @@ class ReplayedOutput:
         self._at = length - sum(hi - lo for lo, hi in self._notes if hi <= length)
         self._dropped = b""
         self._lines = None
+        # If the checkpoint is at the very end of what the user sees, the script continues right
+        # there. If earlier output follows the checkpoint, the script repeats that first.
         if self.is_repeating or not self._has_shown_new:
             self._continues_shown_line = not self.is_repeating
 
@@ -153,6 +169,7 @@ class ReplayedOutput:
                 self._lines = None
             if lines.is_over or not size:
                 self.is_busy = False
+                # An incomplete line waits for its newline, unless it won't be compared anyway.
                 if (
                     lines.is_over
                     or self._continues_shown_line
@@ -160,6 +177,8 @@ class ReplayedOutput:
                 ):
                     shown.append(self.flush())
                 break
+            # The window of earlier lines must be in place before a line is looked up. Reading a
+            # block into it ends this step, and `is_busy` makes the caller come back.
             if lines.advance():
                 break
             line = bytes(self.pending[:size])
@@ -190,6 +209,8 @@ class ReplayedOutput:
         """
         data = b""
         size = min(size, self._length - at)
+        # `at` counts only the script's bytes, but `_released` counts notices too, so each notice
+        # that is passed shifts `at`. With a notice at [10, 30), the script's byte 12 is at 32.
         for lo, hi in self._notes:
             if at < lo:
                 part = self._released(at, min(size - len(data), lo - at))

@@ -16,6 +16,19 @@ lets only the tasks without a recorded result run.
   unfinished tasks therefore wait `GRACE_S` seconds. In that time each helper can *claim* its tasks
   by reporting that it holds them.
 - A task is *settled* once it has a result, has failed for good, or is cancelled.
+
+`declare` sends each task down one of four paths:
+
+1. Its outcome is in the log itself, and settles it at once (`_take`).
+2. Its outcome is in a blob or refers to blobs, and is fetched in the background (`_fetch_result`).
+   If that fails, the task runs.
+3. Its pickled arguments differ from the recorded ones. The script's process compares the values
+   (`_ask`), and its answer (`same`) leads to one of the other paths.
+4. It has no usable outcome, and runs (`_to_run`).
+
+The log must also be ready for the new result of a task that runs again. If the task has been
+*compacted* (moved from the job's state into a blob), the `Restorer` declares it again. If the log
+lists the task as done, a `Redo` event withdraws that result.
 """
 
 from __future__ import annotations
@@ -88,7 +101,8 @@ log = logging.getLogger(__name__)
 class _Comparing:
     """A segment whose bytes differ from the record, although its arguments may still be equal.
 
-    It holds the tasks `segment`, and `new` is its bytes. Those in `work` are compared with `old`.
+    `segment` is the new segment's range of tasks, and `new` is its bytes. `old` is a recorded
+    segment that overlaps it, and `work` is the overlap, whose arguments are compared.
     """
 
     stage: StageState
@@ -138,6 +152,7 @@ class Replayer:
         self._restorer = Restorer(recorded.matcher, recorder.again)
         self.files = ChangedFiles(recorded.first_mixed, recorder, require_fingerprints)
         self._causes = Causes(self.record.first_parts)
+        """The reasons why finished calls run again, which `end` reports to the user."""
         self._quiet_sweeps = 0
         self._seen = (-1, -1)
         """The numbers of the script's messages and of settled tasks at the last `sweep`."""
@@ -149,8 +164,9 @@ class Replayer:
     async def prepare(self, hints_path: str = "") -> None:
         """Get ready for the script. Raises OSError.
 
-        This writes the hints for the script's process to `hints_path`, if given, and fetches the
-        recorded arguments that matching will need.
+        This writes the boundaries of the recorded segments to `hints_path`, if given, so that the
+        script can cut its maps in the same places. It also fetches the recorded arguments that
+        matching will need.
         """
         if hints_path:
             cuts = self.record.cuts()
@@ -218,6 +234,8 @@ class Replayer:
         previews = []
         size = 0
         for recorded_map in self._replay.upcoming(function, count):
+            # From `first_mixed` on, each result must be checked against the script's files. A
+            # preview would bypass that check.
             if recorded_map.opened.stage >= self.files.first_mixed:
                 break
             arguments = cast(bytes, recorded_map.segments[0].arguments)
@@ -279,6 +297,7 @@ class Replayer:
         # the outcome must be logged again for the new segment.
         reuses: list[tuple[Reuse, bool]] = []
         cancelled: list[Range] = []
+        # 1. Match each segment with the record.
         for number, (count, size, digest) in enumerate(table):
             piece = data and data[offset : offset + size]
             verdict = self._replay.segment(
@@ -295,10 +314,13 @@ class Replayer:
                 )
             next_task += count
             offset += size
+        # 2. Log the changed segments before their reused outcomes, because logging a segment
+        # invalidates the results that the log has for its tasks.
         self._record(stage.index, differing, table, data)
         for reuse, same in reuses:
             if not same:
                 self._recorder.again(reuse.event)
+        # 3. Settle tasks, and start the fetches and comparisons. Only the remaining tasks must run.
         for reuse, _ in reuses:
             self._take(stage, reuse)
         for a, b in cancelled:
@@ -311,7 +333,10 @@ class Replayer:
         return self._to_run(stage, lo, next_task)
 
     def _to_run(self, stage: StageState, lo: int, hi: int) -> list[TaskRange]:
-        """Return the tasks of [lo, hi) that the record can't answer, unless they have to wait."""
+        """Return the tasks of [lo, hi) that the record can't answer, and prepare the log for them.
+
+        During the grace period, this returns nothing, and `_end_grace` queues the tasks later.
+        """
         works = [TaskRange(stage.index, *part) for part in self._unanswered(stage, lo, hi)]
         for work in works:
             self._restorer.restore(*work)
@@ -341,7 +366,8 @@ class Replayer:
     ) -> None:
         """Log the segments that differ from the record. Adjacent segments share one event."""
         offsets = [0, *accumulate(size for _, size, _ in table)]
-        # Adjacent segments have the same distance between their places in the two lists.
+        # Group by the position in `table` minus the position in `differing`, which is constant for
+        # adjacent segments: positions 2, 3 and 7 give 2, 2 and 5. A group is then `table[lo:hi]`.
         for _, group in groupby(enumerate(differing), lambda pair: pair[1][1] - pair[0]):
             run = [each for _, each in group]
             (first, lo), hi = run[0], run[-1][1] + 1
@@ -362,6 +388,8 @@ class Replayer:
         else:
             location = result.result
             blobs = result.blobs
+        # Even an inline outcome goes through `_fetch_result` if its tasks have stored blobs, which
+        # must still exist, or if a changed file invalidates it (an *objection*).
         is_at_hand = isinstance(location, bytes) and not (blobs and self._copies)
         if is_at_hand and not self.files.objection(stage.index, reuse.lo, cast(bytes, location)):
             self._settle(stage, reuse, cast(bytes, location))
@@ -400,6 +428,8 @@ class Replayer:
         """
         body: Payload | None = None
         stored = [(task_offset, blob) for task_offset, blobs in task_blobs for blob in blobs]
+        # A `size` of 0 with a positive `blob_size` marks a blob that the script has discarded. It
+        # may be missing, unless an earlier run has turned out to need a discarded blob.
         needed_blobs = [
             blob for _, blob in stored if blob.size or (blob.blob_size and self._needs_discarded)
         ]
@@ -457,6 +487,7 @@ class Replayer:
         new = one.new
         (first, end) = one.segment
         with contextlib.suppress(items.NotItemsError):
+            # The runs may group submitted calls differently, so cut both segments to the overlap.
             if items.kind_of(new) == CALL:
                 old = items.part(old, lo - one.old.first, hi - one.old.first)
                 new = items.part(new, lo - first, hi - first)
@@ -468,6 +499,8 @@ class Replayer:
                 number, one.stage, first, end - first, old, new
             ):
                 await trio.sleep(COMPARE_S)
+        # Conclude that no task is equal. If the answer has arrived during the sleep, it has removed
+        # the comparison, and this call does nothing.
         self.same(number, ())
 
     def same(self, number: int, ranges: Sequence[Range], difference: str = "") -> None:
@@ -527,6 +560,8 @@ class Replayer:
         """
         if self.order.over:
             return [(stage, lo, hi, item)]
+        # The tasks may have been delivered at different times in the earlier run, so the result is
+        # split. Each part needs its own reference to the file.
         parts = self.order.cuts(stage, lo, hi)
         if isinstance(item.body, FileSlice):
             item.body.file.owners += len(parts) - 1
@@ -574,6 +609,9 @@ class Replayer:
 
     def sweep(self) -> None:
         """Abandon the recorded order if the script is stuck on it.
+
+        The script is stuck if results are held back (`order.held`), no work is unfinished, and
+        neither a message nor a settled task has been added since the last sweep.
 
         Call this method every `limits.HEARTBEAT_S` seconds.
         """

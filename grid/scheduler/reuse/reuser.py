@@ -8,6 +8,18 @@ says which earlier tasks had the same function and arguments (see `grid.api.reus
 leader adds what only it knows: the seeds, the options, and what became of the earlier tasks. It
 then fetches the results.
 
+A call may have another number than in the earlier job. Equal calls are therefore given as triples:
+(5, 8, 2) says that tasks 5, 6 and 7 have the arguments of the earlier tasks 2, 3 and 4. A page
+consists of *segments* (the pickled arguments of consecutive tasks), and each takes these steps:
+
+1. `_why_not_reusable` may rule out the whole segment.
+2. `_by_hash` adds the triples that the script could not find, because the earlier job has kept only
+   a hash of those arguments.
+3. `_matches` looks up the results of the earlier tasks in the triples.
+4. `_fetch` gets each result in the background, and `_settle` logs and delivers it.
+
+These rules hold:
+
 - A reused result enters the log like a computed one, and its blobs are copied like the job's own.
 - Each earlier result is used at most once. A result that can't be fetched is computed again.
 - After a change of leader, the script runs again, and results in this job's own log come first. The
@@ -62,7 +74,7 @@ T = TypeVar("T")
 
 
 class _Match(NamedTuple):
-    """Tasks [lo, hi) can take results from `row`. Task `lo` corresponds to the task `source`."""
+    """New tasks [lo, hi) whose results are in `row`. Task `lo` is the earlier task `source`."""
 
     lo: int
     hi: int
@@ -85,6 +97,7 @@ class _Source:
     def __init__(self, stage: book.Stage) -> None:
         self.stage = stage
         self.used = RangeSet()
+        """The earlier tasks that have already been matched with a new one."""
         self.unfit = RangeSet()
         """The tasks whose results describe a failure, such as that of a shell command."""
         self.segments: dict[bytes, list[int]] = {}
@@ -181,6 +194,7 @@ class Reuser:
                 is_safe = verdict.is_vouched or segment_verdict.is_confined
                 for match in self._matches(source, lo, lo + count, equal_ranges, is_safe):
                     reused_tasks.add(match.lo, match.hi)
+                    # Log what the earlier tasks could reach, for a job that reuses this one.
                     if not segment_verdict.is_confined:
                         self.scheduler.recorder.exposed(
                             PeerId(match.row.peer), stage.index, match.row.outside
@@ -197,7 +211,11 @@ class Reuser:
     def _why_not_reusable(
         self, stage: StageState, source: _Source | None, is_vouched: bool, found: book.Segment
     ) -> str:
-        """Return why none of a segment's calls can be reused, or ""."""
+        """Return why none of a segment's calls can be reused, or "".
+
+        `found.doubt` is the script's own reason, if it has one. That and the constants of `book`
+        are phrases for `summary`.
+        """
         if source is None:
             return found.doubt or book.NEW
         # The user vouches for a function's results with `--keep-results-of`.
@@ -226,6 +244,8 @@ class Reuser:
         finished_count = 0
         for first, end, start in equal:
             shift = start - first
+            # Triples may overlap, but `add` returns only the tasks that no previous one has named.
+            # `gap_lo` and `gap_hi` are new task numbers, while `a` and `b` are earlier ones.
             for gap_lo, gap_hi in equal_tasks.add(first, end) if lo <= first < end <= hi else ():
                 for a, b, row in list(source.rows(gap_lo + shift, gap_hi + shift)):
                     finished_count += b - a
@@ -287,14 +307,16 @@ class Reuser:
         if body is not None:
             self._settle(stage, earlier, match, body)
         elif stage.index in self.scheduler.ledger:
+            # `_matches` has counted these tasks as reused, so move them to the true reason.
             self._reasons.update({"": -work.size, book.NOT_KEPT: work.size})
             self.scheduler.run_again(work, first=False)
 
     async def _has(self, part: book.Part) -> bool:
         """Fetch a blob that a task has stored. Return False if it is lost or was discarded."""
+        # A large file stays on the machines that have it, so it only has to exist.
         if part.is_file:
             return await self.copies.has(self._stored(part))
-        if part.blob_size and not part.size:
+        if part.blob_size and not part.size:  # This is how the log marks a discarded blob.
             return False
         body = await self.copies.fetch(self._stored(part))
         if body is not None:
@@ -311,7 +333,8 @@ class Reuser:
         if stage.index not in scheduler.ledger or stage.settled.covers(lo, hi):
             payloads.release(body)
             return
-        # Seeds depend on the indexes of stages, so a task's own stages are logged, though empty.
+        # A reused task doesn't run, so it opens none of its nested stages. Later stages would then
+        # get lower indexes than before, and thus other seeds. Empty stages use up those indexes.
         for task, name in match.among(earlier.nested):
             index = scheduler.ledger.next_stage
             parent = (stage.index, task)
@@ -329,6 +352,8 @@ class Reuser:
         stored = None
         if isinstance(data := row.data, book.Part):
             stored = Stored(data.blob, data.blob_size, data.offset, data.size, (scheduler.me,))
+        # `body` begins with `skip` values of other tasks, so in this job's numbering its first
+        # value belongs to task `lo - skip`.
         skip = source - row.first
         for a, b in list(stage.settled.gaps(lo, hi)):
             peer = PeerId(row.peer)
@@ -366,11 +391,15 @@ def _by_hash(
     """
     if not source.segments:
         return
+    # Each lookup is (first task, number of tasks, hash). A call's key is the hash that a segment
+    # with only that call would have.
     lookups = [(lo, count, digest[:DIGEST_BYTES])]
     keys_by_call = Arguments().keys_of(count, b"", data) if count > 1 else None
     lookups += [(task, 1, key) for task, keys in enumerate(keys_by_call or (), lo) for key in keys]
     for first, size, key in lookups:
         starts = source.segments.get(key, [])
+        # Prefer the same position. Calls that may use their seeds can match only there, because a
+        # seed depends on the position.
         if starts and (first in starts or not is_seeded):
             start = first if first in starts else starts[0]
             starts.remove(start)

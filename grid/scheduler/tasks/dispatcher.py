@@ -213,9 +213,11 @@ class Dispatcher:
         self.granted = Granted(job, me, next_stage)
         self.tallies = defaultdict(PeerTally, {me: PeerTally()})
         self.argument_bytes = 0
+        """The size of the segments with unsettled tasks, whether in memory or on disk."""
         self.progress = trio.lowlevel.ParkingLot()
         self._estimates: dict[int, Estimate] = {}
         self._report_until_s = 0.0
+        """Until this time, each sweep wakes the watchers of `progress`, to update the time left."""
         self._argument_memory = 0
         self._owners: dict[int, StageOwner] = {}
         self._worked = worked
@@ -316,6 +318,7 @@ class Dispatcher:
             payloads.release(body)
             return
         page_bytes = payloads.size_of(body)
+        # 1. Move the page to disk if memory is short. `data` keeps its bytes at hand for step 3.
         data = body if isinstance(body, bytes) else None
         if (
             isinstance(body, bytes)
@@ -326,6 +329,7 @@ class Dispatcher:
         if isinstance(body, FileSlice):
             # `owners` is the file's reference count. Each segment holds one reference.
             body.file.owners = len(pieces)
+        # 2. Cut the page into segments, and put them where the workers find their arguments.
         next_task = lo
         for number, (count, length, refs) in enumerate(pieces):
             piece: Payload
@@ -342,6 +346,8 @@ class Dispatcher:
             )
             next_task += count
             offset += length
+        # 3. Log the segments, or let `declare` do so. A page has no digests if the job has no log,
+        # or if it is a single large segment, which the recorder hashes in the background.
         works = [TaskRange(stage.index, lo, hi)]
         if digests and declare is not None:
             ranges_to_run = declare(stage, lo, _table(pieces, digests), data)
@@ -357,6 +363,7 @@ class Dispatcher:
             self.recorder.segments(stage.index, lo, _table(pieces, digests), data)
         elif self.recorder.keeps and isinstance(body, FileSlice):
             self.recorder.large_segment(stage.index, self.runner.store.stages[stage.index].held[lo])
+        # 4. Queue the tasks. Those of a nested stage go first, because their parent waits for them.
         if works:
             self.runner.push(works, head=stage.parent is not None)
         self.tracer.changed(stage)
@@ -517,9 +524,10 @@ class Dispatcher:
         stage = self.ledger.stage(index)
         self.tallies[peer].executed += 1
         should_retry = self.ledger.fail(index, function, failure.index, failure.kind)
-        if should_retry is None:
+        if should_retry is None:  # The task was settled already.
             return
-        # A machine of an earlier release adds no note, and only a worker knows the arguments.
+        # A worker adds a note to the error that names the task and its arguments. Workers of an
+        # earlier release don't, so the note is added here, though without the arguments.
         failure = task_notes.noted(failure, index, stage.name)
         self.tracer.failed(peer, stage, failure, should_retry)
         if should_retry:
@@ -591,6 +599,7 @@ class Dispatcher:
         for stage in self.ledger.live:
             if stage.parent is None:
                 index = stage.index
+                # Recorded outcomes and instant failures say nothing about how long a task takes.
                 ended = stage.done + stage.failed - stage.recorded - stage.failed_at_once
                 estimate = self._estimates[index] = old_estimates.get(index) or Estimate()
                 timed_s = self.runner.store.stages[index].pace.per_task_s or 0.0

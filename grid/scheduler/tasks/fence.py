@@ -52,7 +52,16 @@ class Fence:
             self._scheduler.granted.withdraw(lost)
 
     async def roll_call(self, stops_all: bool = False) -> None:
-        """Hold one roll call. With `stops_all`, revoke every folder lease but this leader's own."""
+        """Hold one roll call. With `stops_all`, revoke every folder lease but this leader's own.
+
+        Each lease is a file in the *marker*, a subfolder of the shared folder. The marker is listed
+        once per heartbeat, and a lease whose holder has not been heard goes through these steps:
+
+        1. It is awaited for at least `SILENT_S`, except with `stops_all` or for a rival leader.
+        2. It is revoked, by writing a file with its name plus `REVOKED`.
+        3. If its holder doesn't remove it, this leader does. It first waits until the lease has
+           expired (`LEASE_S`) and the holder has had time to kill its processes (`KILL_S`).
+        """
         marker = self._lease.marker
         claims = self._scheduler.claims
         began_s = trio.current_time()
@@ -73,7 +82,8 @@ class Fence:
                 holder.name: awaited_since_s.get(holder.name, now_s) for holder in awaited_holders
             }
             for name, peer, leads, is_revoked in awaited_holders:
-                # A former leader that claims tasks is about to exchange its folder lease.
+                # A former leader that sends heartbeats is no rival. It has become a helper, and is
+                # about to exchange its leader's lease for a helper's.
                 is_rival = leads and peer not in claims.holders()
                 is_overdue = now_s > awaited_since_s[name] + max(SILENT_S, claims.lease_s)
                 if name in revoked_since_s:

@@ -6,7 +6,12 @@ when a task begins, as often as that is cheap (`TaskRunner.task_begins`). A list
 queued again gets the next number. A lost run is no failure, and uses up none of the task's retries.
 
 The count must survive the leader too, so the runs are noted in the job's log. A new leader presumes
-that they are all lost, and takes that back for each run that a machine lists again.
+that they are all lost, and takes that back for each run that a machine lists again. For example,
+the log says that attempt 0 of a task has begun, so the new leader prepares attempt 1. If a machine
+then lists attempt 0, that run has survived, and the task's number goes back to 0.
+
+A task's attempt is the number of its earlier runs, which the ledger sums up. This module adds to
+that sum through `StageState.reruns`, and copies the total to the runner's `attempts`.
 """
 
 from __future__ import annotations

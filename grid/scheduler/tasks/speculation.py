@@ -20,6 +20,10 @@ with an idle slot then runs a copy of the task that has been late for longest.
   tasks that it has started.
 - The first result counts. Another peer may still be running the task. At its next heartbeat, that
   peer is asked to drop the task.
+
+At each heartbeat, `sweep` rebuilds the lists of candidates, from which `copies` serves idle peers.
+For example, tasks take 10 s, and a peer with one slot holds tasks 7, 8 and 9 but is stuck on 7.
+After 20 s, all three are late. Idle slots get copies of 8 and 9 first, and then one of 7.
 """
 
 from __future__ import annotations
@@ -62,7 +66,9 @@ whole peer instead of a single task.
 
 
 Late = tuple[float, PeerId, TaskRange]
-"""A time by which the candidates for copying are sorted, their holder, and the tasks."""
+"""A candidate for copying, as (time, holder, tasks). The time is when the tasks' timer started. For
+results that are slow to arrive, it is `Arrival.after_s` instead.
+"""
 Timed = Callable[[PeerId, int, float, float], None]
 """Takes a peer, a stage, the seconds for one task there, and the bytes to download for it."""
 
@@ -87,7 +93,9 @@ class Speculator:
         slots_of: Callable[[PeerId], int],
         on_timed: Timed = lambda peer, stage, task_s, size: None,
     ) -> None:
-        """`on_timed` is called for the leader's own results, and for tasks that get a copy."""
+        """`on_timed` feeds the forecast of each machine's speed. It is called for the leader's own
+        results, and for running tasks that get a copy.
+        """
         self._on_timed = on_timed
         self._me = me
         self._ledger = ledger
@@ -138,23 +146,27 @@ class Speculator:
 
     def sweep(self, now_s: float, arrivals: Sequence[Arrival] = ()) -> bool:
         """Look for late tasks, and return True if there are any. Call this once per heartbeat."""
+        # 1. Find each stage's time limit. Until a task has finished, a stage has no late tasks.
         stages = {stage.index: stage for stage in self._ledger.live if stage.options.pure}
         for index in [index for index in self._durations if index not in stages]:
             del self._durations[index]
         late_after_s = {
             index: max(LATE_S, SLOWNESS * self._duration_s(index)) for index in self._durations
         }
+        # 2. List who holds what, as (peer, tasks by stage). Heartbeats report this as *claims*.
         holdings = [(peer, self._claims.table(peer)) for peer in self._claims.holders()]
         # A peer that runs none of its tasks is busy with other jobs. Its tasks are not late, but
         # queued, and idle peers are referred to it to take them over.
         holdings = [(peer, held) for peer, held in holdings if self._slots_of(peer)]
         self._running = {peer: self._running.get(peer, ()) for peer, _ in holdings}
-        # Tasks that may not be copied can leave a peer only by being stolen.
+        # A peer in `_copied` is passed over for stealing (see `suspect`). Remove it from the set if
+        # it holds impure tasks, because stealing is the only way to move those.
         self._copied &= {peer for peer, held in holdings if held.keys() <= stages.keys()}
         holdings.append((self._me, self._runner.held()))
         since_s: dict[tuple[PeerId, int, int], float] = {}
         late: list[Late] = []
-        # Time each task if all of a peer's tasks fit into its slots, and otherwise the whole peer.
+        # 3. Time each task if the peer's tasks of that stage fit into its slots, and otherwise the
+        # whole peer. `_since_s` is rebuilt, which drops the timers of tasks that have left a peer.
         for peer, held in holdings:
             for index, ranges in held.items():
                 if index not in stages:
@@ -168,7 +180,8 @@ class Speculator:
                     if index in late_after_s and now_s - since_s[key] > late_after_s[index]:
                         late.append((since_s[key], peer, TaskRange(index, lo, hi)))
         self._since_s = since_s
-        # Each item is (start time, holder, tasks). A stage with queued tasks needs no copies yet.
+        # 4. Remove the tasks that must not be copied. Each item is (start time, holder, tasks). A
+        # stage with queued tasks needs no copies yet.
         late = [each for each in sorted(late) if not self._runner.queue.count(each[2].stage)]
         # After a change of leader, a peer may hold tasks that the restarted script has not created
         # again yet. Those tasks can't be copied.
@@ -176,6 +189,8 @@ class Speculator:
         self._slow = self._slower_than_here(
             [each for each in arrivals if each.work.stage in late_after_s]
         )
+        # A task is uncopyable if it has a copy already, waits for its own calls, or has finished
+        # and its result is on the way.
         uncopyable = self._not_to_copy([table for _, table in holdings]) if late else {}
         for index, lo, hi in (each.work for each in arrivals if late):
             uncopyable[index].add(lo, hi)
@@ -185,6 +200,7 @@ class Speculator:
             for part in uncopyable[index].gaps(lo, min(hi, stages[index].declared))
             for rest in stages[index].runnable(*part)
         ]
+        # 5. Move the running tasks to the end, and offer the leader those that two others hold.
         if late:
             self._running[self._me] = self._runner.running()
             runs = (run for running in self._running.values() for run in running)
@@ -211,7 +227,8 @@ class Speculator:
 
     def _slower_than_here(self, arrivals: Sequence[Arrival]) -> list[Late]:
         """Return the tasks that the leader could rerun before their results arrive, in order."""
-        # If two peers are sending the same results, only the earlier arrival matters.
+        # If two peers are sending the same results, only the earlier arrival matters. It is sorted
+        # last, so that it overwrites the other.
         earliest_arrivals = {
             each.work: each for each in sorted(arrivals, key=lambda each: -each.after_s)
         }
@@ -279,12 +296,14 @@ class Speculator:
         Each slot gets one task, or as many short tasks as it can run in two heartbeats.
         """
         free_slots = float(offer.cpus)
-        # A helper also asks for its busy slots, shortly before its queue runs dry.
+        # The offer doesn't prove that a slot is idle, because a helper also offers its busy slots
+        # shortly before its queue runs dry. So compare the tasks that it holds with its slots.
         is_idle = self._claims.total(peer) < max(1, self._slots_of(peer))
         copies: list[TaskRange] = []
         for candidates in (self._slow, self._late) if peer == self._me else (self._late,):
             remaining_candidates: list[Late] = []
             for since_s, holder, (index, lo, hi) in candidates:
+                # The peer gets the tasks [lo, copy_end), and the rest remains a candidate.
                 copy_end = lo
                 has_room = free_slots > 0
                 per_slot = max(1.0, 2 * limits.HEARTBEAT_S / self._duration_s(index))
@@ -304,6 +323,7 @@ class Speculator:
                         self._copied.add(holder)
                     elif candidates is self._late:
                         # If the copy wins, the holder drops the task and never reports a duration.
+                        # Report the time that it will have spent by then, as a lower bound.
                         least_s = trio.current_time() - since_s + self._duration_s(index)
                         self._on_timed(holder, index, least_s, 0)
                 if copy_end < hi:

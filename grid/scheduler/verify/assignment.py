@@ -8,6 +8,11 @@ a `Steal` message, which states its slots and the resources that it offers.
 A check is a second run of a task. The `Validator` (see `validator.py`) decides which results are
 checked, and by which peer. A peer gets its checks before any new tasks, because finished results
 are waiting for those checks.
+
+Checks wait in `Validator.due`, which has a queue for each peer. New tasks wait in the leader's own
+queue. The leader's checks are moved into that queue too, because its workers read no other.
+`Validator.open` tells the two kinds apart. It has the tasks with an open *ballot*, which means that
+they have run but no result is accepted yet. A helper must never get one of those as a new task.
 """
 
 from __future__ import annotations
@@ -67,6 +72,7 @@ class Assignment:
         """Return how many new tasks of the stage the peer may start."""
         if not self.verifier.counts(peer):
             return 0
+        # Tasks that can't be checked run only on the leader and on the machines of the job's owner.
         if self.verifier.why_own(self._scheduler.ledger.stage(stage)):
             return limits.TASKS_MAX if self.verifier.is_own(peer) else 0
         return self._validator.room(peer, stage, slots)
@@ -110,6 +116,7 @@ class Assignment:
             *((due_checks, check_range) for check_range in due_checks.ranges()),
             *self._new(peer, steal),
         ][:STEAL_RANGES_MAX]:
+            # Fill each slot for `GRANT_S`, or with one task while the duration is unknown.
             tasks_per_slot = max(1.0, GRANT_S / (speculator.typical_s(stage) or GRANT_S))
             if free_slots > 0:
                 ranges.append(

@@ -15,6 +15,17 @@ asked to run the task again. A ballot ends with a *decision*, which says which r
 - An undisputed result is held back briefly in its author's `Escrow`. If the author is caught lying
   during that time, the task is checked again.
 
+A ballot goes through these steps:
+
+1. `take` opens it with the first vote, and puts it into its author's escrow. If the result needs no
+   check, the ballot has its decision at once.
+2. Otherwise `_advance` counts its votes, whenever one arrives or the checker is late. It either
+   reaches a decision, or queues the task in `due` for the next checker.
+3. A decided failure or dispute is closed at once. Any other ballot stays open, with its decision,
+   until the escrow releases it. `_decide` then closes it, or sends it back to step 2.
+
+The caller learns of a decision only when the ballot is closed.
+
 The `Verifier` on the job's leader calls this module. The module does no I/O, and takes the time and
 the random generator as arguments.
 """
@@ -126,6 +137,7 @@ class Validator:
         self._escrows: defaultdict[int, defaultdict[PeerId, Escrow]] = defaultdict(
             lambda: defaultdict(Escrow)
         )
+        """The held ballots, by stage and then by author."""
         self._open_count = 0
         self._undecided_by_author: Counter[PeerId] = Counter()
         """The number of ballots without a decision, by author."""
@@ -159,6 +171,7 @@ class Validator:
             return 0
         if self._trusts(peer, stage):
             return BATCH_TASKS_MAX * slots
+        # Allow enough undecided results to earn trust (`probation`), or two for each slot.
         return max(0, max(self.mode.probation, 2 * slots) - self._undecided_by_author[peer])
 
     def take(self, stage: int, votes: Mapping[int, Vote], now: Conditions) -> list[DecidedTask]:
@@ -190,6 +203,7 @@ class Validator:
                 ballot.disputants and not (vote.probed or vote.failed)
             ):
                 continue
+            # A run counts as a probe only if the leader asked for one, whatever its peer says.
             vote.probed = bool(ballot.disputants)
             ballot.votes.append(vote)
             ballot.asked = [peer for peer in ballot.asked if peer != vote.peer]
@@ -310,6 +324,8 @@ class Validator:
             )
             if decision is not None:
                 liars = self.trust.learn(stage, decision, self.mode)
+                # The task counts towards `VARYING_MIN` only if each difference has a convincing
+                # cause. An inconclusive one (`DOUBTS`) or a failure on some machine doesn't do.
                 if decision.basis is Basis.VARIES:
                     self._varying_task_counts[stage] += all(
                         why not in (*DOUBTS, FAILS) for _, why in decision.dissent
@@ -339,6 +355,7 @@ class Validator:
         """
         votes = [vote for vote in ballot.votes if vote.peer not in self.trust.quarantined]
         if not ballot.disputants and any(vote.hash != votes[0].hash for vote in votes):
+            # A dispute begins. The pending requests were for ordinary runs, so they are void.
             ballot.disputants = [vote.peer for vote in votes]
             ballot.asked = []
             self._disputes.update(ballot.disputants)
@@ -347,6 +364,8 @@ class Validator:
             return self._decide_dispute(ballot, votes, peers, now)
         if count_owners(votes) >= self.mode.quorum:
             return Decision(Basis.AGREED, votes)
+        # All votes agree, but too few owners have voted. Ask a machine of another owner. `asked`
+        # lists a peer once for each unanswered request, so silent peers come last.
         owners = {vote.owner for vote in votes}
         ballot.checker = min(
             (peer for peer in peers if now.able[peer] not in owners),
@@ -384,6 +403,7 @@ class Validator:
             all(peer in ballot.asked for peer in candidates)
             and now.now_s >= self._connecting_until_s
         )
+        # `decide` expects the most trusted peers first.
         votes.sort(key=lambda vote: -self.trust.streaks.get(vote.peer, 0))
         decision = decide(votes, self.mode.quorum, tie_breaker, final, self._explain)
         # After the tie-breaker, prefer peers with few unanswered requests, and then owners with few

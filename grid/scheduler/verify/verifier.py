@@ -257,7 +257,11 @@ class Verifier:
         return proof
 
     def _take(self, peer: PeerId, stage: StageState, votes: dict[int, Vote]) -> None:
-        """Count one peer's votes, keyed by task, and settle the tasks that they decide."""
+        """Count one peer's votes, keyed by task, and settle the tasks that they decide.
+
+        Votes normally go to the validator. If the stage can't be checked, an own machine's vote
+        decides its task at once, and the votes of all other machines are dropped.
+        """
         self.findings.counts["runs"] += len(votes)
         self._scheduler.tallies[peer].executed += len(votes)
         ballots = self.validator.ballots.setdefault(stage.index, {})
@@ -294,6 +298,8 @@ class Verifier:
         if not decisions or self.findings.failed:
             return
         scheduler = self._scheduler
+        # A decision's `witnesses` are the votes for the winning result. Only the first one's bytes
+        # are used, so those of all other votes are freed.
         for decided in decisions:
             self._accuse(decided)
             _release(vote for vote in decided.votes if vote is not decided.decision.witnesses[0])
@@ -354,6 +360,7 @@ class Verifier:
         """
         ledger = self._scheduler.ledger
         trust = self.findings.trust
+        # Take over the quarantines that other jobs of this owner have imposed meanwhile.
         trust.quarantined += [
             peer for peer in trust.streaks if peer not in trust.quarantined and self.is_barred(peer)
         ]
@@ -363,6 +370,8 @@ class Verifier:
                 self.validator.forget(index)
                 self.nesting.discard(index)
             elif self.why_own(stage):
+                # The stage has turned out to be uncheckable. Its open ballots are given up, and
+                # their tasks run again on own machines.
                 for part in list(self.validator.open[index]):
                     self._close(index, range(*part))
                     self._scheduler.run_again(TaskRange(index, *part))

@@ -81,6 +81,7 @@ class InputTree:
         """The files that `lay_out` has placed, by their paths there."""
         self._stubs: stubs.Table | None = None
         self._used_bytes = 0
+        """The size of the files that are extracted or being extracted."""
         self._store = store
         self._blobs = blobs
         # These are the packs that this process has extracted, with their sizes, oldest first. Any
@@ -104,7 +105,9 @@ class InputTree:
     async def materialize(self, name: str, keeps_inode: bool = False) -> Path:
         """Return the path of the input file `name`, and extract the file first if necessary.
 
-        With `keeps_inode`, a stub is filled in place and not replaced by a link.
+        With `keeps_inode`, a stub is filled in place and not replaced by a hard link. Programs such
+        as `cp` refuse a file whose inode has changed between their `stat` and their `open`.
+
         Raises FileNotFoundError if the manifest does not list the name. Also raises StoreFull,
         OSError, and any error from fetching the pack.
         """
@@ -121,10 +124,13 @@ class InputTree:
 
         The base snapshot is the folder that holds the initial state of the job's files.
         `place` maps the name of an input file to its path there, or to None if it has none. A file
-        that is there already stays, unless `replaces` is True. After `defer`, each file is a
-        stub. Otherwise the files are extracted before this method returns, and each is a symbolic
-        link to the extracted file. The job itself never sees these links. With `links`, the
-        snapshot may be the lower layer of overlay mounts, so the files themselves are moved there.
+        that is there already stays, unless `replaces` is True. Each file takes one of three forms:
+
+        - After `defer`, it is a stub, and nothing is fetched yet.
+        - Otherwise it is extracted before this method returns, and the snapshot gets a symbolic
+          link to it. The job itself never sees these links.
+        - If `links` is True, the extracted file then replaces its symbolic link. In a sandbox, the
+          snapshot may be the lower layer of an overlay mount, which would show links to the job.
 
         Raises StoreFull, OSError, and any error from fetching a pack.
         """
@@ -153,7 +159,7 @@ class InputTree:
         await self._store.disk.run(put)
         if not self.is_deferred:
             for pack in dict.fromkeys(file.pack for file in self.placed.values()):
-                # A program would see that a link to a blob has several names.
+                # Copy the files. A hard link to the blob would show programs a link count above 1.
                 await self.prefetch(pack, may_link=False)
             if self.links:
                 await self._store.disk.run(move)
@@ -188,7 +194,10 @@ class InputTree:
         return self.has_commands and name.startswith(patterns.COMMAND_FILES)
 
     def _is_evictable(self, blob: BlobId) -> bool:
-        """Return True if a process would get the pack's files again after their eviction."""
+        """Return True if the pack's files may be evicted, because using one fetches it again.
+
+        That holds for stubs, and for the files of commands, which tasks ask for by name.
+        """
         return self.is_deferred or all(map(self._is_command_file, self.manifest.packs[blob].names))
 
     @property
@@ -204,10 +213,12 @@ class InputTree:
         async with self._locks.setdefault(pack.blob, trio.Lock()):
             if pack.blob in self._done and self._is_in_place(file):
                 return
+            # If the file was removed or changed, the pack is extracted and counted anew.
             self._used_bytes -= self._done.pop(pack.blob, 0)
             files = pack.files
             size = sum(each.size for each in files)
             is_evictable = self._is_evictable(pack.blob)
+            # Make room by evicting the oldest packs, unless this one could never fit anyway.
             while is_evictable and size <= self.room_bytes and self._needs_eviction(size):
                 if (oldest := next(filter(self._is_evictable, self._done), None)) is None:
                     break
@@ -220,6 +231,7 @@ class InputTree:
                     size,
                     "the job's input files exceed its disk limit: see grid set --scratch",
                 )
+            # Count the bytes before the download, so that concurrent calls see them as taken.
             self._used_bytes += size
             try:
                 path = await self._blobs.path(pack.blob, pack.size)
@@ -250,8 +262,9 @@ class InputTree:
 
     async def _evict(self, blob: BlobId) -> None:
         """Remove the content of a pack's files. A process that has one open keeps it."""
+        # The pack leaves `_done` at once, so that no other caller evicts it too. While we wait for
+        # the lock, another caller may extract it again. It is then back in `_done`, and must stay.
         size = self._done.pop(blob)
-        # A caller that gets the lock first finds the pack missing, and extracts it again.
         async with self._locks[blob]:
             self._used_bytes -= size
             if blob not in self._done:
@@ -269,8 +282,9 @@ class InputTree:
     def _link(self, path: Path, pack: Pack, file: InputFile) -> bool:
         """Link a file if it is the whole pack at `path`, and return False if it needs a copy.
 
-        This runs on the event loop, so that no other job changes the blob's time before the link
-        exists.
+        Hard links share their mode and time, so the blob is first given those of the input file
+        (`restamp`). That fails if an existing link needs other values. Both steps run on the event
+        loop, so that no other job restamps the blob in between.
         """
         if file.size != pack.size or file.size < patterns.PACK_BYTES:
             return False

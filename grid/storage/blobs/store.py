@@ -17,6 +17,14 @@ The store keeps these rules:
 - Small blobs stay in memory if they need not survive a restart. When that memory is full, they are
   written together into larger files (see `small.py`).
 
+`put`, `adopt`, `copy_in` and downloads all add a file in the same three steps:
+
+1. `Room` reserves the space, and the content goes into a temporary file. To make space, it deletes
+   interrupted downloads first, then evicts blobs, and finally compacts the files of small blobs.
+2. `_publish` renames the file. If the blob has a verified file by then, that one stays instead.
+3. `_pin_and_sync` pins the blob, and flushes it if it must be durable. A flush in step 1 counts
+   (`synced`) only if step 2 has used the new file.
+
 The store's state changes only on trio's thread, between awaits. Only one process may use a store's
 folder at a time.
 """
@@ -85,6 +93,7 @@ class _Entry:
     """
     stamp: int | None = None
     durable: bool = False
+    """True once this process has flushed both the file and its folder."""
 
 
 class BlobStore:
@@ -112,9 +121,12 @@ class BlobStore:
         self.writing: dict[BlobId, Writer] = {}
         """The writers of the blobs that are being downloaded."""
         self._exempt_bytes: dict[BlobId, int] = {}
+        """The amount by which `exempt` has raised the quota for each blob."""
         self._chunks = KnownChunks(self.read)
         self._sync_count = 0
+        """This numbers the temporary pins, so that concurrent flushes don't drop each other's."""
         self._to_delete: list[BlobId] = []
+        """The blobs that `trim` could not delete yet, because they were pinned."""
         self._layout = StorePaths(root)
         self._partials = Partials(self._layout, self.disk, clock())
         self._room = Room(
@@ -166,6 +178,7 @@ class BlobStore:
             )
         blob = blob_id(data)
         entry = self._entries.get(blob)
+        # An unverified file may be damaged. The check then deletes it, and `data` takes its place.
         if entry is not None and not entry.small and not self._unchanged(blob, entry):
             self._record_check(blob, entry, self._hash_now(blob))
         if blob not in self._entries:
@@ -249,6 +262,7 @@ class BlobStore:
             raise RuntimeError(f"blob {short_hash(blob)} has a writer already")
         room = self._room
         reserved_bytes = allocated(size)
+        # The file of an interrupted download is counted already. The reservation replaces that.
         room.release(self._partials.take(blob))
         room.reserve(reserved_bytes)
 
@@ -257,6 +271,8 @@ class BlobStore:
             await self._pin_and_sync(blob, durable=False, synced=False, owner=owner)
 
         def ended(published: bool, kept: bool) -> None:
+            # The reserved space passes to the published blob, or to the file that is kept for
+            # resuming. It is released only if the file was deleted.
             self.writing.pop(blob, None)
             if kept:
                 self._partials.leave(blob, reserved_bytes)
@@ -320,7 +336,7 @@ class BlobStore:
         return blob in self._entries
 
     async def seems_intact(self, blob: BlobId) -> bool:
-        """Do what `intact` does, but don't hash a file only because this process never has."""
+        """Do what `intact` does, but trust an existing file that is unverified since the start."""
         entry = self._entries.get(blob)
         is_unverified = entry is not None and not entry.small and entry.stamp is None
         return (is_unverified and self.links(blob) > 0) or await self.intact(blob)
@@ -443,7 +459,8 @@ class BlobStore:
     def exempt(self, blob: BlobId, size: int) -> None:
         """Raise the quota by the size of a pinned blob, until the blob loses its last pin.
 
-        A job's files are bounded only by the disk. Ask `can_spare` before adding one.
+        The blob then doesn't count against the quota. This is for a job's files, which only the
+        disk's free space limits. Ask `can_spare` before adding one.
         """
         if blob in self.pins and blob not in self._exempt_bytes:
             self._exempt_bytes[blob] = allocated(size)
@@ -452,6 +469,7 @@ class BlobStore:
     async def adopt_file(self, path: Path, durable: bool, owner: str, guard: bool) -> BlobId:
         """Do what `adopt` does, for a job's file, which is `exempt` from the quota."""
         size = allocated(os.lstat(path).st_size)
+        # `exempt` needs the blob's hash, which is not known yet. Raise the quota until it is.
         self.extend_quota(size)
         try:
             blob = await self.adopt(path, durable, owner, guard)
@@ -541,6 +559,7 @@ class BlobStore:
         return blob
 
     async def _sync(self, blob: BlobId, synced: bool) -> None:
+        """Flush the blob's content, its name in its folder, and that folder's name in the root."""
         if not await self._ensure_own_file(blob):
             raise BlobMissing(blob.hex())
         entry = self._entries[blob]
@@ -599,6 +618,7 @@ class BlobStore:
         """Apply a result of `_hash_now`: record a good file's mtime, or delete a damaged blob."""
         if stamp is not None:
             entry.stamp = stamp
+        # The blob may have been stored anew during the hashing. That new file must stay.
         elif self._entries.get(blob) is entry:
             self._forget(blob)
 
@@ -630,6 +650,8 @@ class BlobStore:
         """Move the least recently used small blobs from memory to disk. If there is no disk space,
         delete the unpinned blobs in memory instead.
         """
+        # The file's size is not known yet, so reserve an upper bound: the last blob may overshoot
+        # `SPILL_FILE_BYTES`. The true size replaces the reservation at the end.
         reserved_bytes = allocated(
             min(self._small.memory_bytes, SPILL_FILE_BYTES + SMALL_BYTES_MAX)
         )

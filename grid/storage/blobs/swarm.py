@@ -19,6 +19,15 @@ that is downloading the blob and has only some chunks.
 
 For example, A holds a blob of 100 chunks. B starts at chunk 0 and C starts at chunk 50. Each gets
 about half of the chunks from A and the other half from the other downloader.
+
+Each source has up to `CHUNKS_PER_SOURCE` *lanes*, which are trio tasks that request one chunk at a
+time. Only the first `Source.at_once` lanes are active. A chunk that we lack is in one of three
+collections:
+
+1. It starts in `_missing`.
+2. A holder's lane moves it to `_shared` on finding that it is not rare.
+3. A request moves it from either of those to `_requests_by_chunk`. If all its requests fail, it
+   goes back to `_missing`.
 """
 
 from __future__ import annotations
@@ -212,6 +221,7 @@ class Swarm:
         missing = [
             index for lo, hi in writer.have.gaps(0, writer.chunks) for index in range(lo, hi)
         ]
+        # Go from `start` to the last chunk, and then wrap around.
         missing.sort(key=lambda index: (index < start, index))
         self._missing: OrderedDict[int, None] = OrderedDict.fromkeys(missing)
         """The chunks that still have to be requested, except those in `_shared`."""
@@ -230,6 +240,8 @@ class Swarm:
         """Run the download. If a write raises StoreFull or OSError, the chunks written so far are
         discarded and the error is raised.
         """
+        # The download ends when all lanes have returned. Polling never ends by itself, so it has an
+        # outer nursery, which is cancelled then.
         async with trio.open_nursery() as polling:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -249,6 +261,7 @@ class Swarm:
             self._nursery.start_soon(self._work_source, self._reserves.popitem(last=False)[0])
 
     async def _work_source(self, source: Source) -> None:
+        """Run a source's lanes. If the source becomes unusable, start a reserve in its place."""
         async with trio.open_nursery() as nursery:
             for lane in range(min(CHUNKS_PER_SOURCE, self._writer.chunks)):
                 nursery.start_soon(self._work, source, lane)
@@ -264,6 +277,8 @@ class Swarm:
                 for source in list(self._sources.values()):
                     if source.usable:
                         nursery.start_soon(self._poll_source, source)
+            # Start the reserves, including newly found partial sources. If no source is active, the
+            # download is ending, and `_nursery` may be closed already.
             while (
                 self._active_source_count
                 and self._reserves
@@ -273,6 +288,7 @@ class Swarm:
             self._wake()
 
     async def _poll_source(self, source: Source) -> None:
+        """Learn a partial source's chunks, or learn of further partial sources from a holder."""
         report = await self._look(source.peer)
         if source.chunks is not None:
             # A partial source's report counts only if its size and its bitmap fit this blob.
@@ -374,6 +390,8 @@ class Swarm:
         """Choose a chunk to request from a partial source: the rarest among the next few that it
         has.
         """
+        # `offers` may list chunks that were requested elsewhere meanwhile. Those are dropped here,
+        # while the wanted ones that are not chosen are put back.
         while source.offers:
             lo, hi = source.offers.take_first(CANDIDATES)
             wanted = [
