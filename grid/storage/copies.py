@@ -121,6 +121,7 @@ class CopyHolder:
         self.fetcher = fetcher
         self.bytes_max = bytes_max
         self.kept_bytes = 0
+        """The bytes that count against `bytes_max`, including those of copies under way."""
         self._me = me
         self._post = post
         self._kept: dict[JobId, dict[bytes, int]] = {}
@@ -194,7 +195,8 @@ class CopyHolder:
         """Keep a blob until the job ends, and download it from `sources` if necessary.
 
         Return True once the blob is pinned and flushed to the disk. Return False if the job has
-        ended, there is no room, or the blob cannot be downloaded.
+        ended, there is no room, or the blob cannot be downloaded. `is_file` marks a spread blob,
+        which is limited by the disk's free space instead of `bytes_max`.
         """
         name = BlobId(blob)
         if job in self._ended_jobs:
@@ -215,12 +217,15 @@ class CopyHolder:
             )
             return False
         scopes = self._scopes.setdefault(job, {})
+        # Reserve the space, so that concurrent calls see it as taken. The `finally` always returns
+        # this reservation. On success, `_count_kept` makes the lasting entry, once per blob.
         self.kept_bytes += counted_bytes
         with trio.CancelScope() as scope:
             scopes[scope] = blob
             try:
                 store_blob = self.store_file if is_file else self._store_durably
                 await store_blob(name, size, sources, owner_of(job))
+                # If `discard` or `release` has cancelled us meanwhile, the copy must not count.
                 await trio.lowlevel.checkpoint_if_cancelled()
             except (*BLOB_ERRORS, OSError) as error:
                 log.debug(
@@ -239,6 +244,7 @@ class CopyHolder:
         # it here.
         if scope.cancel_called:
             self.store.discard(name)
+        # An earlier copy has vanished from the store and wasn't replaced, so it stops counting.
         if was_kept and not self.store.has(name):
             self.kept_bytes -= self._kept.get(job, {}).pop(blob, 0)
         return False
@@ -261,6 +267,7 @@ class CopyHolder:
         download_bytes = 0 if store.has(blob) else size
         if download_bytes and not store.can_spare(self._downloading_file_bytes + download_bytes):
             raise StoreFull(store.root, size, "the copy would use the disk's reserve")
+        # `exempt` raises the quota to make room for the download, but only for a pinned blob.
         store.pin(owner, blob)
         store.exempt(blob, size)
         self._downloading_file_bytes += download_bytes
@@ -659,16 +666,20 @@ class CopyManager:
                 )
                 if 2 * holder_count > len(majority_of):
                     await self.settled(spread_blobs)
+                    # `settled` also returns for a blob that no connected peer has at all.
                     if all(map(self.holders, spread_blobs)):
                         return True
                 await self._changed.park()
         return False
 
     def entrust_to_replicas(self, blobs: Iterable[bytes]) -> bool:
-        """Ask all connected replicas to keep `blobs`. Return True once no other peer is needed.
+        """Ask all connected replicas to keep `blobs`, and return whether they already do.
 
-        A spread blob is not moved. It passes only if no copy of it is pending and all of its
-        holders are replicas.
+        A queued job is put to sleep only once this returns True, so that its blobs depend on no
+        peer besides its replicas. The answer is False until `has_all_inputs` is set.
+
+        A spread blob is not sent to the replicas. It makes the answer False if a copy of it is
+        pending, or if one of its holders is not a replica.
         """
         plan = self._plan
         is_done = self.has_all_inputs.is_set()
@@ -715,10 +726,13 @@ class CopyManager:
         elapsed_s = trio.current_time() - self._began_s
         copied_bytes = sum(size * self.counted(blob) for blob, size in self.inputs.items())
         remaining_bytes = sum(size * len(self.expected(blob)) for blob, size in self.inputs.items())
-        # Small inputs say nothing about the speed of the network.
+        # The network is slow if the average speed, `copied_bytes / elapsed_s`, is below
+        # `SLOW_BYTES_PER_S`. Small inputs give a low average on any network, so we also require
+        # more bytes than a quarter of a second carries at that speed.
         share = 0.05 if SLOW_BYTES_PER_S / 4 < copied_bytes < SLOW_BYTES_PER_S * elapsed_s else 0.5
         limit_s = min(FINISH_INPUTS_S_MAX, share * elapsed_s)
-        # Copying may be twice as fast once the tasks have ended.
+        # Wait only if the rest would arrive within `limit_s` at twice the average speed, which
+        # copying may reach once the tasks have ended. The test is multiplied out to avoid division.
         if remaining_bytes and remaining_bytes * elapsed_s <= 2 * copied_bytes * limit_s:
             with trio.move_on_after(limit_s):
                 await self.settled(self.inputs)
@@ -746,6 +760,7 @@ class CopyManager:
 
         async def look(peer: PeerId, blob: bytes) -> None:
             chunks = await self._copy_holder.fetcher.look(peer, BlobId(blob))
+            # `here` is a bitmap with one bit set for each chunk that the peer has.
             size = min(blobs[blob], int.from_bytes(chunks.here).bit_count() * CHUNK_BYTES)
             downloaded_sizes.setdefault(blob, []).append(size)
 
@@ -754,6 +769,7 @@ class CopyManager:
                 for peer in self._plan.asked(blob):
                     if peer not in (self._me, self._plan.submitter):
                         nursery.start_soon(look, peer, blob)
+        # A blob that lacks `count` copies is credited with its `count` most advanced downloads.
         return sum(
             count * blobs[blob] - sum(sorted(downloaded_sizes.get(blob, ()))[-count:])
             for blob, count in missing_copies.items()
@@ -787,6 +803,7 @@ class CopyManager:
                 tiers = self._tiers(stored)
 
                 async def more(blob: BlobId) -> Sequence[PeerId]:
+                    """Give the fetcher the holders in the next group of peers that has any."""
                     while tiers:
                         holders = await self._who_has(blob, tiers.pop(0))
                         if holders:

@@ -31,6 +31,18 @@ copied, and a later leader or job chooses the same ones without any record.
 For example, a result should have two copies and is on the leader L and on the peer H that computed
 it. The plan asks L and H to keep it, and no data is transferred. If H disconnects, the plan asks a
 replica to download the blob from L.
+
+A *source* of a blob is a connected peer that has its bytes or may have them, whether or not it has
+confirmed a copy. Each tracked blob is in one of three states:
+
+- *complete*: enough peers keep it or have been asked to, so `plan` makes no request for it.
+- *queued*: it lacks copies, and waits in `_queues` for `plan`.
+- *blocked*: it lacks copies, but `plan` found nobody to ask. It waits in `_blocked` until its own
+  state changes, a peer connects, the replicas change or a pause ends.
+
+A failed request starts up to two pauses. The *blob's pause* (`_Blob.paused`) stops requests to that
+peer for that blob. The *general pause* (`_Peer.paused_until_s`) stops requests to that peer for
+other blobs too. A general pause that a refusal has caused doesn't apply to spread blobs.
 """
 
 from __future__ import annotations
@@ -132,8 +144,11 @@ class _Peer:
     asked_bytes: int = 0
     backoff: Backoff = field(default_factory=lambda: Backoff(PEER_PAUSE_S, PEER_PAUSE_S_MAX))
     paused_until_s: float = 0.0
+    """The end of the general pause, whether a refusal or a timeout has caused it."""
     refuses_until_s: float = 0.0
-    """The end of the pause if a refusal has caused it. A peer that is merely slow may catch up."""
+    """The end of the last general pause that a refusal has caused. Callers don't wait for a peer
+    that refuses, whereas one that has timed out may merely be slow (see `has_refused`).
+    """
 
 
 class _Asked(NamedTuple):
@@ -157,7 +172,9 @@ class _Blob:
     vital: bool
     copies: int
     uncounted: dict[PeerId, None]
-    """The peers whose copies do not count. All blobs of one kind share this dictionary."""
+    """The peers whose copies do not count: the departing ones, and for a spread blob also the
+    submitter. This is a reference to one of the plan's two dictionaries of such peers.
+    """
     spread: bool = False
     is_awaited: bool = False
     """True if a task is known to read this spread blob."""
@@ -180,7 +197,11 @@ class _Blob:
 
     @property
     def rank(self) -> int:
-        """The index of the blob's queue. Files are bulky, so other vital blobs go before them."""
+        """The index of the blob's queue. Lower ranks are copied first.
+
+        Rank 0 is for vital blobs such as the code. Files are bulky, so they come next: 1 if a task
+        will read them, and otherwise 2. Results can be computed again, and have rank 3.
+        """
         if self.spread:
             return 1 if self.is_awaited else 2
         return 0 if self.vital else 3
@@ -233,6 +254,7 @@ class CopyPlan:
         self._departing_or_submitter = dict.fromkeys([submitter] if submitter else [])
         self._blobs: dict[bytes, _Blob] = {}
         self._results = 0
+        """The number of tracked blobs that are not vital, which `BLOBS_MAX` limits."""
         # For each peer, these are the blobs that it was asked to keep or is reported to have.
         self._blobs_by_peer: dict[PeerId, dict[bytes, None]] = {}
         self._asked: dict[tuple[PeerId, bytes], _Asked] = {}
@@ -294,6 +316,7 @@ class CopyPlan:
         departing = dict.fromkeys(peers)
         if departing == self._departing:
             return False
+        # Both dictionaries are changed in place, because each `_Blob.uncounted` refers to one.
         self._departing.clear()
         self._departing.update(departing)
         self._departing_or_submitter.clear()
@@ -432,9 +455,12 @@ class CopyPlan:
             self._bytes_per_s = (
                 speed if self._bytes_per_s == math.inf else (3 * self._bytes_per_s + speed) / 4
             )
+        # A request that timed out has left an entry in `paused`. With neither that entry nor an
+        # open request, we take the answer as unsolicited.
         if self._end_request(peer, name) is None and peer not in blob.paused:
             self.note_source(peer, name)
             return
+        # As in `note_source`, a first source gives the peers that refused another chance.
         if not self._sources(blob):
             blob.paused.clear()
         self._peers[peer].backoff.reset()
@@ -452,9 +478,10 @@ class CopyPlan:
         blob.unconfirmed.pop(peer, None)
         blob.overdue.pop(peer, None)
         had_source = self._end_request(peer, name)
-        # A peer that refuses is normally not asked again for a while. The exception is a request
-        # that was made while the blob had no source (a peer to download it from). If the blob has a
-        # source now, a new request might succeed, so there is no pause.
+        # Whether the peer is paused depends on `had_source`:
+        # - True: it refused although it had somewhere to download from, so it is paused.
+        # - False: it had nowhere to download from. It is paused unless a source has appeared since.
+        # - None: no request was open, so there is no new pause.
         should_pause = had_source or (had_source is False and not self._sources(blob))
         if should_pause and blob.spread:
             # A full peer may still have other spread blobs, so it is asked for each of them.
@@ -472,6 +499,7 @@ class CopyPlan:
 
         The plan assumes that the caller sends all of them.
         """
+        # Expire old requests, and add up the open transfers that congestion would throttle.
         self._moving_bytes = 0
         for (peer, name), request in list(self._asked.items()):
             blob = self._blobs[name]
@@ -585,6 +613,7 @@ class CopyPlan:
             return list(blob.asked) if blob else []
         peers: list[PeerId] = []
         missing_copies = blob.copies - self.counted(name)
+        # Predict the choices of `_request_copies` by following the order of `_candidates`.
         for peer in chain(blob.required, blob.asked, blob.unconfirmed, self.ranked(name)):
             if len(peers) >= missing_copies and peer not in blob.required:
                 break
@@ -599,6 +628,14 @@ class CopyPlan:
 
     def _request_copies(self, name: bytes, asks: dict[PeerId, list[bytes]], now_s: float) -> None:
         """Add requests for a blob's missing copies to `asks`, as far as the limits allow.
+
+        The candidates are visited best first. Each one that could supply a missing copy falls under
+        the first of these cases that applies:
+
+        1. It is paused. We note when to look again, and go on to the next candidate.
+        2. The network is congested, and this copy can wait. The search ends.
+        3. It has room for another request, and is asked.
+        4. It is busy. We either wait for it, by counting its copy as found, or pass it over.
 
         A blob that still lacks copies stays queued if a limit was in the way. Otherwise no peer can
         be asked at present, and the blob moves to `_blocked`.
@@ -711,6 +748,10 @@ class CopyPlan:
         return blob.asked.pop(peer, None)
 
     def _pause(self, peer: PeerId, blob: _Blob, now_s: float) -> None:
+        """Start the blob's pause for `peer`, and the peer's general pause if the blob has a source.
+
+        Without a source any peer would have failed, so the failure says nothing about this one.
+        """
         blob.paused[peer] = now_s + BLOB_PAUSE_S
         peer_state = self._peers.get(peer)
         if peer_state is not None and self._sources(blob):
@@ -721,11 +762,14 @@ class CopyPlan:
         blobs are examined whenever one ends.
         """
         pause_s = max(BLOB_PAUSE_S, SPREAD_PAUSE_S_PER_BLOB * len(self._blobs))
+        # This is the first multiple of `pause_s` that is at least half a pause away.
         return math.ceil(now_s / pause_s + 0.5) * pause_s
 
     def _requeue(self, name: bytes) -> None:
         """Queue a blob for `plan` if it lacks copies. Call this whenever its state changes."""
         blob = self._blobs[name]
+        # A spread blob that is already in the right queue keeps its place, which preserves the
+        # order from `hurry`. Any other incomplete blob goes to the back.
         if blob.complete or not (blob.spread and name in self._queues[blob.rank]):
             self._dequeue(name)
         if not blob.complete:

@@ -9,6 +9,17 @@ not use the peer's blob store or the network themselves. They send requests to t
 - Every blob that the job uses is pinned, which protects it from eviction while the job is on this
   peer.
 - If a request fails, the process receives a one-line error message and the peer carries on.
+
+Two different limits apply to what a job stores:
+
+- Ordinary blobs must fit into the job's `Quota`, or the request fails (`_room_for`).
+- Output files, which tasks write into the job's folder, are exempt from the store's quota and wait
+  for free disk space instead (`_take_file`). The store tries to leave some of the disk free, which
+  is its *reserve*. Copies for other machines must leave all of the reserve, new tasks half of it
+  (`has_room`), and files that are already written a quarter.
+
+A sandboxed process (`Exchange.hostile`) could keep a file open and change it after it was hashed.
+Its files are therefore stored with `guard`, which makes the store copy them instead of moving them.
 """
 
 from __future__ import annotations
@@ -73,6 +84,9 @@ UNREPORTED_MAX = 1 << 14
 STAGES_MEASURED_MAX = 256
 """The size of the tasks' output files is remembered for this many of the latest stages."""
 _NAMES = re.compile(f"([0-9a-f]{{64}}){re.escape(wire.NAMES_SUFFIX)}")
+"""Matches the name of a folder whose links give one blob its original file names. The group is the
+blob's hash.
+"""
 FindHolders = Callable[[bytes], Awaitable[Sequence[PeerId]]]
 
 
@@ -159,8 +173,11 @@ class JobData:
         sandbox and reads the store's files directly.
         """
         self.exposure = 0
-        """The flags that say what the job's tasks here could reach so far. See `book.OUTSIDE`."""
+        """Bit flags for what the job's tasks here could reach beyond their inputs, such as
+        `grid://`. They bear on the reuse of results (see `OUTSIDE` in `grid.ipc.reuse.book`).
+        """
         self.counts = StoredBlobs()
+        """The reference counts by which `grid.discard` knows that a blob has no user left."""
         self.discarded: Callable[[dict[bytes, list[Task]]], list[bytes]] = lambda freed: [*freed]
         """A callback for blobs that the script has freed with `grid.discard`. It receives a map
         from each blob to the tasks that stored the blob. It returns the blobs that can safely be
@@ -214,6 +231,7 @@ class JobData:
         if self._fetcher is None:
             raise FileNotFoundError(f"no peer holds blob {short_hash(blob)}")
         sources = list(holders) or list(await self._find(blob))
+        # The trace names the sender only if there is a single candidate.
         sender = sources[0] if len(set(sources)) == 1 else b""
         try:
             with self.lane.during(kind, sender, max(0, size), blob):
@@ -296,6 +314,7 @@ class JobData:
                 raise RefusedError(
                     "the job has stored as much as --scratch allows: raise that limit with grid set"
                 )
+            # Update the estimate that `has_room` uses. A task is a pair of stage and index.
             self._file_bytes_by_task[task] = total = self._file_bytes_by_task.get(task, 0) + size
             self._task_bytes[task[0]] = max(total, self._task_bytes.get(task[0], 0))
             while True:
@@ -324,12 +343,21 @@ class JobData:
         return not self._task_bytes or self.store.can_spare(size, reserves=0.5)
 
     async def _put(self, message: wire.Put, data: bytes, task: Task | None) -> bytes:
-        """Store the data or the file of a request, and return the blob's name."""
+        """Store the data or the file of a request, and return the blob's name.
+
+        The request carries one of four things:
+
+        - An output file, if `file_of` is not -1. `file_of` is the index of the task that wrote it.
+        - The file of a result, if `is_result` is set. The process keeps that file.
+        - Any other file at `path`, which is taken away from the process.
+        - The bytes `data`, if there is no `path`.
+        """
         is_file = task is not None and message.file_of >= 0
         if task is not None and is_file:
             task = task[0], message.file_of
             blob = await self._take_file(message.path, task)
         else:
+            # This reserves room only for `data`. Both ways to take a file reserve their own.
             with self._room_for(len(data)):
                 take = self._take_result if message.is_result else self.take
                 blob = await (take(message.path) if message.path else self.put("", data))
@@ -378,7 +406,8 @@ class JobData:
                     "call grid.discard on data that it no longer needs, "
                     f"or {remedy} on that machine"
                 )
-                # The disk is the limit, so `blame_disk` may move the work to another machine.
+                # The limit comes from this disk and not from --scratch. If the message turns up in
+                # a failure, `blame_disk` finds it in `refusals`, and the work may move elsewhere.
                 if allowed_bytes != self.quota.size:
                     self.store.refusals.append(message)
                 raise RefusedError(message)
@@ -427,7 +456,8 @@ class JobData:
                         id_, path=str(await self.expose(self.manifest)) if self.manifest else ""
                     )
                 case wire.Files(id_) if self.files is not None:
-                    # The script's own requests are recorded, and so don't come this way.
+                    # A task is using `grid://`. The script's own requests take another route, on
+                    # which they are recorded, and so never set this flag.
                     self.exposure |= GRID_FILES
                     reply = wire.Reply(id_, text=await self.files(data))
                 case wire.CountSlots(id_):
@@ -436,7 +466,8 @@ class JobData:
         # No error in a job's request may stop the peer, so every error is sent to the process.
         except Exception as error:
             reply = wire.Reply(message.id, error=f"{error}" or type(error).__name__)
-            # Input files are kept outside the store, which doesn't know of their errors.
+            # `blame_disk` recognises a full disk by the texts in `refusals`. Input files are
+            # written outside the store, so the store has not listed their errors itself.
             if isinstance(error, StoreFull):
                 self.store.refusals.append(reply.error)
         finally:
@@ -524,6 +555,8 @@ class JobData:
         self._stored_bytes -= sum(
             self._sizes.pop(blob) for blob in list(self._sizes) if blob not in needed
         )
+        # The job's processes also make links to blobs themselves, in folders in the exchange.
+        # `delete` removes those folders.
         matches = map(_NAMES.fullmatch, self.exchange.names() if self.exchange is not None else ())
         self.delete(
             [blob for match in matches if match and (blob := bytes.fromhex(match[1])) not in needed]

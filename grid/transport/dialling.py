@@ -286,15 +286,26 @@ class Dialler:
     ) -> SecureChannel:
         """Connect to `peer` by racing `addresses`, its remembered addresses and `relays`.
 
-        A connection with a `ticket` makes no lookup, since the peer has just told us its addresses.
+        Attempts start `STAGGER_S` apart, in this order of preference:
+
+        1. Each address that has not been tried.
+        2. Each relay, once the earlier attempts have had their head start or have all failed.
+        3. One lookup in the DHT, after `LOCATE_AFTER_S` or when all else has failed. The addresses
+           that it finds go to step 1.
+
+        `ticket` is a token from the peer, by which it recognises a connection that it expects. The
+        peer has then just told us its addresses, so no lookup is made.
+
         Raises Refused if the peer declines, and PeerUnreachable if no attempt works.
         """
         handshake = partial(
             initiate, credentials=self._credentials, purpose=purpose, expected=peer, ticket=ticket
         )
         candidates = list(addresses)
-        # Another machine may have one of our own addresses, such as that of Docker's bridge. We
-        # don't skip an address at which members claim to see us, or a lie could hide any peer.
+        # `tried` holds addresses and the ids of relays. It starts with our own addresses, which
+        # lead back to us even if the peer has them too, as with Docker's bridge. Only those on our
+        # own interfaces count. The others are where members claim to see us, and a member could
+        # hide any peer from us by claiming to see us at that peer's address.
         own_hosts = self._network.own_hosts()
         offered = map(parse_address, self._credentials.describe().addresses)
         tried: set[object] = {each for each in offered if each and each[0] in own_hosts}
@@ -305,6 +316,7 @@ class Dialler:
             candidates.extend(await self._located(peer))
 
         def next_attempt() -> tuple[str, Connect] | None:
+            """Return the label and the opener of the next attempt, or None if none is due."""
             nonlocal relayed_s
             for address in (*candidates, *self._book.get(peer)):
                 if address not in tried:

@@ -111,6 +111,9 @@ class Applicant:
         errors: dict[str, Exception] = {}
         until_s = trio.current_time() + JOIN_AGAIN_S
         untried = list(self._addresses)
+        # Each round is one race, whose winner is shown the invite. If it doesn't admit us, the
+        # addresses that failed drop out. Those that merely lost were cancelled without an error,
+        # so they stay in `untried` for the next round.
         while untried:
             async with trio.open_nursery() as nursery:
                 race = Race(nursery, lambda hello: None)
@@ -136,7 +139,11 @@ class Applicant:
     async def _attempt(
         self, race: Race, label: str, until_s: float, scope: trio.CancelScope
     ) -> None:
-        """Try one address. A busy peer is retried here, without waiting for the dead addresses."""
+        """Try one address, and repeat that while the peer is busy and the race has no winner.
+
+        `dial` retries busy peers too, but only after the whole race. Without a winner, that would
+        mean waiting until every dead address has timed out.
+        """
         address = self._addresses[label]
 
         async def connect() -> tuple[HalfCloseableStream, Path]:
@@ -171,6 +178,7 @@ class Applicant:
         is_first = False
 
         def present(hello: Hello) -> None:
+            """Take the sole turn to show the invite, or abort the handshake before it is shown."""
             nonlocal is_first
             if self._is_presenting or self.joined is not None:
                 raise BrokenOff("another member is being asked")
