@@ -9,6 +9,11 @@ never unpickle. It may do so in another thread, while the task is using the argu
 - Every value that is looked at uses up some of the line, so the line's length bounds the work.
 - The values of `--env` are masked in a string before that string is shortened or escaped. Otherwise
   a part of a secret, or its escaped form, would no longer be recognized.
+
+`_call` finds the user's own arguments. `_parts` and `_value` then recurse into them, and pass down
+`room`, the number of characters that are left. `room` is only a target, so `of_task` cuts the final
+text. Containers are read up to `ITEMS_MAX + 1` items, because the extra one tells `_parts` to add
+"...".
 """
 
 from __future__ import annotations
@@ -74,6 +79,7 @@ class ArgumentText:
         self._folder = os.path.join(folder, "")
         forms = dict.fromkeys(form for secret in secrets if secret for form in _forms(secret))
         self._all_secret_forms = forms.keys()
+        # These forms are long enough to be masked inside other text too.
         self._secrets = [form for form in forms if len(form) >= SECRET_CHARS_MIN]
         self._margin = max(map(len, forms), default=0)
 
@@ -87,6 +93,7 @@ class ArgumentText:
             args, kwargs = (item, {}) if kind == segment_format.MANY else ((item,), {})
             if kind == segment_format.CALL:
                 args, kwargs = item
+            # Besides the extra item for "...", keep one for the function that `_apply` takes first.
             text = self._masked(self._call(function, args[: ITEMS_MAX + 2], kwargs or {}))
         # The worker may be out of memory, for example. The task matters more than its description.
         except Exception:
@@ -96,7 +103,18 @@ class ArgumentText:
         return text if len(text) <= CHARS_MAX else f"{text[: CHARS_MAX - 4]}...)"
 
     def _call(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
-        """Describe the call as the user wrote it, without the wrappers that the grid has added."""
+        """Describe the call as the user wrote it, without the wrappers that the grid has added.
+
+        Each recursive call removes one wrapper around the user's function `f`:
+
+        - `_Prepared` runs an executor's initializer, and passes its arguments on unchanged.
+        - `partial(f, a)`, called with `b`, is shown as `(a, b)`.
+        - `_apply(f, a, b)` gets the function as an argument, and is shown as `(a, b)`.
+        - `_each(f, rows)` makes one call for each row of a chunk. A single row is shown as that
+          call's arguments, and several as one list.
+
+        A task that runs a command is shown as its command line.
+        """
         if _name(type(function)) == "grid.api.executor._Prepared":
             return self._call(function.func, args, kwargs)
         if type(function) is partial:
@@ -125,6 +143,8 @@ class ArgumentText:
                 break
             if isinstance(label, tuple):
                 label = f"{self._value(label[0], SHARE_CHARS_MIN, depth + 1)}: "
+            # Divide the room among the remaining values, but by at most four, so that the first
+            # values of a long list stay readable.
             share = room // min(len(parts) - len(shown), 4) - len(label)
             shown.append(label + self._value(value, max(share, SHARE_CHARS_MIN), depth + 1))
             room -= len(shown[-1]) + 2
@@ -209,6 +229,7 @@ class ArgumentText:
                 secret_spans.append((offset, offset + len(secret)))
                 offset = text.find(secret, offset + 1)
         pieces: list[str] = []
+        # From here on, `start` is the first position that is neither copied nor masked yet.
         for lo, hi in sorted(secret_spans):
             if hi > start:
                 # Secrets that touch or overlap share one mask.
@@ -262,6 +283,7 @@ def _fields(value: Any) -> list[Part] | None:
 def _stored(value: Any, name: str) -> Any:
     """Return an attribute without running a property."""
     attribute = inspect.getattr_static(value, name, None)
+    # For a class with `__slots__`, the lookup finds the slot's descriptor, which is safe to read.
     return attribute.__get__(value) if type(attribute) is types.MemberDescriptorType else attribute
 
 
@@ -272,6 +294,7 @@ def _array(value: Any) -> str:
     if library not in _ARRAY_LIBRARIES:
         return ""
     shape = tuple(value.shape)
+    # A single boolean, number, duration or date is shown by its value.
     if library == "numpy" and not shape and value.dtype.kind in "biufcmM":
         return str(value)
     dtype = f" {value.dtype.name}" if library == "numpy" else ""

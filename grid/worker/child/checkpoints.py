@@ -15,6 +15,9 @@ earlier tasks that the worker has not collected yet.
   machine, and the files that the code before `resume` empties.
 
 The code calls these two groups of files *inside* and *outside*.
+
+`Attempt`, the base class, keeps the loop's state. It calls `_effects` to add the files and text to
+a checkpoint, `_send` to pass that to the peer, and `_restore` to repeat them in the next attempt.
 """
 
 from __future__ import annotations
@@ -104,10 +107,11 @@ class WorkerAttempt(Attempt):
         if not self._is_kept:
             return
         interruptions.exit_if_interrupted(self._session)
-        # The peer deletes a checkpoint by its hash, so no two checkpoints may have equal bytes.
         loops = [(number, tuple(loop)) for number, loop in self.saved.items()]
         # A pickler passes large bytes to its file without copying them.
         parts: list[bytes] = []
+        # The peer deletes a checkpoint by its hash. The random bytes keep two checkpoints of the
+        # same state from being one blob, which would be deleted for both.
         pickle.dump((os.urandom(16), loops), types.SimpleNamespace(write=parts.append), 5)
         refs = tuple({bytes.fromhex(ref): 0 for loop in self.saved.values() for ref in loop.refs})
         path = self._requests.spool(parts) if sum(map(len, parts)) > wire.INLINE_BYTES_MAX else ""
@@ -127,6 +131,7 @@ class _File(NamedTuple):
     flags: tuple[int, int] | None
     """The flags of the file's first open for writing, and the union of those of all such opens."""
     was_missing: bool
+    """True if the task looked for the file and found none, which the merge treats as a read."""
     was_read: bool
 
 
@@ -168,7 +173,12 @@ class _LoopFiles:
         return [os.path.join(self._root, name) for name in open_inodes(self._root).values()]
 
     def _outside_paths(self) -> list[str]:
-        """Return the paths of the files to save that are not in the worker's copy."""
+        """Return the paths of the files to save that are not in the worker's copy.
+
+        A file qualifies if the code before `grid.resume` empties it, or if it is in the sandbox's
+        /tmp or home and not under a hidden name such as ~/.cache. `hold` tests for those folders.
+        It also marks the file as this task's, so that other workers don't send it.
+        """
         return [
             path
             for path in self._written_paths
@@ -207,14 +217,18 @@ class _LoopFiles:
         for name in sorted(current_states.keys() | self._before.keys()):
             assert self._folder is not None
             path = self._folder.copy.path(name)
+            # Both tables list only changed files, so a name that one lacks had its `base` state
+            # at that time. A state of None means that there is no such file.
             base = self._folder.base_state(name)
             state = current_states.get(name, base)
             state_at_resume = self._before.get(name, base)
-            # A write in the same clock tick as `resume` may leave a file's state unchanged.
+            # Skip a file that is as it was at `resume`. Equal states prove that only if its time is
+            # older, because a write in the same clock tick may leave the state unchanged.
             if state == state_at_resume and (state is None or state.changed_ns < self._began_ns):
                 continue
             flags = opens.opened.get(path)
-            # If the task has only appended to the file, saving the new bytes is enough.
+            # If the task has only appended to the file, saving the new bytes is enough. `flags[1]`
+            # is the union of the flags of its opens. If none is recorded, we ask the open stream.
             appends = (
                 flags[1] & (os.O_APPEND | os.O_TRUNC | os.O_RDWR) == os.O_APPEND
                 if flags
@@ -257,6 +271,7 @@ class _LoopFiles:
             if change.kind == WHOLE and os.path.isdir(path):
                 changes.remove(path)
             changes.make(self._root, change)
+            # The merge must see how the task used the file, and not how we have just written it.
             opens.opened.pop(path, None)
             if flags is not None:
                 opens.opened[path] = flags
@@ -272,6 +287,8 @@ class _LoopFiles:
                     with open(path, "wb" if empties else "ab") as file:
                         file.write(data)
         self._open.flush()
+        # The code before `grid.resume` has opened its streams again. Move them to where the earlier
+        # attempt was, or their next write would overwrite the restored text.
         for path, stream in self._streams().items():
             if path in positions and "a" not in stream.mode:
                 stream.seek(positions[path])

@@ -11,8 +11,13 @@ global function, and puts it in the place of a new one if all of these are uncha
 - The files that the worker has looked at (see `grid.api.folders.touches`). Under `python job.py`
   nothing observes files, so those that the function names are compared.
 
-A kept cache computes its misses with the globals of the task function that is running. Its results
-may be instances of the script's classes, so the new task function must use those same classes.
+Here a *cache* is the wrapper that `functools.cache` returns. Keeping one raises two problems:
+
+- Its misses must be computed with the globals of the task function that is running, but a cache's
+  function can't be replaced. A worker therefore unpickles each cache as cache -> partial ->
+  function. That partial is the *forwarder* (`reducers.forwarders`), and `bind` redirects it.
+- Its results may be instances of the script's classes, of which each task function normally gets
+  new copies. `isinstance` would then fail, so `load` gives the new task function the old classes.
 """
 
 from __future__ import annotations
@@ -51,6 +56,7 @@ class KeptCaches:
 
     def __init__(self) -> None:
         self._kept: dict[str, _Kept] = {}
+        # From now on, each cache that this process unpickles gets a forwarder.
         reducers.forwarders = weakref.WeakKeyDictionary()
 
     def load(self, load: Callable[[], Any], states: States) -> tuple[Any, Bindings]:
@@ -61,6 +67,7 @@ class KeptCaches:
         """
         function = load()
         script = states.get("main")
+        # The functions of a pool with an initializer (`POOL`) already share one `__main__`.
         if script is None or initializers.POOL in states or not (caches := _caches()):
             return function, []
         contexts = {name: _context(cache, states) for name, cache in caches.items()}
@@ -68,12 +75,16 @@ class KeptCaches:
         valid_names = [
             name for name in caches if self._holds(name, script, contexts[name], classes)
         ]
+        # `_holds` has filled `classes` with the old classes that the valid caches use. Load the
+        # function again, into a new `__main__` whose table of classes starts with those.
         if classes:
             script.module = main_module.TaskMain(script)
             script.module.classes.update(classes)
             main_module.enter(script)
             function = load()
             caches = _caches()
+        # Put each valid old cache in the place of its new, empty copy. Either way, the newly loaded
+        # function computes the misses.
         bindings: Bindings = []
         for name, new_cache in caches.items():
             cache = self._kept[name].cache if name in valid_names else new_cache
@@ -84,7 +95,10 @@ class KeptCaches:
         return function, bindings
 
     def _holds(self, name: str, script: Script, context: object, classes: dict[str, type]) -> bool:
-        """Return True if the kept cache is still valid, and then add the classes that it uses."""
+        """Return True if the kept cache `name` has results, and they are valid for `script`.
+
+        In that case, the script's classes that its function uses are added to `classes`.
+        """
         kept = self._kept.get(name)
         if kept is None or kept.context != context or not kept.cache.cache_info().currsize:
             return False
@@ -93,6 +107,7 @@ class KeptCaches:
             return False
         # A user's pickling methods may raise anything.
         with contextlib.suppress(Exception):
+            # Each copy is pickled while its own globals are installed as `__main__`.
             try:
                 main_module.enter(kept.script)
                 old_digest, used_definitions = _digest(kept.function)
@@ -111,10 +126,12 @@ def bind(bindings: Bindings) -> None:
     """Make caches compute their misses with the globals of the task function that runs next."""
     for cache, function in bindings:
         cache.__wrapped__ = function
+        # A partial's `func` is read-only, so we set its whole state: (func, args, keywords, dict).
         reducers.forwarders[cache].__setstate__((function, (), {}, None))  # type: ignore[index]
 
 
 def _caches() -> dict[str, Any]:
+    """Return the caches that were unpickled into the current `__main__`, by global name."""
     definitions = getattr(main_module.current(), "named", {})
     return {
         name: definition
@@ -129,6 +146,8 @@ def _context(cache: Any, states: States) -> object:
     setups = [step[0] for step in states.get("setups", ())]
     if folder.current is not None:
         return settings, setups, touches.current.changes
+    # Nothing observes files here. Any string that the function uses may be a path, so we compare
+    # the files that exist under such names.
     uses = uses_of(cache.__wrapped__)
     if not uses.is_complete:
         # The function's uses are not all known. A new object equals no earlier context, so the

@@ -7,6 +7,8 @@ consecutive tasks. A bundle may cover only a part of its segment.
 A function comes with *states*: the settings of the script's process, which are applied here before
 it runs. A *pool* is one of the script's process pools or executors. A new pool's tasks must start
 from the script's state, as forked processes would, although this worker may have run other tasks.
+Two entries of the states identify a pool. `initializers.FRESH` is present for every pool, and
+`initializers.POOL` only for one with an initializer.
 """
 
 from __future__ import annotations
@@ -38,6 +40,7 @@ SEGMENTS_KEPT: Final = 2
 of such a segment.
 """
 _USED: Final = object()
+"""Takes the place of an argument in a cached segment once a task has been given that argument."""
 
 
 class OutdatedWorkerError(Exception):
@@ -83,7 +86,9 @@ class Loader:
         """The settings that are applied to this process, or None if applying them has failed."""
         self._threads = 0
         self._pool: object = None
-        """The latest pool whose tasks have run here, or () if only other tasks have."""
+        """The latest pool whose tasks have run here. It is None before any task, and () if only
+        tasks outside of pools have run.
+        """
         self._caches = kept_caches.KeptCaches()
         self._segments: deque[tuple[wire.Run, Any, serialize.Segment]] = deque(maxlen=SEGMENTS_KEPT)
         """The partly used segments, as (bundle, its message's body, unpickled segment)."""
@@ -99,6 +104,8 @@ class Loader:
         Raises OutdatedWorkerError. Any exception from unpickling propagates to the caller.
         """
         data = self.pickled.get(run.fn)
+        # `pickled` has a function only until its first use. Each loaded function has its own
+        # `states` object, so a different object means that another function has run in between.
         if data is None:
             cached_function = self._functions[run.fn]
             if cached_function.states is not self._applied_states:
@@ -114,6 +121,7 @@ class Loader:
         if (pool := states.get(initializers.POOL)) and (script := states.get(DEFINITIONS.name)):
             script.module = self._mains.setdefault(pool, main_module.TaskMain(script))
         self._apply_states(states, run.threads)
+        # Unpickling must not reset the functions and classes that an initializer has changed.
         with main_module.after_initializer():
             function, caches = self._caches.load(partial(load_function, pickled), states)
         loaded = self._functions[run.fn] = LoadedFunction(function, states, caches)
@@ -121,7 +129,12 @@ class Loader:
         return loaded
 
     def _check_pool(self, states: States) -> None:
-        """Raise OutdatedWorkerError if a new pool starts after tasks may have changed modules."""
+        """Record the pool of the next tasks, or raise OutdatedWorkerError if they can't run here.
+
+        A pool expects the job's own modules to be as the script has them. A worker is unfit if it
+        comes from other work, and a task may have changed those modules. Tasks outside of pools
+        accept any worker, and don't replace the recorded pool.
+        """
         pool = states.get(initializers.FRESH, ())
         if pool and self._pool not in (None, pool) and not pristine.is_pristine():
             raise OutdatedWorkerError
@@ -152,11 +165,14 @@ class Loader:
 
         Any exception from unpickling propagates to the caller.
         """
+        # The segment begins at task `run.first`. If that is 100, the bundle of tasks [110, 120)
+        # uses the items [10, 20).
         lo = run.lo - run.first
         hi = run.hi - run.first
         segment = self._known(run, body, lo, hi)
         if segment is None:
             data = self._map(run) if run.path else body
+            # A file that the arguments name counts as one that this worker's tasks have used.
             touches.current.add_arguments(data)
             if initializers.has_begun:
                 with main_module.after_initializer():

@@ -9,6 +9,15 @@ Separately, the job's log and the users who watch the job get a live copy of bot
 that C code and subprocesses write to stderr bypasses this module, through a pipe that the peer
 reads.
 
+The stdout that has not been taken yet is `_held`, followed by the file from offset `_base` on.
+`size`, `_copied_bytes` and marks are positions in that sequence. Normally `_held` is empty and
+`_base` is 0, because `take` empties the file. Subprocesses cause both exceptions:
+
+- A subprocess may truncate the file, as `echo x > /dev/stdout` does. The text so far is therefore
+  moved to `_held` before one starts.
+- A running subprocess may write between our reading and emptying the file, and that text would be
+  lost. While one may be alive, the file is left as it is, and `_base` advances instead.
+
 A process that a task forks inherits this module's streams and hooks, but must never take its lock.
 The worker's background thread may have held the lock at the moment of the fork, and that thread
 doesn't exist in the new process. Nor may a fork empty the file, because it can't send what it would
@@ -67,16 +76,20 @@ class Prints:
         self._on_write = wrote
         self._on_close = touched
         self._logged = setup.logged
+        """True if the peer keeps a log of the job, and so needs a copy of every task's stdout."""
         # The lock is reentrant, because a finalizer that prints may run while we hold it.
         self._lock = threading.RLock()
         self._tag = running()
+        """The task to which `_pending` and `_allowance` belong."""
         self._pending = bytearray()
         """The stderr output that has not been sent yet."""
         self._allowance = TASK_PRINT_BYTES_MAX
         self._out: io.TextIOWrapper | None = None
         self._err: io.TextIOWrapper | None = None
         self.noted = False
-        """True if the contents of the stdout file are known to come from the running task."""
+        """True if `wrote` has been called since the last `take`, so that the worker will collect
+        the text when the running task ends. C code writes without setting this flag.
+        """
         self._held = b""
         """The output that was moved from the stdout file to memory before a subprocess started."""
         self._shared = False
@@ -199,7 +212,10 @@ class Prints:
             return data
 
     def _cut(self, size: int) -> bytes:
-        """Take the first `size` bytes, and empty the file unless a subprocess may write to it."""
+        """Return the first `size` untaken bytes, and drop the file's part of them.
+
+        The file is emptied unless a subprocess may write to it. The caller must replace `_held`.
+        """
         data = self._read(0, size)
         if self._shared and processes.may_have_children():
             self._base += size - len(self._held)
@@ -252,6 +268,7 @@ class Prints:
             return
         with self._lock:
             self._switch_task()
+            # Earlier stdout goes first, so that the log has both streams in the order of writing.
             self._copy_new_stdout()
             self._pending += self._allowed(data)
             if len(self._pending) >= PRINT_FLUSH_BYTES:

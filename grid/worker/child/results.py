@@ -7,8 +7,9 @@ printed are attached to its result. Large files stay on this machine, and are on
 
 - Each task is reported exactly once, in order. The bundle's last message is marked `final`.
 - Results are sent when `FLUSH_NS` has passed or `FLUSH_BYTES` have accumulated.
-- A bundle's first failure is sent at once. The reports after it wait as results do, because the
-  check for interruptions and the peer's wake-up cost more than a quick task that raises.
+- A bundle's first failure is sent at once. Later failures of quick tasks are batched like results,
+  because sending costs more than such a task: it wakes the peer, and needs the check in
+  `_send_held`.
 - The worker's background thread (the clock thread) sends them too, so that a long task does not
   delay earlier results. All state is therefore guarded by a lock, with one exception for speed: the
   main thread appends to `Reporter.scalars` without it.
@@ -18,6 +19,14 @@ ends with `add_result`, `fail` or an append to `scalars`. A last `flush` sends w
 
 A *report* is a `wire.Done` or a `wire.Failed`. A task's *effects* are all that travels beside its
 value, such as changed files, printed text, warnings and *reads* (notes on the files that it read).
+
+A result passes through up to three buffers. Each holds earlier tasks than the one before it:
+
+1. `scalars` has numbers and the like, still unpickled. Other results skip this buffer.
+2. `_writer` has the pickled results of consecutive tasks, starting at `_first_unreported`. A
+   result's position gives its task's index, so `scalars` is moved here before any other result.
+3. `_held` has finished reports, until `_send_held` writes them to the socket. `_make_done` makes
+   one from `_writer` and `_effects`. Its tasks count as *reported* from then on.
 """
 
 from __future__ import annotations
@@ -136,7 +145,7 @@ class Reporter:
         self._bundle_end = 0
         """The index after the bundle's last task. `give_back` lowers it."""
         self.taken_until = 0
-        """The index after the last task that was taken, and not given back."""
+        """The index after the last task that `next_tasks` has handed out and that will run here."""
         self._since_ns = 0
         """The start of the time that the next report charges to its tasks."""
         self._writer = serialize.ResultWriter()
@@ -202,6 +211,7 @@ class Reporter:
                 self._pickle_scalars()
             setup = self._session.setup
             stage = self._run.stage
+            # Classes that this result is the first to pickle get ids derived from this task.
             set_namespace(f"{setup.job}/{stage}/{index}")
             large = None
             try:
@@ -225,6 +235,8 @@ class Reporter:
             if large is not None:
                 self._store_result(large)
             elif self._writer.size >= FLUSH_BYTES:
+                # A large result may wait for the next task's. `hold` says whether another would
+                # fit, and if so copies the buffers that the next task could change.
                 may_wait = self.batches_large_results and index + 1 < self._bundle_end
                 if not (may_wait and self._writer.hold()):
                     self.flush()
@@ -232,11 +244,12 @@ class Reporter:
     def _store_result(self, large: serialize.ResultWriter) -> None:
         """Store the one result in `large`, and report its name in a segment of its own."""
         took_ns = time.monotonic_ns() - self._since_ns
+        # Send the earlier results, because `_writer` is about to be replaced.
         self.flush(printed=False)
         parts, size = large.finish()
         try:
             name = self._session.requests.put(parts, size)
-        # The job may have used up its share of this machine's disk.
+        # The job may have used up its share of this machine's disk. The result itself is then sent.
         except GridError:
             self._writer = large
         else:
@@ -257,17 +270,20 @@ class Reporter:
         # The lock keeps the clock thread out between taking the changes and attaching them.
         # Otherwise that thread could find no changes, and send the result without its files.
         with self._lock:
+            # During this `take`, the folder can turn large files into blobs of this task.
             self._folder.store_file = partial(self._store_file, max(index, self._first_unreported))
             try:
                 task_effects = self._folder.take()
                 task_effects.extend(self._take_outside(index))
             finally:
                 self._folder.store_file = lambda path, size: None
-            # The reads are attached separately below, so that repeated ones can be left out.
+            # The reads are attached separately below, so that repeated ones can be left out. The
+            # notes that say which of the caller's log files have changed are always sent.
             reads = task_effects.reads
             task_effects.reads = [*log_files.reports(task_effects, touches.current.logs)]
             self.attach(index, task_effects)
-            # The caller must know of every task that has both read and changed a file.
+            # The caller must know of every task that has both read and changed a file. Such a read
+            # is therefore sent even if an earlier task has reported the same one.
             changed_names = {change.name for change in task_effects.files}
             self._sent_reads.difference_update(read for read in reads if read.text in changed_names)
             self._attach_reads(index, reads)
@@ -364,6 +380,8 @@ class Reporter:
     def _send_held(self) -> None:
         if not self._held:
             return
+        # If a signal has interrupted a system call that the grid had paused, a task may have gone
+        # on without a file. The worker then exits before it sends anything, and the tasks rerun.
         interruptions.exit_if_interrupted(self._session)
         *earlier, (last, last_parts) = self._held
         self._held = []
@@ -460,6 +478,8 @@ class Reporter:
             if time.monotonic_ns() < self.flush_at_ns or cache.needs_verifying:
                 return
             finished_until = self._first_unreported + self._writer.count + len(self.scalars)
+            # Sending is safe if no files are collected at all, if those of all finished tasks are
+            # attached, or if nothing has changed. Otherwise the main thread must collect first.
             if (
                 self._folder is None
                 or finished_until <= self._files_taken_until
@@ -508,6 +528,8 @@ class Reporter:
             all_effects = TaskEffects()
             for task_effects in self._pop_effects(index + 1).values():
                 all_effects.extend(task_effects)
+            # A failure must fit into one message. First move the printed text into blobs, which
+            # loses nothing. Drop the files only if that is not enough.
             if all_effects.size > FAILED_BYTES_MAX:
                 all_effects.printed = [*map(self._store_text, all_effects.printed)]
             if all_effects.size > FAILED_BYTES_MAX:

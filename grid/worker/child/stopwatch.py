@@ -110,6 +110,8 @@ class Stopwatch:
 
     def _announce(self, now_ns: int) -> int:
         """Describe the task that is about to start, and return the time afterwards."""
+        # This is a token bucket. Each announcement moves the next due time on by one interval, and
+        # that time may lag up to `SAVED_NS_MAX` behind the present, which allows a burst.
         if now_ns >= self._announce_at_ns:
             interval_ns = SLOW_NS if self._run.timed else ANNOUNCE_NS
             self._announce_at_ns = max(self._announce_at_ns, now_ns - SAVED_NS_MAX) + interval_ns
@@ -142,7 +144,12 @@ class Stopwatch:
         self.failed(self._cell[0], error)
 
     def watch(self, seconds: float) -> None:
-        """Let the clock thread wait for at most about this long, and take samples meanwhile."""
+        """Let the clock thread wait for at most about this long, and take samples meanwhile.
+
+        A group of one task needs only one sample at the end, to see whether it has become slow.
+        A larger group sets `_needs_samples`, which ends that wait. Calls then sample every
+        `SAMPLE_NS`, until one of them ends while no larger group is running.
+        """
         if not self._needs_samples.is_set():
             self._needs_samples.wait(seconds)
             self._sample()

@@ -6,14 +6,19 @@ limit. It runs tasks in groups that take about `CHECK_INTERVAL_NS`. Between two 
 results, collects the tasks' files and output, and restores the process's settings.
 
 Before each task, the loop writes the task's index to the progress cell, a few bytes of memory that
-it shares with the peer. After a crash, the cell shows the peer which task was running. The cell
-holds four integers: the running task's index or -1, its start time, the bundle's number, and the
-index of the last task that ran. The loop then reads whether the peer has recalled the bundle. It
-must write before it reads, because `grid.worker.recall` relies on that order.
+it shares with the peer. After a crash, the cell shows the peer which task was running. The peer
+writes to the same memory to *recall* bundles, which takes back the unstarted tasks that wait behind
+a slow one. The memory holds six integers:
 
-To *recall* a bundle is to take its unstarted tasks back, because they are waiting behind a slow
-one. In the code, the four integers are `cell[0]` to `cell[3]`. `recall[1]` is the last recalled
-bundle, and `recall[0]` is the bundle whose first task must run all the same.
+    cell[0]     the index of the running task, or -1
+    cell[1]     the start time of that task or of its group, in nanoseconds
+    cell[2]     the number of the bundle
+    cell[3]     the index of the last task that ran
+    recall[0]   the bundle whose first task must run even though it is recalled
+    recall[1]   all bundles up to this number are recalled
+
+The loop must write `cell[0]` before it reads `recall[1]`, because `grid.worker.recall` relies on
+that order to know which tasks may still start.
 """
 
 from __future__ import annotations
@@ -150,6 +155,14 @@ class TaskLoop:
         `body` holds the pickled arguments, unless `run.path` names a file with them. If the
         function or the arguments can't be loaded, all tasks fail. The process exits here if it is
         unfit for further tasks, as after a failed `grid.setup` function.
+
+        The steps are:
+
+        1. Load the function, which applies the script's settings and runs its set-ups.
+        2. Load the arguments.
+        3. Discard the files and text that loading has produced, so that no task is credited with
+           them, and wrap the function in the checks that this bundle needs.
+        4. Run the tasks, send the last results, and restore the process.
         """
         reporter = self.reporter
         reporter.begin(run)
@@ -185,6 +198,7 @@ class TaskLoop:
             reporter.fail_all("raised", error, f"{refusals.NO_ARGUMENTS}{error}")
             return
         del body
+        # `CALLS` marks calls that were submitted one by one, as opposed to the items of a map.
         reporter.batches_large_results = kind != wire.CALLS
         reporter.stores_results = run.stores_results and kind == wire.CALLS
         self._is_probed = run.probe
@@ -195,7 +209,8 @@ class TaskLoop:
             self._files.take()
             outside_writes.current.skip()
         initializers.on_end = partial(self._after_initializer, loaded)
-        # The guard detects a task's changes to data that the script expects to see changed.
+        # The guard detects lost updates: a task changes its own copy of some data, and the script
+        # expects to see that change.
         if loaded.guard is not None:
             call = loaded.guard.around(loaded.guard.seeding(call, self._seed_of), len(items))
             if self._files is None:
@@ -249,6 +264,7 @@ class TaskLoop:
         scalars = reporter.scalars
         scalar_types = reporter.scalar_types
         arguments = iter(items)
+        # The peer enforces a time limit from `cell[1]`, so each timed task needs its own group.
         one_at_a_time = run.timed
         group_size = 1
         while not self._must_exit and (group := reporter.next_tasks(group_size)):
@@ -283,8 +299,9 @@ class TaskLoop:
             now_ns = stopwatch.ended(group.stop)
             if reporter.taken_until == group.start:
                 break  # No task of this group has run.
-            # After a file or some text, the next tasks will probably write too. Run them one at a
-            # time, so that each task's output is sent with its own result.
+            # We can't tell which task of the group wrote the files or text that are left, so they
+            # go with its first unreported one. The next tasks will probably write too, and run one
+            # at a time so that each one's output is sent with its own result.
             if self._take_files(group.start):
                 one_at_a_time = True
             if not self.prints.is_quiet() and reporter.take_prints(group.start):
@@ -324,6 +341,7 @@ class TaskLoop:
         warns too, but only when two results have arrived, which may take hours. Only task 1 of a
         map warns here, because its index proves that the map has more than one task.
         """
+        # `batches_large_results` serves here as the sign that the bundle belongs to a map.
         if self._cell[0] == 1 and self.reporter.batches_large_results and not self._has_warned:
             self._has_warned = True
             tell(
@@ -396,7 +414,7 @@ class TaskLoop:
         worker.
         """
         self._cell[0] = -1
-        self._take_files(0)
+        self._take_files(0)  # Index 0 attaches the files to the first unreported task.
         self.reporter.flush()
         os._exit(0)
 
