@@ -59,6 +59,9 @@ class Tidy:
     def __init__(self, prints: Prints, touched: Callable[[], None]) -> None:
         """Install hooks that call `touched` whenever a task may have changed the process."""
         self._prints = prints
+        # A `Setting` has a reader, a restorer, and the functions whose calls mark it as changed.
+        # These three are only restored here, and `_pack_nothing` keeps their values from being sent
+        # to other processes. `_refuse` raises instead of restoring, which ends the worker.
         PROCESS.add(
             "timers",
             Setting(_timers, _set_timers, ("signal.alarm", "signal.setitimer"), pack=_pack_nothing),
@@ -103,6 +106,7 @@ def finish(alone: bool) -> None:
             and not _serves_live_executor(thread)
         ):
             thread.join()
+    # `subprocess._active` lists the `Popen` objects that were dropped while their program ran.
     for program in list(getattr(subprocess, "_active", None) or ()) if alone else ():
         if program.poll() is None:
             text = (

@@ -14,6 +14,17 @@ share one read-only environment.
   prevents the environment from being evicted.
 - A lock may also list conda packages. They are in a second folder, which belongs to the
   environment and is removed with it (see `conda/prefix.py`).
+
+In a cache folder, `<key>` is a hash of all that determines an environment:
+
+    <key>/            the finished virtual environment
+    <key>.conda/      its conda packages, if any
+    <key>.used        its marker, whose modification time is that of the last use
+    *.tmp/            an environment that is being built or deleted
+    bytecode/         compiled files that have not been moved into their environment yet
+    conda-downloads/  the conda packages' archives, which all environments share
+    build.lock        held while environments are built, changed or evicted
+    compile.lock      held while compiling, and taken before build.lock
 """
 
 from __future__ import annotations
@@ -262,7 +273,17 @@ async def ensure(
     python = python_minor() if conda and conda.runs_job else python
 
     async def packages(venv: Path) -> None:
-        """Fill a new virtual environment. `key` and `rattler_env` are assigned below."""
+        """Fill a new virtual environment. There are three kinds of lock:
+
+        - Without conda packages, everything goes into `venv`.
+        - With conda packages but no Python among them, those get their own folder (the prefix),
+          and the Python packages still go into `venv`.
+        - With a Python from conda, the Python packages go into the prefix too.
+
+        This runs only if the environment is not cached. `key` and `rattler_env`, the environment
+        with the tool that installs conda packages, are assigned below before that.
+        """
+        # Workers need `OWN_PACKAGE`, and the peer's copy is compiled for the peer's Python only.
         if python != python_minor():
             await job_installer.install_own_package(venv)
         if solution is not None:
@@ -287,17 +308,20 @@ async def ensure(
                 return
         await job_installer.install(lock_text, job_wheels, venv)
 
-    # A lock has the hashes of all platforms' wheels. One job could send another platform's wheel
-    # under a false name, and must not spoil the environment for other jobs with that lock.
+    # The key covers the job's wheels as well as its lock. A lock accepts the hashes of all
+    # platforms' wheels, so a job could send another platform's wheel under a false name. The broken
+    # environment must not be shared with other jobs that have the same lock.
     key_text = "".join([lock_text, *(f"\n{wheel.name} {wheel.content_id}" for wheel in job_wheels)])
-    # conda packages contain their own path, and their scripts may do less without a network.
+    # Installed conda packages contain their absolute path, so the key covers `cache_dir`. What
+    # their scripts do depends on network access, so it also covers the two settings that grant it.
     key_text += (
         f"\n{cache_dir} {job_installer.builds} {job_installer.sandbox is None}" if conda else ""
     )
     key = environment_key(key_text, python if python != python_minor() else "")
     environment = _open(cache_dir, key, python)
     if conda and environment is None:
-        # This is a build of its own, so it can't happen while `packages` has the build lock.
+        # Building py-rattler's environment takes the build lock. `packages` runs under that lock,
+        # so asking for the environment there would deadlock.
         rattler_env = await rattler(cache_dir, nursery)
     environment = environment or await _open_or_build(packages, python, cache_dir, key, nursery)
     venv = Path(environment.prefix)
@@ -344,6 +368,7 @@ async def _add_bytecode(conda: Prefix | None, venv: Path, installer: Installer) 
         _freeze(staging)
         shared_files.link(staging, venv.with_name(shared_files.FOLDER))
         package_bytecode.move(staging, root)
+        # The environment is read-only, except for the moment of marking it as compiled.
         venv.chmod(0o755)
         os.mkdir(venv / _COMPILED, 0o555)
         venv.chmod(0o555)
@@ -565,6 +590,7 @@ def _evict(cache_dir: Path, keep: str) -> None:
         if excess > 0 and marker.stem != keep and _evict_one(cache_dir, marker):
             excess -= 1
     # Each environment has hard links to the downloads that it was built from, and to its own files.
+    # A file with a single link is therefore used by no environment.
     for file in (*cache_dir.glob(f"{_DOWNLOADS}/*"), *cache_dir.glob(f"{shared_files.FOLDER}/*")):
         if file.stat().st_nlink == 1:
             file.unlink()
@@ -577,6 +603,7 @@ def _evict_one(cache_dir: Path, marker: Path) -> bool:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             return False
+        # Rename first, so that a crash can't leave a half-deleted environment under its key.
         doomed = cache_dir / f"{marker.stem}.tmp"
         (cache_dir / marker.stem).chmod(0o755)
         os.rename(cache_dir / marker.stem, doomed)

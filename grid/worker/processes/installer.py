@@ -17,6 +17,14 @@ sandbox, the steps are the same, but nothing confines them.
   the machine's owner allows them.
 - With a sandbox, files are copied from the cache, and never linked. The only symbolic links allowed
   in the finished environment are those that uv made when it created the empty environment.
+
+With a sandbox, `install` thus runs uv in up to three steps. The one with credentials must be first,
+while the environment has no untrusted code:
+
+    step              installs                             credentials  network
+    _without_builds   wheels from the index                yes          yes
+    _from_index       packages that must be built          no           yes
+    _from_wheels      wheels from the job or from members  no           no
 """
 
 from __future__ import annotations
@@ -100,6 +108,7 @@ class Installer:
     limits: Limits = Limits("this machine")  # noqa: RUF009 - it is immutable
     builds: bool = True
     members: Members | None = None
+    """The way to get wheels from other members if this machine's index fails."""
     prefix: Prefix | None = None
 
     async def install_own_package(self, venv: Path, requirement: str = "") -> None:
@@ -211,9 +220,8 @@ class Installer:
         try:
             await build(variables=_index_variables(settings.indexes))
         except EnvironmentFailed as error:
-            # A build gets no credentials. If the machine's index wants some, PyPI may have the file
-            # with the lock's hash.
-            # uv reports the HTTP status only as text.
+            # A build gets no credentials, so a private index may refuse it, which uv reports only
+            # as text. Try again without naming that index: PyPI may have a file with the same hash.
             if not re.search(r"\b40[13] (Unauthorized|Forbidden)", str(error)):
                 raise
             await build()
@@ -221,9 +229,14 @@ class Installer:
     async def _without_builds(
         self, sandbox: Sandbox, pins: list[Pin], venv: Path, settings: uv_settings.Settings
     ) -> list[Pin]:
-        """Install the requirements that have wheels, and return the others, which must be built."""
+        """Install the requirements that have wheels, and return the others, which must be built.
+
+        A lock doesn't say which packages have a wheel. We therefore run uv with `--no-build`, move
+        the package that its error names to `to_build`, and repeat until it succeeds.
+        """
         work = venv.parent
         env = settings.variables
+        # A requirement without a version is given by URL, and always counts as a build.
         to_build = [pin for pin in pins if not pin.version]
         cache = work / (await tools.run([tools.uv_program(), "cache", "dir"], work, env)).strip()
         await trio.Path(cache).mkdir(parents=True, exist_ok=True)
@@ -267,7 +280,11 @@ class Installer:
                 return to_build
 
     def _command(self, pins: Iterable[Pin], venv: Path, has_credentials: bool = False) -> list[str]:
-        """Write requirements to a file, and return the uv command that installs exactly those."""
+        """Write requirements to a file, and return the uv command that installs exactly those.
+
+        uv runs the Python that it installs for, and conda's Python is untrusted. A command that
+        `has_credentials` therefore installs into `venv`, and only picks wheels for conda's version.
+        """
         lock = venv.with_name("requirements.txt")
         lock.write_text("\n".join(pin.line for pin in pins), encoding="utf-8")
         python = self.prefix.python if self.prefix and not has_credentials else venv / "bin/python"

@@ -197,6 +197,15 @@ class WorkerPool:
 
         If the machine itself runs short of memory, and `on_measured` can't make room, kill the
         largest child.
+
+        Each round has these steps:
+
+        1. Measure all children cheaply, which counts shared pages several times. Measure those
+           exactly that then seem to be over a limit, and kill the ones that really are.
+        2. Compute `room_bytes`, the distance to the nearest overall limit. It only sets the time
+           of the next round, and 0 means as soon as possible.
+        3. Let `on_measured` stop tasks. The memory that it is about to free counts as available.
+        4. If too little is available even so, kill one child.
         """
         # A container or a batch system may allow less than the machine has.
         total_bytes = min(resources.machine_bytes()[0], capacity.memory_bytes())
@@ -220,7 +229,8 @@ class WorkerPool:
             used_bytes = sum(child.charged_bytes for child in children)
             available_bytes = min(resources.machine_bytes()[1], total_bytes - used_bytes)
             room_bytes = min(available_bytes, self.offer_bytes - used_bytes)
-            # The job's trace needs many samples of memory that grows.
+            # The job's trace needs many samples of memory that grows. A task that has declared its
+            # memory is sampled often too, because `room_bytes` doesn't reflect its own limit.
             if used_bytes - previous_bytes > GROWTH_BYTES_MIN or any(
                 each.memory_bytes_max for each in children
             ):
@@ -237,7 +247,8 @@ class WorkerPool:
                 # driver.
                 largest = max(children, key=lambda each: (each.role == "worker", each.used_bytes))
                 largest.kill("memory")
-            # Pause after a slow measurement, unless room is being made for tasks that may grow.
+            # Wait 20 times as long as the measurement took, up to `RELIEF_S`, which keeps its cost
+            # near 5 %. Don't wait while memory is being freed, since other tasks may keep growing.
             if not releasing_bytes:
                 await trio.sleep(max(0.0, min(20 * (now - began_s), RELIEF_S) - POLL_S))
 
@@ -276,6 +287,7 @@ class JobProcesses:
         self.children: list[Child] = []
         """The job's running workers and driver."""
         self._children_to_close: list[Child] = []
+        """The children whose sockets may still be open, including those that have exited."""
         self._pool = pool
         self._setup = setup
         self._gpu_variables = gpu_variables
@@ -503,6 +515,8 @@ class JobProcesses:
 
         `fds` has its standard streams by name. See `start_worker` for `gpu` and `devices`.
         """
+        # Choose the GPUs, the fork server and the child's folder. Without a sandbox, the normal
+        # fork server can reach the GPUs too.
         setup = msgspec.structs.replace(setup, pinned=self._gpu_variables(devices, gpu))
         server = await self._ready_server(gpu and self._sandbox_spec is not None)
         assert self._nursery is not None, f"a {role} was started before its job was opened"
@@ -534,11 +548,12 @@ class JobProcesses:
             self._children_to_close = [
                 other for other in self._children_to_close if not other.closed
             ] + [child]
+            # The exit may have been reported during the fork. Nothing would then remove the child.
             if not child.exited.is_set():
                 self.children.append(child)
             for pipe in pipes:
                 self._nursery.start_soon(child.drain, pipe)
-            pipes.clear()
+            pipes.clear()  # `drain` owns the pipes, so `_open_child` must not close them.
             self._nursery.start_soon(child.write)
             # The driver keeps the normal priority, because all machines may be waiting for it.
             if role == "worker":
@@ -569,6 +584,7 @@ class JobProcesses:
 
         if not await while_progressing(child.pid, greet):
             raise WorkerStartError(f"a {child.role} of the job did not start: it {progress.STUCK}")
+        # `greet` also returns if the child exits. Only `Ready` sets the version.
         if child.python:
             return
         lines = output.decode(errors="replace").strip().splitlines()

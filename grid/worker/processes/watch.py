@@ -12,6 +12,18 @@ polls the processes' use of resources, and kills them all if they exceed a limit
 - Measurements are rare while the job is too far from a limit to reach it before the next one.
 - A job can hold memory that no measurement finds. If the machine runs out of memory, sandboxes are
   therefore killed even if they seem to be within their limits. Their jobs may start new sandboxes.
+
+Five loops run side by side, so that a slow measurement delays no other check:
+
+    _watch_processes  the job's threads and cores, and its writes to a nearly full disk
+    _watch_memory     the job's memory
+    _watch_machine    the machine's available memory
+    _watch_disk       the size of the job's files
+    _watch_peer       the memory that the job's messages take in the peer itself
+
+The loops for the job's memory and files avoid most measurements by keeping an upper estimate. If a
+job had 2 GiB when it was measured, and the machine has lost 1 GiB of available memory since, we
+assume 3 GiB. Under a limit of 8 GiB, that calls for no early measurement.
 """
 
 from __future__ import annotations
@@ -213,11 +225,13 @@ class Watch:
         kernel_limits = int(self._memory_max * KERNEL_MARGIN), self._threads_max + 16
         self._cgroup = kernel.Cgroup(limits.cgroup, *kernel_limits) if limits.cgroup else None
         self._threads: usage.Threads = {}
+        """The job's thread ids by process id. `_watch_processes` updates them for all loops."""
         self._counts = usage.Memory()
         self._limiter = trio.CapacityLimiter(4)
         self._written_when_full: int | None = None
         """The bytes that the job had written when the disk became nearly full, while it is."""
         self._denials = 0
+        """The measurements of files that were denied permission since the last successful one."""
         self._oom_since_s = math.inf
         """The time since which the cgroup has had an unacknowledged out-of-memory event."""
         self._began_s = 0.0
@@ -342,8 +356,13 @@ class Watch:
             await next_poll(disk_room)
 
     async def _watch_memory(self) -> None:
-        """Enforce the memory limit. A job can make this measurement slow, so it has its own loop
-        and can't delay the other checks.
+        """Enforce the memory limit. Each round has these steps:
+
+        1. Skip the measurement if none is due, the estimate is within the limit, the machine has
+           enough memory, and the job has the same threads as at the last one.
+        2. Measure. A job within its limit is killed only if it seems to be hiding memory.
+        3. If the job is over its limit, try to end some workers instead of the whole job.
+        4. Raise LimitError unless a process has begun to release memory in the last `RELIEF_S`.
         """
         # `used_bound` is an upper estimate of the job's memory. `relieved_s` is the time at which a
         # process began to release memory for a job over its limit, or else infinity.
@@ -368,6 +387,8 @@ class Watch:
                 continue
             measured_threads = self._threads
             children = set(self._watched.children)
+            # An upper bound below the limit normally suffices. If the machine is low on memory,
+            # passing 0 forces the thorough measurement.
             used, pause_s = await self._in_thread(
                 self._memory, 0 if is_machine_low else self._memory_max
             )
@@ -385,7 +406,8 @@ class Watch:
                 relieved_s = min(relieved_s, trio.current_time())
             elif self._relieve(used.size - self._memory_max):
                 relieved_s = trio.current_time()
-            # The job may stay over its limit only while a dying process releases its memory.
+            # The job may stay over its limit only while a dying process releases its memory. If
+            # none is dying, `relieved_s` is infinite and the difference is negative.
             if not 0 <= trio.current_time() - relieved_s < RELIEF_S:
                 raise self._memory_error()
 
@@ -446,7 +468,8 @@ class Watch:
     def _relieve(self, excess_bytes: int) -> bool:
         """Kill some workers if that frees enough memory to save the job, and return True if so.
 
-        If no worker is idle and no task may be stopped, a large worker's task fails.
+        Idle workers and tasks that may be stopped go first. Failing that, the largest worker is
+        killed and its task fails, provided that it holds the excess and a quarter of the limit.
         """
         workers = [child for child in self._watched.children if child.role == "worker"]
         for child in workers:
@@ -582,12 +605,15 @@ class Watch:
         while charged_bytes <= (allowed := PEER_BYTES + self._memory_max // 2):
             received_before = {child: child.received_bytes for child in self._watched.children}
             await next_poll(allowed - charged_bytes)
+            # Children that have started during the wait count from zero.
             received_before = dict.fromkeys(self._watched.children, 0) | received_before
             sent_bytes = sum(
                 child.received_bytes - count for child, count in received_before.items()
             )
             growth = resources.own_bytes(os.getpid()) - peer_bytes
             peer_bytes = peer_bytes + growth
+            # A message may take effect a few polls later, so its allowance halves at each poll
+            # instead of ending. If the peer shrinks, `growth` is negative and lowers the charge.
             explainable_bytes = explainable_bytes // 2 + GROWTH_PER_BYTE_MAX * sent_bytes
             charged_bytes = max(0, charged_bytes + min(growth, explainable_bytes))
         raise self._error(

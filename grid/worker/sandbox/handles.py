@@ -42,10 +42,14 @@ NESTING_MAX: Final = 2
 Each level can use as many as 253 of the peer's descriptors, because Linux allows that many in one
 message.
 """
+# Linux's numbers for two system calls, two socket options and one kind of ancillary message.
 _PIDFD_OPEN, _PIDFD_GETFD, _SO_PEEK_OFF, _SO_MEMINFO, _SCM_PIDFD = 434, 438, 42, 55, 4
 _REMOVED: Final = re.compile(
     rb"^(\w+)-(\w+) \S+ (\w+) (\w+):(\w+) (\d+) +(.*) \(deleted\)$", re.MULTILINE
 )
+"""Matches a deleted file's line in /proc/PID/maps. The groups are the start and end addresses, the
+file offset, the device's major and minor numbers (all in hex), the inode and the path.
+"""
 
 
 class _OverdueError(Exception):
@@ -123,8 +127,9 @@ class Handles:
 
     def _count_descriptor(self, pid: int, thread: int, number: int) -> None:
         self._check_time()
-        # `stat` is denied if the process runs a program whose file is executable but not readable.
-        # The descriptor is then inspected through a duplicate.
+        # `stat` is enough for a plain file. The buffers of a new pipe or socket can be read only
+        # through a duplicate of the descriptor. We also need one if `stat` is denied, which happens
+        # if the process runs a program whose file is executable but not readable.
         with suppress(PermissionError):
             status = os.stat(f"/proc/{thread}/fd/{number}")
             if not _has_buffer(status) or (status.st_dev, status.st_ino) in self._seen:
@@ -156,6 +161,8 @@ class Handles:
             self._kernel_bytes += unread[0]
             return
         with socket.fromfd(fd, socket.AF_UNIX, socket.SOCK_STREAM) as sock:
+            # These are the first seven 32-bit counters of SO_MEMINFO. We use those that the kernel
+            # calls rmem_alloc, wmem_alloc, wmem_queued and optmem.
             received, _, sent, _, _, queued, options = array.array(
                 "I", sock.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, 28)
             )
@@ -194,6 +201,7 @@ class Handles:
             start, end, offset, major, minor = (int(number, 16) for number in numbers)
             if os.makedev(major, minor) not in self._devices or int(inode) in self._size_by_inode:
                 continue
+            # Anonymous shared memory appears as /dev/zero. Like a memfd, it always counts.
             if path != b"/dev/zero" and not path.startswith(b"/memfd:"):
                 mounts = mounts or [
                     line.split()[4:6] for line in (process / "mountinfo").read_bytes().splitlines()
@@ -219,6 +227,8 @@ def _is_read_only(path: bytes, mounts: list[list[bytes]]) -> bool:
     kernel reports a path for it that seems to lie on the root mount. If a read-only root
     mount counted, the job could use such a file without being charged for it.
     """
+    # mountinfo writes a space as \040. The root never matches, because its prefix becomes "//". The
+    # matches are prefixes of each other, so `max` picks the innermost mount.
     above = [mount for mount in mounts if path.replace(b" ", rb"\040").startswith(mount[0] + b"/")]
     return bool(above) and max(above)[1].startswith(b"ro")
 

@@ -23,6 +23,14 @@ The script does the following, partly in a forked *helper* process that stays ou
 - It kills a starting sandbox if bubblewrap or the process PARENT dies. Bubblewrap's
   `--die-with-parent` takes effect only late in the setup. If the parent died before that point,
   bubblewrap's child would wait forever for the setup to continue.
+
+A start goes as follows. The helper and bubblewrap communicate through two pipes.
+
+1. This process protects the devices and sockets, forks the helper, and becomes bubblewrap.
+2. Bubblewrap creates the sandbox's first process, `init`, and writes its id to the pipe `info`.
+3. `init` makes the sandbox's mounts, and then blocks on reading the pipe from `hold` to `wait`.
+4. The helper guards the mounts, sets the process ids, and writes a byte to `hold`.
+5. `init` closes `wait` and runs the command. The helper exits, unless it has shares to guard.
 """
 
 import ctypes
@@ -112,7 +120,7 @@ def start_helper(parent: int, pid_max: int, plan: list[str]) -> list[str]:
     Return the bubblewrap options that make the sandbox wait for the helper.
     """
     (info, info_writer), (wait, hold) = os.pipe(), os.pipe()
-    bwrap = os.getpid()
+    bwrap = os.getpid()  # This process keeps its id when it executes bubblewrap.
     if os.fork() == 0:
         try:
             # Fork twice, so that the helper is not killed together with the peer's process tree.
@@ -121,7 +129,8 @@ def start_helper(parent: int, pid_max: int, plan: list[str]) -> list[str]:
                 os.close(wait)
                 try:
                     mounts = supervise_start(info, hold, (parent, bwrap), pid_max, plan)
-                # bubblewrap would take this process's exit for the permission to continue.
+                # Merely exiting would close `hold`, which also unblocks the sandbox, so bubblewrap
+                # must be killed. An EOFError has no text: it means that a parent has died.
                 except Exception as error:
                     if str(error):
                         print(
@@ -167,8 +176,9 @@ def supervise_start(
         mounts.stop_propagation()
         set_last_pid(init, pid_max)
     except OSError:
-        # bubblewrap says itself why it has failed. Without shares, only the system's own folders
-        # are exposed, below which nothing is mounted in ordinary use.
+        # The error is ignored in two cases. If `init` has died, bubblewrap reports the cause. A
+        # sandbox without shares may run unguarded, because it sees only the system's own folders,
+        # below which nothing is mounted in ordinary use.
         if mounts.has_shares and is_alive(init):
             raise
     libc.write(hold, b"1", 1)
@@ -179,7 +189,7 @@ def supervise_start(
 def wait_closed(pipe: int, parents: tuple[int, int]) -> None:
     """Wait until the pipe's other end is closed. Raises EOFError if one of `parents` has died."""
     poll = select.poll()
-    poll.register(pipe, 0)
+    poll.register(pipe, 0)  # An empty mask ignores data, but still reports a closed other end.
     closed = None
     while not closed:
         closed = poll.poll(POLL_MS)
