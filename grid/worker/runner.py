@@ -239,6 +239,7 @@ class TaskRunner:
         for worker in () if self.runs_commands else self.workers:
             if (bundle := worker.running) is not None and bundle.at < bundle.hi:
                 stage, index = worker.child.running()
+                # Results are sent in batches, so the worker may be past its first unreported task.
                 is_ahead = stage == bundle.stage and bundle.at < index < bundle.hi
                 runs.append((bundle.stage, index if is_ahead else bundle.at, bundle.attempt))
         return runs
@@ -384,6 +385,14 @@ class TaskRunner:
 
         If the task must wait for a new worker or for its arguments, `demand.promised` grows.
         Only `Slots` may call this method, and only if the resources for the task are free.
+
+        A *promise* keeps those resources free for a task that can't start yet. `Slots` calls this
+        method repeatedly, so each promise is matched with one download or one starting worker:
+
+        - If a worker is idle, it gets tasks at once. If none has its arguments here, we promise one
+          task for each range that is being fetched.
+        - Otherwise we promise the task to a starting worker. If all of those are spoken for, we
+          start another, unless too many workers are waiting for nested calls.
         """
         if self.openings <= demand.promised + len(self.supervisor.reruns):
             return False
@@ -411,6 +420,7 @@ class TaskRunner:
         Memory limits it (see `throttle.py`). So does the size of a script's process pool under
         `--as-is`, which applies to each machine (see `StageOptions.per_machine`).
         """
+        # The pools set a limit only if every queued stage belongs to one.
         pools = set()
         for stage in self.queue.stages():
             if (pool := self.store.stages[stage].options.per_machine) is None:
@@ -516,6 +526,7 @@ class TaskRunner:
                 return 0
             if (pool := held_stage.options.per_machine) and (ahead or self._room_in(pool) <= 0):
                 return 0
+            # The disk must have room for this task's output, besides that of the busy workers.
             if not self.room.admits(stage, sum(map(bool, map(_BUNDLES, self.workers)))):
                 return 0
             return held_stage.pace.grain(
@@ -525,6 +536,8 @@ class TaskRunner:
                 is_alone=len(self.slots.runners) == 1,
             )
 
+        # A range whose segment is missing moves to `fetches` and yields no bundle. Take further
+        # ranges until the worker has a bundle, or enough downloads are under way.
         bundle_count = 0
         while not bundle_count and len(self.fetches) < limits.PREFETCH_SEGMENTS:
             work = self.queue.take_head(count_of)
@@ -564,8 +577,10 @@ class TaskRunner:
         if work.hi - work.lo > 1:
             bundle.expected_s = work.size * (stage.pace.per_task_s or 0.0)
         if stage.options.task_timeout_s:
-            self.slots.timed.set()
+            self.slots.timed.set()  # This starts the calls of `check_timeouts`.
         elif stage.pace.largest > 1 and self._may_repeat(stage):
+            # Short, repeatable tasks need describing only if they are slow enough to enter the
+            # job's trace (see `child/stopwatch.py`).
             bundle.slow_us = self.tracer.lane.slow_us
         cpus = min(stage.needs.cpus, self.slots.total)
         # A worker's tasks share the objects that were stored with `grid.put`, and the worker checks
@@ -579,6 +594,7 @@ class TaskRunner:
         stores = self._stores_results()
         worker.run(bundle, stage, held, self.spool, cpus, threads, checks_late, stores)
         if work.hi - work.lo > 1 or len(worker.bundles) > 1:
+            # Some task now waits behind another, so `Slots` must start calling `recall_tasks`.
             self.slots.batched.set()
         return 1
 

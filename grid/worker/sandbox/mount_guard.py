@@ -13,9 +13,13 @@ watches the machine's mounts, and copies each new one into the sandbox with the 
 that it lies in. A copy is read-only before the job can reach it. It needs Linux 5.3. On older
 kernels, a sandbox keeps the mounts that it had at its start.
 
-A lookup that has woken the automounter tries 40 times to find the new mount, and asks the
-automounter each time. The copy takes less time than that, and the lookup would otherwise fail with
-ELOOP.
+The process switches between two mount namespaces with `setns`. *Inside* is the sandbox's.
+*Outside* is one of its own, which receives the machine's mounts but passes none back. A new mount
+is cloned and given its flags outside (`_copy`), and only then attached inside (`_attach`).
+
+The copy must be quick. When a job's access wakes the automounter, the mount appears only on the
+machine at first. The kernel repeats the job's lookup up to 40 times, asking the automounter each
+time, and then fails with ELOOP. The copy arrives before that.
 
 A share whose file server doesn't answer is copied in the same way, once it does. Until then, a FUSE
 file system that nobody serves stands in for it, so that an access waits as it would outside.
@@ -95,8 +99,10 @@ class MountGuard:
         self.has_shares = any(word[0] == SHARE for word in plan)
         self._kinds = {"/": OTHER}
         self._kinds |= {word[1:]: word[0] for word in plan if word[0] not in (SHARE, UNANSWERED)}
+        """The letter of each planned mount, by path."""
         self._unanswered = [word[1:] for word in plan if word[0] == UNANSWERED]
         self._copies: set[str] = set()
+        """The paths at which `_copy_new_mounts` has attached a copy."""
         self._init = init
         self._inside_ns = self._inside_table = self._outside_ns = self._outside_table = -1
         """The descriptors of the sandbox's and of our own mount namespace, and of their tables."""
@@ -125,7 +131,8 @@ class MountGuard:
         checked(libc.setns(self._inside_ns, CLONE_NEWNS))
         checked(mount("/", MS_REC | MS_PRIVATE))
         for path, row in read_table(self._inside_table).items():
-            # Such a mount has arrived during bubblewrap's setup, or bubblewrap has left it alone.
+            # Two kinds of mount may be wrongly writable: one that propagated into a read-only
+            # folder during the setup, and one in an unanswered share, which bubblewrap left alone.
             is_late = any(is_within(path, share) for share in self._unanswered)
             if row[5].startswith(b"rw") and (is_late or self._kind_at(path) == READ_ONLY):
                 _restrict(path, row, READ_ONLY)
@@ -137,6 +144,7 @@ class MountGuard:
     def follow(self) -> None:
         """Copy the machine's new mounts until the sandbox has ended."""
         _close_all_but(self._inside_ns, self._inside_table, self._outside_ns, self._outside_table)
+        # A pidfd becomes readable when its process exits. mountinfo signals a change with POLLPRI.
         poll = select.poll()
         poll.register(init_fd := checked(libc.syscall(PIDFD_OPEN, self._init, 0)), select.POLLIN)
         poll.register(self._outside_table, select.POLLPRI)
@@ -173,12 +181,19 @@ class MountGuard:
                 except OSError:
                     continue
                 self._copies.add(path)
+                # The copy has brought along the mounts below `path`, which need no second copy.
                 inside = read_table(self._inside_table)
 
     def _copy(self, path: str) -> int:
         """Return a detached copy of the mounts at and below `path`, with the flags of its place.
 
         The copy includes the sandbox's own mounts below `path`, so that they all appear at once.
+
+        mount(2) can change only mounts that are attached somewhere, so there are three steps:
+
+        1. Clone the mounts to `STAGING` in the outside namespace, where the job can't see them.
+        2. Stop their propagation, add the planned mounts below them, and restrict each one's flags.
+        3. Clone the result, and clear `STAGING` for the next copy.
         """
         checked(libc.setns(self._outside_ns, CLONE_NEWNS))
         folder = os.open(path, os.O_PATH)  # type: ignore[attr-defined, unused-ignore]
@@ -216,11 +231,15 @@ class MountGuard:
         # Inside another share, the job reaches the silent server through that one.
         if self._kind_at(os.path.dirname(share)) == OTHER:
             options = f"fd={fuse},rootmode=40000,user_id={os.getuid()},group_id={os.getgid()}"
-            # With this option an access waits before it locks the folder, which we must mount on.
+            # With `default_permissions`, an access waits in the permission check, before it locks
+            # the folder. Otherwise its lock would keep us from mounting the real share there.
             mount(share, MS_RDONLY | MS_NOSUID | MS_NODEV, "fuse", f"{options},default_permissions")
         if os.fork():
             libc.close(fuse)
             return
+        # This is the new process. `_copy` blocks until the file server answers, so it needs its own
+        # namespace and `STAGING`. Once the share covers the placeholder, `_send_back` makes the
+        # waiting accesses start over, and they find the share.
         try:
             libc.prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(SIGKILL))
             checked(libc.setns(self._outside_ns, CLONE_NEWNS))
@@ -271,8 +290,10 @@ def _restrict(path: str, row: list[bytes], kind: str) -> None:
 def _send_back(fuse: int) -> None:
     """Answer each request with ESTALE, after which the kernel looks its path up once more."""
     while request := os.read(fuse, 1 << 17):
+        # A request begins with its length, opcode and id. An answer has a 16-byte header with its
+        # length, a negated errno and that id.
         opcode, number = struct.unpack_from("4xIQ", request)
-        # The kernel holds all other requests back until it has learned the protocol's version.
+        # The kernel holds all other requests back until we name a protocol version, here 7.22.
         body = struct.pack("II16x", 7, 22) if opcode == FUSE_INIT else b""
         answer = struct.pack("IiQ", 16 + len(body), 0 if body else -ESTALE, number) + body
         libc.write(fuse, answer, len(answer))

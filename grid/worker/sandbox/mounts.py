@@ -10,6 +10,14 @@ redundant ones.
   They are read-only, because anything that a script wrote there would be silently lost.
 - A shared folder whose file server doesn't answer is *late*: the sandbox starts without it, and
   `mount_guard.py` mounts it once the server answers.
+
+For example, /srv/data is writable and /srv/data/a/keys is hidden. The plan is then:
+
+    /                 hidden    The root is always an empty, read-only folder.
+    /srv              facade    It exists only to lead to /srv/data.
+    /srv/data         writable
+    /srv/data/a       writable  It is a mount of its own, so that the job can't rename it.
+    /srv/data/a/keys  hidden    An empty tmpfs covers it.
 """
 
 from __future__ import annotations
@@ -111,6 +119,7 @@ def plan_mounts(mounts: Iterable[Mount], unanswered: Sequence[str] = ()) -> Moun
     # are the folders between the two.
     planned = {"/": Mount("/", Kind.HIDDEN)}
     facades: dict[str, None] = {}
+    # Sorting puts a folder before its contents, and for equal paths puts the winning kind first.
     for mount in sorted(mounts):
         if mount.path in planned:
             continue
@@ -156,6 +165,7 @@ def plan_mounts(mounts: Iterable[Mount], unanswered: Sequence[str] = ()) -> Moun
             options += "--perms", "0000", "--tmpfs", path
         elif path not in ("/", *late) and not _is_below(path, late):
             options += _options(mount)
+    # Hidden folders become read-only last, because bubblewrap must create mount points in them.
     for path in hidden:
         if not _is_below(path, late):
             options += "--remount-ro", path
@@ -181,6 +191,9 @@ def _late_root(path: str, planned: dict[str, Mount]) -> str:
     own rights. If /data is writable and /data/raw is read-only, the job could write to /data/raw
     meanwhile, so /data is left out too. That is unnecessary if /data/raw is a mount point of the
     machine, which can be made read-only without asking its server.
+
+    Likewise, a hidden folder at or below `path` can't be covered until the server answers. Any
+    enclosing mount that would show it is therefore left out too.
     """
     outer = _outer(path, planned)
     contains_hidden = any(

@@ -168,6 +168,8 @@ class Sandbox:
 
         Raises OSError if the private folders can't be created.
         """
+        # Collect the mounts, in any order. `etc_files` has the generated files for /etc, and a
+        # generated /etc/hosts replaces the machine's.
         etc_files = self._accounts | ({} if network else visible.hosts())
         mounts = [
             mount
@@ -187,6 +189,7 @@ class Sandbox:
             mounts.append(Mount(overlays.UPPER, Kind.WRITABLE, str(temporary.parent)))
         mounts += [*show(readable, Kind.READABLE), *show(writable, Kind.WRITABLE)]
         home = os.path.realpath(os.path.expanduser("~"))
+        # The links in the home folder come last, because they give way to all other mounts.
         links = dict(home_links or {})
         for path in visible.STARTUP_FILES:
             links[path.removeprefix("~/")] = f"{STARTUP}/{os.path.basename(path)}"
@@ -195,6 +198,7 @@ class Sandbox:
             if not any(_is_in_the_way(mount, link) for mount in mounts):
                 mounts.append(Mount(link, Kind.LINK, target))
         layout = plan_mounts(mounts, unanswered)
+        # A job that runs as root owns the devices, so the launcher must mount them read-only.
         devices: list[str] = []
         if os.geteuid() == 0:
             devices = [*visible.DEVICES, *gpus]
@@ -213,6 +217,8 @@ class Sandbox:
                 "--remount-ro",
                 "/dev",
             ]
+            # Describe the layout to the job's processes. Files in the `private` folders count as
+            # output, so TMPDIR is not listed.
             private = tuple(path for path in layout.private if path != TMPDIR)
             facades = tuple(
                 path for path in layout.facades if not path.startswith(("/dev", "/sys"))

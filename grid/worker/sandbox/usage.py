@@ -100,7 +100,9 @@ def _handles(threads: Threads, devices: set[int], spent_s_max: float = math.inf)
 def ownerless_bytes() -> tuple[int, int]:
     """Return upper bounds on the machine's shared memory and on its kernel memory.
 
-    These two kinds of memory can't be attributed to a single process.
+    These two kinds of memory can't be attributed to a single process. All swap in use counts as
+    shared memory, because any of it might be. Kernel memory is what remains of the total without
+    free memory, the pages of programs and files, and the caches that the kernel can reclaim.
     """
     meminfo = {
         key.decode(): int(number) << 10 for key, number in _NUMBER.findall(read("/proc/meminfo"))
@@ -130,6 +132,13 @@ class Memory:
 
         An exact measurement is slow. If a quick upper bound is at most `exact_above`, return that
         bound.
+
+        The quick bound charges the job with its processes' private memory, and with all of the
+        machine's shared and kernel memory. The exact result is the sum of three parts:
+
+        - `process_bytes`: the processes' own memory, with pages that forks share counted once.
+        - `file_bytes`: the job's part of the shared memory, in /dev/shm and in unnamed files.
+        - `buffers`: the job's part of the kernel memory, mainly in pipes and sockets.
         """
         proc_folders = [f"/proc/{thread}" for _, thread in living(threads)]
         process_bytes = (
@@ -140,6 +149,7 @@ class Memory:
             << 10
         )
         shared, kernel = ownerless_bytes()
+        # Other programs can't have more than the whole machine has, so follow any decrease.
         self._others_shared, self._others_kernel = (
             min(self._others_shared, shared),
             min(self._others_kernel, kernel),
@@ -156,7 +166,9 @@ class Memory:
         )
         buffers = handles.buffer_bytes
         if network and not handles.overdue:
-            # Sockets may have opened or closed during the scan, so use the smaller of two counts.
+            # All sockets in the job's own network namespace are the job's. Each one that the scan
+            # didn't find is assumed to be full, up to the machine's total of kernel memory. Sockets
+            # may have opened or closed during the scan, so we use the smaller of two counts.
             unseen_sockets = max(0, min(sockets, _unix_sockets(network)) - handles.unix_sockets)
             buffers = max(
                 buffers,
@@ -173,6 +185,8 @@ class Memory:
             self._others_kernel = kernel - buffers
         file_bytes = max(file_bytes, shared - self._others_shared)
         buffers = max(buffers, kernel - self._others_kernel)
+        # `mapped` is the shared memory that the processes have mapped. It overlaps with
+        # `file_bytes`, so only the larger of the two counts.
         process_bytes, mapped = proportional_bytes(threads)
         return Used(process_bytes + max(mapped, file_bytes) + buffers, handles.exact)
 
