@@ -5,7 +5,8 @@ for. The peer has one `Slots` object, and each job registers its `TaskRunner` th
 queues a task or frees a slot then calls `Slots.fill`.
 
 A `Party` is a job with its owner and priority. A `Demand` is those of its waiting tasks that need
-the same resources. The machine's *offer* is all that its owner lets tasks use.
+the same resources. The machine's *offer* is all that its owner lets tasks use. A *bid* competes for
+a job whose tasks are still on another machine. If it wins, a slot is held while we ask for them.
 
 - `fill` decides which tasks start. It never blocks, and it may be called from within another call
   of `fill`. `sharing/turns.py` has the rule by which it chooses between owners and their jobs.
@@ -282,6 +283,9 @@ class Slots:
         2. While slots are free, let `_next` pick a demand. Start its task or grant its reservation.
            If it is not ready, promise it the resources.
         3. If only one demand still waits, let its job's workers queue ahead.
+
+        `queued` maps each demand of tasks or of a reservation to the object that serves it, and
+        `bids` does so for bids. `waiting` has the demands of both that are still competing.
         """
         self._promised = {}
         self._is_holding_back = False
@@ -306,10 +310,12 @@ class Slots:
             free_slots, free_bytes = self._add_reservations(queued, in_use)
         bids = self._open_bids(queued, now_s)
         waiting = [*bids, *queued]
+        # A lone job with one demand needs no order of turns.
         if self._turns or len(waiting) > 1 or len(in_use) > 1:
             self._advance(now_s, in_use, waiting)
         if self._is_shrinking:
-            # Surplus workers would keep their memory until their jobs end.
+            # The machine has fewer slots than before. End the idle workers until the running tasks
+            # fit, or the surplus ones would keep their memory until their jobs end.
             self._is_shrinking = free_slots < 0
             for each in self.runners:
                 _guarded(each, each.end_workers, busy_too=False)
@@ -320,6 +326,7 @@ class Slots:
                 break
             promised_before = demand.promised
             if demand in bids:
+                # Hold the slot for the bid. `timed` makes `_enforce_limits` end an overdue hold.
                 bids[demand].won(now_s)
                 self.timed.set()
                 demand.promised += 1
@@ -330,6 +337,7 @@ class Slots:
                     self._fill_again = True
                     return
             elif _guarded(source, source.feed, demand):
+                # The runner has started a task or been promised one, and goes to the back.
                 self.runners.remove(source)
                 self.runners.append(source)
                 in_use[source.party] = self._in_use_by(source.party)
@@ -337,8 +345,10 @@ class Slots:
                 if self.reservations.by_job and source.busy:
                     self.reservations.note_running(source.party)
             else:
+                # The runner can't use its turn, so the resources stay free for the others.
                 waiting.remove(demand)
                 continue
+            # Charge the winner for one task, whether that has started or is only promised.
             party = demand.party
             cpus = min(demand.needs.cpus, self.total)
             free_slots = free_slots - cpus
@@ -354,7 +364,8 @@ class Slots:
             elif demand.promised >= demand.tasks:
                 waiting.remove(demand)
         self.meter.read(now_s, in_use)
-        # A task may take the memory that it has declared before the next measurement.
+        # A new task may allocate its declared memory before the next measurement, so any idle
+        # workers that hold that memory must end now.
         if claimed_memory:
             self._make_room(now_s)
         # A worker that always has its next batch queued never frees its slot, so workers may queue
@@ -448,6 +459,7 @@ class Slots:
             waiting = [
                 each for each in waiting if each is winner or not getattr(each.needs, resource)
             ]
+            # With no winner for the slots, they stay free until a larger task has enough of them.
             self._is_holding_back = resource == "cpus" and winner is None
         return waiting[0] if waiting else None
 

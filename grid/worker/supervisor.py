@@ -119,6 +119,7 @@ class WorkerSupervisor:
         self._nursery = nursery
         self._requests = requests
         self._start_failures = 0
+        """The workers that have failed to start, or died outside a task, since the last report."""
         self.tokens = itertools.count(1)
         """The source of each new worker's `WorkerHandle.token`."""
 
@@ -209,6 +210,7 @@ class WorkerSupervisor:
         await child.exited.wait()
         self.workers.remove(worker)
         self._ended(worker)
+        # If a requeued task has an unsent checkpoint, send it so that the next run begins there.
         self._runner.checkpoints.stop(worker, lambda: None, None)
 
     # ---- messages from workers ----
@@ -260,7 +262,9 @@ class WorkerSupervisor:
                     self._requests, worker.post, message, data, worker.child.running()
                 )
             case _:
-                # Every other message is about calls that the task has made itself.
+                # Every other message is about calls that the task has made itself, and goes to
+                # the leader. As long as the task has only asked for features, we keep its requests
+                # in `only_asked`, to repeat them to a new leader. A real call empties that list.
                 if isinstance(message, wire.Need) and not worker.depends_on_leader:
                     worker.only_asked = [message, *worker.only_asked][:ASKED_MAX]
                 else:
@@ -372,6 +376,7 @@ class WorkerSupervisor:
         stage = self._runner.store.stages[bundle.stage]
         elapsed_s = max(0, report.elapsed_us) / 1e6
         stage.pace.record(at - bundle.at, elapsed_s)
+        # An idle worker's first report shows a bundle's overhead: the time not spent in tasks.
         if bundle.began_s is not None and bundle.at == bundle.lo:
             stage.pace.record_cost(trio.current_time() - bundle.began_s - elapsed_s)
         if stage.attempts:
@@ -401,7 +406,16 @@ class WorkerSupervisor:
             self._runner.store.stages[bundle.stage].attempts[index] = bundle.attempt + 1
 
     def _ended(self, worker: WorkerHandle) -> None:
-        """Fail the task that a dead worker was running, if it is to blame, and queue the rest."""
+        """Fail the task that a dead worker was running, if it is to blame, and queue the rest.
+
+        What happens to the running task depends on how the worker ended:
+
+        - We killed it for a reason in `ON_PURPOSE`, or retired it: the task is queued again.
+        - It may have run out of memory that earlier tasks leaked: the task gets a fresh worker.
+        - It crashed, timed out or was killed for any other reason: the task fails.
+
+        Tasks that had finished but were not reported have lost their results, and run again too.
+        """
         for number in list(worker.mapped_files):
             # Release the shared memory that holds the bundle's arguments. `clean=False` prevents
             # its reuse, because processes that the worker forked may still map it.
@@ -425,6 +439,8 @@ class WorkerSupervisor:
         tracer = self._runner.tracer
         death = tracer.noted(worker, culprit, worker.death(culprit, index)) if culprit else None
         tracer.ended(worker, death)
+        # An interrupted task's next run is a new attempt. Commands are exempt, because they compare
+        # their attempt with their allowed retries.
         if (
             not counts_as_failure
             and not self._runner.runs_commands

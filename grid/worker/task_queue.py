@@ -130,6 +130,7 @@ class TaskQueue:
                 # The thief gets [split, hi), which is the whole range if the budget allows.
                 split = lo
                 if (hi - lo) * task_s > budget_s:
+                    # Round to whole tasks, but take one if the thief would otherwise get none.
                     count = max(round(budget_s / task_s), 0 if taken else 1)
                     split = max(lo, hi - count)
                     rounded = boundary(stage, split)
@@ -137,9 +138,11 @@ class TaskQueue:
                 if (room := self.room(stage)) <= 0:
                     break
                 if room < math.inf:
-                    # A limited stage runs in order, so take its first tasks instead, and stop.
+                    # A limited stage runs in order, so take as many tasks from its first range
+                    # instead, up to its room. The budget of 0 ends the steal.
                     lo, end = next(iter(ranges))
                     split, hi, budget_s = lo, min(end, lo + hi - split, lo + int(room)), 0
+                # The whole range is charged, so taking only a part of one always ends the steal.
                 budget_s -= (hi - lo) * task_s
                 if split < hi:
                     taken.append(TaskRange(stage, split, hi))

@@ -52,6 +52,7 @@ class Throttle:
         self.tasks: dict[WorkerHandle, memory.Task] = {}
         """The tasks that were running at the last measurement."""
         self.is_limited = False
+        """True once a task was stopped for memory, or the job had to leave room for another."""
         self.share_bytes = 0
         """One slot's share of the machine's offer."""
         self.room_bytes = 0
@@ -111,7 +112,8 @@ class Throttle:
                 if worker in previous_tasks
                 else 0,
             )
-        # The largest comes last, so that it is kept however many tasks have ended together.
+        # `previous_tasks` is left with the tasks that have ended or begun to wait. Record the peaks
+        # of the ended ones. Only the latest peaks are kept, so the largest is added last.
         for worker, task in sorted(previous_tasks.items(), key=lambda pair: pair[1].peak_bytes):
             if not worker.blocked:
                 self._peaks.add(task.function, task.peak_bytes)
@@ -157,7 +159,10 @@ class Throttle:
             worker.end("dropped")
 
     def tell(self, worker: WorkerHandle, fd: int, text: str) -> None:
-        """Send a notice about this machine with a running task's output, once for each `fd`."""
+        """Send a notice about this machine with a running task's output, once for each `fd`.
+
+        `fd` is not a real descriptor, but the kind of notice, such as `wire.FEWER_TASKS_FD`.
+        """
         if fd not in self._told:
             self._told.add(fd)
             self._print(worker, fd, f"grid: {worker.child.machine} {text}")
@@ -172,6 +177,11 @@ def balance(jobs: Sequence[Throttle], share_bytes: int, total: int, available: i
     """Stop tasks if memory is short, and work out the room of each job.
 
     `share_bytes` is one slot's share of the offer. `total` and `available` describe the machine.
+
+    A job's room is the memory that no busy worker uses, plus what its own tasks use, minus the
+    claims of its rivals. Suppose that jobs A and B have tasks of 10 GB on an offer of 16 GB. While
+    A runs one, B is limited and waits, so it claims 10 GB. That leaves A a room of 6 GB, and A must
+    yield. When its task ends, A starts no other, and B gets its turn.
     """
     previously_running = [job for job in jobs if job.tasks]
     for job in jobs:
@@ -181,6 +191,7 @@ def balance(jobs: Sequence[Throttle], share_bytes: int, total: int, available: i
     sizes = {worker: worker.child.charged_bytes for worker in workers}
     # A lower offer takes effect once the workers that started under the higher one have ended.
     offer = max((worker.child.offer_bytes for worker in workers), default=share_bytes)
+    # `room` is what all workers may plan to use, and `excess` is what they must release now.
     room, excess = memory.budget(offer, sum(sizes.values()), total, available)
     room -= sum(size for worker, size in sizes.items() if not (worker.idle or worker.gone))
     # A job that waits for memory claims room for one task, or the others would never leave it any.
@@ -196,6 +207,7 @@ def balance(jobs: Sequence[Throttle], share_bytes: int, total: int, available: i
         job.room_bytes = room - claimed_bytes + sum(task.used_bytes for task in job.tasks.values())
         job.is_limited |= claimed_bytes > 0
         job.must_yield = claimed_bytes > 0 or any(other.tasks for other in rivals)
+    # Release the excess by ending idle workers, and stop tasks only if that is not enough.
     if not idle.free(workers, excess):
         tasks = [task for job in jobs for task in job.tasks.values()]
         stopped = memory.to_stop(tasks, excess - idle.releasing(workers))

@@ -11,6 +11,16 @@ sandbox, installs the packages, places the files, starts the processes, and yiel
 - Closing the workspace kills all of the job's processes on this machine.
 - Large input files may begin as *stubs*: placeholders that are downloaded (filled) when first
   opened.
+
+The main subfolders of a workspace's folder are:
+
+    code/          the job's initial files, from which each process makes its own copy
+    work/          those copies, one for each process
+    inputs/        the input files, unless they must be in work/.inputs (see `_place_inputs`)
+    spool/         files that the job's processes write for the peer
+    held/          arguments and results that the peer holds, and that the processes may read
+    lent/          hard links to the blobs that the job has requested
+    placeholders/  the table of stubs
 """
 
 from __future__ import annotations
@@ -145,6 +155,7 @@ async def open_workspace(
             builder.lease = FolderLease(marker, services.me, leads)
             await builder.lease.take(services.folder_leases_of(job))
             nursery.start_soon(builder.lease.keep, processes.expire_after)
+        # All of a job's workspaces here share one `family` list. A trial is not registered in it.
         family = [] if is_trial else services.workspaces_of(job)
         runner = builder.start_runner(processes, scheduler, nursery)
         workspace = Workspace(
@@ -237,8 +248,10 @@ class _Builder:
         spec = self._spec
         services = self._services
         data = self._data
-        # Without stubs, the job's processes make hard links to large inputs. Those can't cross the
-        # sandbox's mounts, and must not lead to a blob, since the job can write to them.
+        # Without stubs, each process hard-links large inputs into its copy in `work/`. A hard link
+        # can't cross the sandbox's mounts, so the inputs must then lie in `work/` too. The job can
+        # write there, so they must not be links to the store's blobs. With stubs, `inputs/` is
+        # mounted read-only, and such links are safe (`inputs.links`).
         is_writable = self._sandbox_spec is not None and self.stubs is None
         folder = self.folder / ("work/.inputs" if is_writable else "inputs")
         inputs = data.inputs = await InputTree.open(services.store, data, manifest, folder)
@@ -288,6 +301,7 @@ class _Builder:
         else:
             script = str(below(self._code, spec.script))
         workdir = spec.in_place.path if spec.in_place else str(below(self._code, spec.cwd))
+        # This file lists what the submitter did not upload, so that errors can name the cause.
         unsent = ""
         if spec.unsent:
             unsent = str(await data.expose(await data.path(spec.unsent.id, spec.unsent.size)))
@@ -392,7 +406,8 @@ class _Builder:
             partial(_stores_results, services, spec),
         )
         if other := services.open.get(self._job):
-            # The leader's answers name a worker or a request, but not its workspace.
+            # The leader's answers name a worker or a request, but not its workspace. The workspaces
+            # therefore share the counters, so that no number is used twice.
             runner.supervisor.tokens = other.runner.supervisor.tokens
             runner.checkpoints.ids = other.runner.checkpoints.ids
         runner.tracer.open(data.lane, other.runner.tracer if other else None)
@@ -503,7 +518,8 @@ async def fetch_segment(data: JobData, held: HeldSegment) -> None:
     """Download a segment (the pickled arguments of some tasks) and those tasks' input files.
 
     If the segment itself can't be downloaded, `held.body` stays None. Errors are only logged,
-    unless the segment doesn't fit on this disk. This peer would take and drop its tasks forever.
+    except that a segment that doesn't fit on this disk raises. Otherwise this peer would take and
+    drop that segment's tasks forever.
     """
     try:
         if held.body is None:

@@ -14,6 +14,10 @@ results and failures to a `CompletionQueue`, and sends the batches that the queu
   identifies the function and the arguments from which it was computed.
 - Large results are stored as blobs on this peer, and only their hashes are sent. After the
   acknowledgement, the blobs stay until the space is needed, in case a later leader wants them.
+
+A result waits in `_results` until `_gather` signs it into a batch. The batch stays in `_sent` until
+it is `accepted`. If a new session begins first, `renew` moves the batch to `_to_resend`, from which
+`_repeat` signs its results into a new batch in `_sent`.
 """
 
 from __future__ import annotations
@@ -292,8 +296,9 @@ class CompletionQueue:
         results: list[ResultRange] = []
         failures: list[TaskFailure] = []
         blobs: list[bytes] = []
-        # `discard` may run while a blob is being stored. The batch must then be empty.
         inline_bytes = 0
+        # `discard` may run while a blob is being stored. The batch must then have no results. It
+        # still lists its blobs, so that the acknowledgement unpins them.
         discards_at_start = self._discard_count
         while (
             self._results
@@ -330,8 +335,9 @@ class CompletionQueue:
         ):
             failure = self._failures[0]
             if (size := len(failure.exception)) > limits.EXCEPTION_INLINE_BYTES:
-                # Storing waits, and `renew` or `discard` may drop all failures meanwhile. This one
-                # therefore stays in the queue until then, and no other is taken out before it.
+                # A large exception is stored as a blob. During that await, `renew` or `discard` may
+                # drop all failures, but they can reach only those in the queue. This one therefore
+                # stays queued until it is stored, and must be the first failure of its batch.
                 if failures:
                     break
                 blobs.append(await self._store(failure.exception))

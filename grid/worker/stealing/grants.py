@@ -136,6 +136,7 @@ class Granter:
         If `works` is given, those ranges are granted instead, and the queue is not touched. If
         building the grant fails or is cancelled, its tasks are put into this peer's queue.
         """
+        # Choose the tasks. Those whose data the thief has come first, or else a share of the tail.
         stay_s = 0.0
         if works is not None:
             works, _ = self._split_at_size_limit(works)
@@ -147,9 +148,12 @@ class Granter:
                 self._runner.queue.push(work)
         if not works:
             return None
+        # Record the grant before `_pack` awaits, so that heartbeats keep claiming its tasks.
         self._last += 1
         number = self._last
         self._given[number] = _PendingGrant(works, thief, trio.current_time())
+        # A `bare` request comes from the leader, which takes tasks back. It needs neither their
+        # arguments nor a proof of where they came from.
         chain = () if steal.bare else self._chain(works)
         if not grant_chain.fits(chain):
             self._take_back(number)
@@ -221,7 +225,7 @@ class Granter:
     def _take(self, steal: Steal, thieves: int, room: Room) -> list[TaskRange]:
         """Remove the thief's share from the queue, and return it.
 
-        A request with `bare` set comes from a thief that already has all the arguments. If the
+        A request with `bare` set comes from the leader, which already has all the arguments. If the
         queue has nothing for that thief, it gets tasks whose arguments this machine is still
         downloading.
         """
@@ -248,6 +252,8 @@ class Granter:
             is_last = runner.queue.count(stage) == 1 and not steal.can_start(held_stage.needs)
             if is_last and runner.slots.is_saving_for(held_stage.needs):
                 return None
+            # The thief needs the current leader's declaration, either from us or from before. A
+            # stage that has not been timed gives 0, which still allows stealing.
             return (
                 held_stage.pace.per_task_s or 0.0
                 if self._declared(stage) or _knows(steal, stage)
@@ -339,6 +345,7 @@ class Granter:
         if not works or number not in self._given:
             return None
         self._given[number].works = works = joined(works)
+        # Add the declarations and functions of the stages that are new to the thief.
         stages = sorted({work.stage for work in works})
         declarations: list[Signed] = []
         functions: dict[bytes, bytes] = {}
@@ -353,6 +360,8 @@ class Granter:
             else:
                 # Store a large function as a blob, which the thief downloads by its hash.
                 await self._data.put("", payloads.read(function.body))
+        # Pass on what we know of the tasks: their duration in microseconds, the attempt numbers of
+        # retried ones, and those that `--verify` wants probed for the cause of differing results.
         paces = tuple(
             (index, int(pace * 1e6))
             for index in stages
@@ -404,6 +413,8 @@ class Granter:
         data = b""
         if not bare:
             is_inline = segment.size <= limits.SEGMENT_INLINE_BYTES
+            # The grant signs every segment's hash. Only a large segment, which the thief downloads,
+            # must also be stored as a blob.
             if not held.blob:
                 assert held.body is not None, (
                     f"{segment} of stage {stage} has neither bytes nor a blob"

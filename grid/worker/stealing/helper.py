@@ -173,10 +173,13 @@ class HelpedJob:
     def __init__(self, spec: JobSpec, term: Term, key: bytes = b"") -> None:
         self.spec = spec
         self.key = key
+        """The key that decrypts the job's secret variables."""
         self.remote: RemoteScheduler | None = None
+        """The workspace's link to the leader, or None until the workspace is open."""
         self.follow(term)
         self.scope = trio.CancelScope()
         self.ready = trio.Event()
+        """Set when the workspace has opened, and also if it fails to. `remote` tells which."""
         self.closed = trio.Event()
         self.shunned_until_s = -math.inf
         """This peer asks for no tasks of the job before this time. See `TOO_LONG_PAUSE_S`."""
@@ -204,7 +207,9 @@ class Helper:
         leads: Callable[[JobId], bool],
     ) -> None:
         self.jobs: dict[JobId, HelpedJob] = {}
+        """The one workspace of each job that takes new tasks."""
         self.retired: dict[HelpedJob, JobId] = {}
+        """The workspaces that only finish their running tasks. A job may have several."""
         self.loopback = Loopback(services.me, outgoing, mesh, nursery)
         self.find_here: Callable[[FindBlob], Awaitable[Holders]]
         """Finds a blob's holders if this peer is the job's leader. `JobMessages` assigns it."""
@@ -263,7 +268,8 @@ class Helper:
             return
         is_pending = entry.announcement.state == PENDING and job not in self.jobs
         if is_pending and self._mesh.supports(entry.leader, QUEUE):
-            # The job has no tasks yet. Only an earlier release learns of free slots from requests.
+            # The job is still queued, so it has no tasks to ask for. A leader without `QUEUE` is
+            # asked anyway, because requests are its only way to learn of free slots.
             self._stop_asking(job)
             return
         # Under `--verify`, a job fails if its leader knows of no machine that could check results.
@@ -452,7 +458,13 @@ class Helper:
         return self._policy.is_due(job, trio.current_time()) and not self._are_requests_paused(job)
 
     def _wanted(self, job: JobId) -> int:
-        """Return the number of slots for which to request tasks of this job, or 0 to not ask."""
+        """Return the number of slots for which to request tasks of this job, or 0 to not ask.
+
+        The number starts with the free slots that the job may use. To *ask ahead* is to add the
+        slots that the job is using, so that their next tasks arrive in time. Slots that are `stuck`
+        in an unexpectedly long task are left out. We ask only if the queue has less than
+        `STEAL_LOW_WATER_S` of work for each of the counted slots.
+        """
         slots = self._services.slots
         if slots.draining or slots.total == 0 or self._are_requests_paused(job):
             return 0
@@ -462,11 +474,12 @@ class Helper:
             return slot_count
         runner = helped.remote.runner
         slot_count = min(slot_count, max(0, runner.openings))
-        # Among many helpers, the last queued tasks would keep moving between busy machines, faster
-        # than the leader can refer idle ones to them. Tasks are thus fetched ahead only once timed.
+        # Among many helpers (`is_crowded`), asking ahead would keep the last tasks moving between
+        # busy machines, faster than the leader can refer idle ones to them. We then ask ahead only
+        # once the tasks' duration has been measured, and not right after a grant.
         is_timed = any(stage.pace.per_task_s for stage in runner.store.stages.values())
         may_ask_ahead = is_timed and trio.current_time() > helped.granted_s + AHEAD_PAUSE_S
-        # A busy machine doesn't keep asking in vain. It asks again when a slot is free.
+        # After many refusals in a row (`is_dry`), we ask only for slots that are really free.
         if (may_ask_ahead or not helped.remote.is_crowded) and not self._policy.is_dry(job):
             slot_count += runner.busy - runner.stuck
         return slot_count if runner.remaining_s() < limits.STEAL_LOW_WATER_S * slot_count else 0
@@ -518,7 +531,17 @@ class Helper:
             self._wake.unpark_all()
 
     async def _steal(self, ask: Ask) -> _Answer:
-        """Send a `Steal` request, and queue the tasks if the answer is an acceptable grant."""
+        """Send a `Steal` request, and queue the tasks if the answer is an acceptable grant.
+
+        There are three possible answers:
+
+        - `Needs` wraps a grant with the protocol features that its job requires. We check and
+          record those, and go on with the grant.
+        - `Nothing` is a refusal. It may say that the job has ended, or whom to ask next, and when.
+        - `Give` is a grant. We open the workspace if there is none, and take the tasks if it is
+          ready in time. Otherwise we decline, and return only when the opening has ended, so that
+          the policy sends no further request meanwhile.
+        """
         entry = self._board.get(ask.job)
         if entry is None or not entry.live:
             self.over(ask.job)
@@ -635,7 +658,12 @@ class Helper:
         helped: HelpedJob,
         serve: Callable[[], Awaitable[None]],
     ) -> None:
-        """Keep a workspace open until the job ends, and schedule a retry if the workspace fails."""
+        """Keep a workspace open until the job ends, and schedule a retry if the workspace fails.
+
+        `entry` is None for a workspace from `inherit`. The failure of such a workspace, or of any
+        other retired one, is only logged. So is an `Interruption` of work in the user's folder.
+        Other failures are reported to the leader, and start a pause unless they are transient.
+        """
         try:
             with helped.scope:
                 await serve()
@@ -720,6 +748,8 @@ class Helper:
                 blame_disk, workspace.folder, self._services.store
             )
             remote.attach(workspace.runner)
+            # A chain of grants may start at the submitter, which led epoch 1, even if this peer has
+            # heard of the job only under a later leader.
             remote.intake.leaders.append((first_leader(entry.spec), 1))
             # The leader may have changed while the workspace was being opened.
             remote.follow(helped.leader, helped.branch, helped.epoch)
@@ -751,7 +781,10 @@ class Helper:
         return remote
 
     async def _holders(self, helped: HelpedJob, request: FindBlob) -> Holders:
-        """Ask the leader which peers hold a blob."""
+        """Ask the leader which peers hold a blob.
+
+        Without an answer, return no peers and `again`, so that the task reruns instead of failing.
+        """
         if helped.leader == self._services.me:
             return await self.find_here(request)
         try:
@@ -813,6 +846,8 @@ class Helper:
                 if not entry.live:
                     return
                 remote.heard_s = max(remote.heard_s, entry.heard_s)
+            # A retired workspace waits out an election, so that its results aren't lost. A `strict`
+            # job, which must pause without a majority of its replicas, gets the ordinary limit.
             is_patient = is_retired and not helped.spec.options.strict
             patience_s = LEADERLESS_S if is_patient else limits.JOB_FORGET_S
             if trio.current_time() - remote.heard_s > patience_s:

@@ -18,6 +18,13 @@ its stage and its index in that stage.
   (see `forget_answers`).
 - A job may have several workspaces (folders with processes) here, each with a `RemoteScheduler`.
   Older ones are *retired*: they only finish their running tasks (see `helper.py`).
+
+The code uses four growing sets of tasks:
+
+    runner.held()        queued, waiting for their arguments, or running
+    _unfinished()        those, and the ones in our grants that the thief has not acknowledged
+    held()               those, and the finished ones that the leader has not acknowledged
+    _with_siblings(...)  those, and the ones of the job's other workspaces; heartbeats claim these
 """
 
 from __future__ import annotations
@@ -143,8 +150,10 @@ class RemoteScheduler:
         self._print_bytes = 0
         self._print_dropped = 0
         self._interval_s = limits.HEARTBEAT_S
+        """The interval between heartbeats. A leader with many helpers raises it with `Beat`."""
         self._claimed_s = -math.inf
         self._collecting = trio.lowlevel.ParkingLot()
+        """The sender of batches waits here while more results gather (`_collect_results`)."""
         self._has_actor_answers = False
         """True if the current leader has told a task here something that may depend on an actor."""
         self._relays = Relays(data, self._relay, self._end_child)
@@ -179,6 +188,8 @@ class RemoteScheduler:
         self.intake.functions = functions
         tasks_by_stage = self.held()
         works = tuple((stage, *part) for stage, tasks in tasks_by_stage.items() for part in tasks)
+        # A helper's result names its arguments by `held.blob` (see `_segment`). A leader may not
+        # have set that hash for tasks that it ran itself.
         for stage, lo, hi in works:
             if held_stage := self.runner.store.stages.get(stage):
                 for held in (
@@ -284,8 +295,9 @@ class RemoteScheduler:
         # The lost connection may have caused those failures. A new session drops them.
         if self.completions.has_failures:
             self._renew_session()
-        # `Have` is never acknowledged, so it may be lost for any task whose result isn't either.
-        # The leader would then take the result, and let the blob be deleted at a checkpoint.
+        # `Have` messages get no acknowledgement, so we repeat those of all tasks that we still
+        # hold. A leader that got a result without its `Have` would not know of the task's blobs,
+        # and would let them be deleted at the next checkpoint.
         held = self.held()
         blobs = [
             (blob, size, (stage, index), is_file)
@@ -310,6 +322,7 @@ class RemoteScheduler:
     def ask(self, slots: int) -> Steal:
         """Build a request for tasks to fill `slots` slots. A slot normally runs one task."""
         known_stages = RangeSet((stage, stage + 1) for stage in self.intake.declarations)
+        # A granter reads only the first 64 ranges (`grants.KNOWN_RANGES_MAX`).
         return self.runner.slots.request(self.job, self.epoch, slots, tuple(known_stages)[:64])
 
     async def take(self, granter: PeerId, give: Give) -> int:
@@ -321,6 +334,7 @@ class RemoteScheduler:
         if self._verified and granter != self.leader:
             raise RefusedError("with --verify, only the job's leader may grant tasks")
         grant, works = await self.intake.accept(granter, give)
+        # Tasks that we gave away may have come back. Our own grant must not requeue them too.
         self.granter.forget(works)
         # A new leader may grant tasks that this peer already holds. They must not be queued twice.
         held_tasks = by_stage(self.completions.offered(), self._with_siblings(self._unfinished()))
@@ -441,6 +455,7 @@ class RemoteScheduler:
         elif isinstance(request, TaskCheckpoint):
             self._post(request)
         elif (function := self.intake.functions.get(request.stage)) is not None:
+            # Name the function and the arguments with which the task runs here.
             runs = function + self._segment(request.stage, request.index)
             self._post(msgspec.structs.replace(request, runs=runs))
 
@@ -558,7 +573,11 @@ class RemoteScheduler:
             )
 
     def _relay(self, peer: PeerId, message: Relay, path: Path | None) -> None:
-        """Deliver the leader's message about a nested call to the worker that made the call."""
+        """Deliver the leader's message about a nested call to the worker that made the call.
+
+        `path` is the downloaded body, if that was too large for the message. A result is then
+        passed to the worker as a link to that file. Any other body is sent through the socket.
+        """
         frame = relayed(message, wire.to_child_decoder)
         self._has_actor_answers |= message.has_actors
         for worker in self.runner.workers:
@@ -589,6 +608,7 @@ class RemoteScheduler:
             nursery.start_soon(self._relays.run)
             while True:
                 self._on_heartbeat()
+                # Half a tick of tolerance keeps jitter from delaying a heartbeat by a whole tick.
                 if (
                     trio.current_time() - self._claimed_s
                     > self._interval_s - limits.HEARTBEAT_S / 2
@@ -610,7 +630,11 @@ class RemoteScheduler:
         self._send_prints()
 
     def _claim(self, returned: Sequence[TaskRange] = ()) -> None:
-        """Send a heartbeat that claims this peer's tasks, and free arguments that no task needs."""
+        """Send a heartbeat that claims this peer's tasks, and free arguments that no task needs.
+
+        `returned` are tasks that this peer hands back to the leader. The heartbeat also reports the
+        machine's load, its newly downloaded blobs, and the tasks that have begun.
+        """
         self._claimed_s = trio.current_time()
         own_tasks = self.held()
         self.intake.chains.keep(own_tasks)
