@@ -91,7 +91,9 @@ class OutputStream:
             self._prints.close()
         if self._outcome is None:
             raise ControlError(
-                "internal", "the peer ended the stream without an outcome", "see: grid show last"
+                "internal",
+                "this machine's peer stopped reporting on the job without saying how it ended",
+                "to see the job's state: grid jobs",
             )
         return self._outcome
 

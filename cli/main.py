@@ -142,7 +142,7 @@ def _fault(error: Exception) -> ControlError:
     return ControlError(
         "internal",
         f"{type(error).__name__}: {error}",
-        "this is a bug in grid. To see the traceback, add --debug",
+        "this is a bug in grid. Add --debug to see the traceback, and report the bug with it",
     )
 
 

@@ -123,7 +123,7 @@ def _why_no_service(home: Home) -> str:
     try:
         service.check_available()
     except ControlError:
-        return "it has no systemd user session"
+        return "it has no systemd user session. After each reboot, type there: grid join -d"
     user = getpass.getuser()
     _last_line("loginctl", "--no-ask-password", "enable-linger")
     lingers = _last_line("loginctl", "show-user", user, "--property=Linger") == "Linger=yes"

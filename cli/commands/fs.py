@@ -81,7 +81,7 @@ def matches(url: str) -> Matches:
 def _warn_if_stale(listing: fs.Listing) -> fs.Listing:
     """Warn the user if the listing may be out of date, and return it."""
     if listing.stale:
-        console.alert(fs.STALE)
+        console.alert(f"{fs.STALE} until they are back. To see which machines: grid fsck")
         name_unreachable()
     return listing
 
@@ -290,7 +290,12 @@ def _explain_absence(report: FileReport) -> None:
     if report.unreachable:
         return
     if report.absent and (report.stale or report.unavailable):
-        console.alert(clean(f"There is no answer from {listed(report.absent)}."))
+        console.alert(
+            clean(
+                f"There is no answer from {listed(report.absent)}. "
+                "If a peer has stopped, type grid join -d on its machine."
+            )
+        )
     if report.stale and any(peer.keeps_names for peer in report.peers):
         console.alert("If those machines are permanently lost: grid fsck --accept-loss")
     elif report.stale:

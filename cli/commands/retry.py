@@ -226,7 +226,7 @@ class _Pipeline:
             # This is only a check. It raises if the grid can't describe one of the dependencies.
             self.dependencies_of(job)
         except ControlError as error:
-            return error.message
+            return f"{error.message}. To run it, repeat its grid submit line"
         dependency = self._failed_dependency(job, repaired)
         return (
             f"it needs {_label(dependency)} too. Type: grid retry {short(dependency.id)}"

@@ -246,7 +246,9 @@ def _dry_run(job: Job) -> int:
         console.raw(os.fsencode(shlex.join(["python", *start, *job.arguments]) + "\n"))
         job.notes.append("the calls of a Python job are known only when it runs")
     else:
-        raise UsageError(f"no such script: {job.script}", "put the options before the script")
+        raise UsageError(
+            f"no such script: {job.script}", "check its path, and put the options before the script"
+        )
     # `--as-is` sends the whole project. Packing it adds the list of those files to the notes.
     if "as-is" in job.options:
         with staging_folder(Path(tempfile.gettempdir())) as staging:
@@ -368,7 +370,10 @@ def detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> i
     except ConnectionLost:
         if not job_id:
             raise
-        warning = "this machine's peer has stopped, so the job may wait until it is back"
+        warning = (
+            "this machine's peer has stopped, so the job may wait until it is back. "
+            "Type grid join -d to start the peer"
+        )
         _report_detached(job, Accepted(job_id, [], [], can_close=False), warning)
         return 0
     except KeyboardInterrupt:
@@ -382,7 +387,9 @@ def detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> i
         console.say(f"Follow: grid logs -f {id_}. To cancel it: grid cancel {id_}")
         return DETACHED
     raise ControlError(
-        "internal", "the peer ended the stream without accepting the job", "see: grid jobs"
+        "internal",
+        "this machine's peer stopped answering without accepting the job",
+        "submit it again, unless grid jobs lists it",
     )
 
 

@@ -180,7 +180,9 @@ def _serve(
             raise
         leaf = _leaf(error)
         failure = (
-            leaf if isinstance(leaf, ControlError) else ControlError("peer-failed", repr(leaf))
+            leaf
+            if isinstance(leaf, ControlError)
+            else ControlError("peer-failed", repr(leaf), "to look for the cause: grid doctor")
         )
         report({"text": f"the settings were not changed: {failure.message}"})
         return replace(fallback, failed_change=(failure.code, failure.message, failure.hint)), None

@@ -131,7 +131,10 @@ def checked_memory(text: str, *, refuses: bool) -> int:
             raise UsageError(problem)
         console.warn(problem)
     elif size > (total := physical_bytes()):
-        problem = f"--memory {text} is more than the {format_size(total)} that this machine has"
+        problem = (
+            f"--memory {text} is more than the {format_size(total)} that this machine has, so "
+            "tasks may run out of memory. To offer only what it has: grid set --memory all"
+        )
         console.warn(problem)
     return size
 

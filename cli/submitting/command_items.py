@@ -94,5 +94,5 @@ def read(option: str, text: str, flags: SubmitFlags) -> tuple[Source, Items]:
         if flags.has_dependencies and source.file and not flags.dry_run:
             return source, UNWRITTEN
         if isinstance(error.__cause__, OSError):
-            raise UsageError(error.message) from None
+            raise UsageError(error.message, error.hint) from None
         raise

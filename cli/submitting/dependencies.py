@@ -140,5 +140,6 @@ def _check_files(earlier: Description, in_place: bool) -> None:
     if in_place and not earlier.in_place and (earlier.files or not has_ended):
         raise UsageError(
             f"{name} doesn't work in place, so its files won't be in this folder",
-            f"leave out --in-place, or --after once you have typed: grid result {id_} -o .",
+            "leave out --in-place. Or fetch those files first, and then submit without --after: "
+            f"grid result {id_} -o .",
         )

@@ -119,4 +119,4 @@ def _report(home: Path, job: str, is_local_grid: bool) -> None:
             time.sleep(POLL_S)
     if (notification := load(path)) and (notification.failure or is_local_grid):
         problem = notification.failure or "did not finish, because the local grid has ended"
-        console.warn(f"the command of --notify {problem}")
+        console.warn(f"the command of --notify {problem}. The job itself is not affected")
