@@ -193,7 +193,11 @@ def _field(request: Request, name: str, kind: type[T]) -> T:
         value = None
     if not isinstance(value, kind):
         message = f"the request needs a JSON object whose {name!r} is a {kind.__name__}"
-        raise ControlError("bad-request", message)
+        raise ControlError(
+            "bad-request",
+            message,
+            "reload the page. If this happens again, it is a bug of peergrid: please report it",
+        )
     return value
 
 

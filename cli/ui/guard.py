@@ -119,7 +119,9 @@ def _check_site(request: Request) -> None:
         message = "grid ui answers only to the names 127.0.0.1 and localhost"
         raise ControlError("forbidden", message, "open the link that grid ui printed")
     if request.headers.get("origin", f"http://{host}") != f"http://{host}":
-        raise ControlError("forbidden", "other web sites can't use grid ui")
+        raise ControlError(
+            "forbidden", "other web sites can't use grid ui", "open the link that grid ui printed"
+        )
 
 
 async def _read_body(request: Request) -> bytes:
@@ -127,7 +129,12 @@ async def _read_body(request: Request) -> bytes:
     with trio.move_on_after(BODY_S):
         async for chunk in request.stream():
             if len(body := body + chunk) > BODY_BYTES_MAX:
-                raise ControlError("too-large", f"the request is over {BODY_BYTES_MAX >> 10} KiB")
+                raise ControlError(
+                    "too-large",
+                    f"the browser's request to grid ui is over {BODY_BYTES_MAX >> 10} KiB",
+                    "reload the page. If this happens again, it is a bug of peergrid: "
+                    "please report it",
+                )
         return body
     raise ControlError("too-slow", f"the request did not arrive within {BODY_S:g} s", "try again")
 

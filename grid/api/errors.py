@@ -58,7 +58,10 @@ def report_unread(failed: int, name: str, error: object) -> None:
     """
     what = f"{failed} tasks of {name}" if failed else f"the input of {name}"
     first = f"{type(error).__name__}: {error}".splitlines()[0]
-    tell(f"{what} failed and nobody read the results; the first error: {first}")
+    tell(
+        f"{what} failed and nobody read the results; the first error: {first}. "
+        "To get the traceback, read the results, as in list(grid.map(...))"
+    )
 
 
 def type_name(kind: type) -> str:

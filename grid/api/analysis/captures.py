@@ -218,9 +218,9 @@ class Captures:
                 return True
             if self._is_warning_due(size := own_variables.size(module, name)):
                 warn(
-                    f"{name}, which a set-up has assigned, has {format_size(size)}, which are "
-                    "read at each submit to detect changes: use grid.map, or have the task get "
-                    "it from a function with @functools.cache"
+                    f"{name}, which a function passed to grid.setup has assigned, has "
+                    f"{format_size(size)}, which are read at each submit to detect changes: "
+                    "use grid.map, or have the task get it from a function with @functools.cache"
                 )
         return (self._is_callable_object or self._data != []) and self._data_changed(thing)
 

@@ -135,7 +135,10 @@ class Listing(list[Info]):
         if self.stale:
             from grid.api.errors import warn
 
-            warn(f"{STALE}: see grid fsck", about=STALE)
+            warn(
+                f"{STALE} until they return. To see which machines are away, type: grid status",
+                about=STALE,
+            )
         return self
 
 

@@ -270,7 +270,10 @@ class Session:
         elif self.closing:
             text = "the grid's session is closed: make calls and read their results before it ends"
         elif isinstance(cause, ChannelClosed):
-            text = "the grid went away in the middle of this job: its peer stopped or was killed"
+            text = (
+                "the grid went away in the middle of this job: its peer stopped or was killed. "
+                "Check this machine with grid doctor, and run the job again unless it has resumed"
+            )
         else:
             text = (
                 f"this process can't go on using the grid, because of an internal error: {cause!r}"

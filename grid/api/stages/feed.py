@@ -92,7 +92,10 @@ def _close(stage: MapStage, error: BaseException) -> None:
     try:
         stage.closed(error)
     except GridError:
-        stage.fail(stage.session.error or GridError("the grid went away"))
+        stage.fail(
+            stage.session.error
+            or GridError("the grid went away: check this machine with grid doctor")
+        )
 
 
 def _as_sequence(iterable: Any) -> Sequence[Any] | None:

@@ -408,5 +408,5 @@ def _output(stage: Stage, results: list[Output]) -> Output:
         return [list(itertools.chain(*shares)) for shares in zip(*results, strict=True)]
     partitions = list(itertools.chain(*results))
     if stage.is_scalar and sum(piece.rows for piece in itertools.chain(*partitions)) > 1:
-        raise SqlError(SEVERAL_ROWS)
+        raise SqlError(f"{SEVERAL_ROWS}. Use an aggregate such as max() in it, or compare with IN")
     return partitions

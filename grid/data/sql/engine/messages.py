@@ -53,7 +53,10 @@ UNSUPPORTED = (
     "WITH query and give it a name"
 )
 _REWORDINGS = (
-    (errors.SEVERAL_ROWS, errors.SEVERAL_ROWS),
+    (
+        errors.SEVERAL_ROWS,
+        f"{errors.SEVERAL_ROWS}. Use an aggregate such as max() in it, or compare with IN",
+    ),
     (
         r"Function '(?P<word>\w+)' (?:requires|expects) .*? but received String",
         r"\g<word> can't take text. Convert the text to a number first",
