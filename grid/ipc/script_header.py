@@ -179,7 +179,9 @@ def _option(path: Path, name: str, value: Any) -> tuple[str, Any]:
             value = dict(map(_variable, value))
         return key, value
     except ValueError as error:
-        raise PackError(f"in the header of {path}, {name}: {error}") from None
+        raise PackError(
+            f"in the header of {path}, {name}: {error}", "correct that value under [tool.grid]"
+        ) from None
 
 
 def _variable(word: str) -> tuple[str, str]:

@@ -51,8 +51,8 @@ def find(specs: Iterable[FileSpec], script_folder: Path, notes: Notes) -> InputP
         if not matched:
             raise PackError(
                 f"no file matches --file {spec}",
-                "a pattern or path is relative to the folder you are in, and a dotfile needs its "
-                "exact name",
+                "check the pattern or path: it is relative to the folder you are in, "
+                "and a dotfile needs its exact name",
             )
     return path_by_name
 

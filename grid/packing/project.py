@@ -161,7 +161,9 @@ def read_toml(path: Path) -> TomlTable:
             "check the file's permissions",
         ) from None
     except ValueError as error:
-        raise PackError(f"{os.path.relpath(path)} is not valid TOML: {error}") from None
+        raise PackError(
+            f"{os.path.relpath(path)} is not valid TOML: {error}", "correct its syntax"
+        ) from None
 
 
 def _environment(prefix: Path) -> PythonEnvironment | None:

@@ -225,9 +225,9 @@ def _may_save(forgotten: list[Forgotten], source: Source) -> bool:
     needs_checkpoints = isinstance(source, tcp.Socket)
     for name, _, refers_to_state in forgotten:
         verb = "uses" if refers_to_state else "changes"
-        # Example: "the loop changes `total`, which a failover would reset: use state[...] instead".
+        # Example: "the loop changes `total`, which is reset if …: use state[...] instead".
         harm = (
-            "which a failover would reset"
+            "which is reset if the script has to restart"
             if needs_checkpoints
             else "so the stream makes no checkpoints"
         )

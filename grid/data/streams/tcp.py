@@ -83,7 +83,10 @@ class Socket:
 
     def _connect(self, again: bool) -> socket.socket:
         if again:
-            tell(f"connecting to {self._url} again: lines that it sent meanwhile are lost")
+            tell(
+                f"connecting to {self._url} again: lines that it sent meanwhile are lost. "
+                "If this happens often, check the server and the network"
+            )
         for _ in range(RECONNECTS_MAX if again else 1):
             time.sleep(WAIT_S if again else 0)
             try:

@@ -59,7 +59,8 @@ def matching(pattern: str) -> list[str]:
     ]
     if not paths:
         raise PackError(
-            f"no file matches --each {pattern!r}", "a pattern is relative to the folder you are in"
+            f"no file matches --each {pattern!r}",
+            "check the pattern, which is relative to the folder you are in",
         )
     return paths
 

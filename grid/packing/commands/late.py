@@ -121,7 +121,7 @@ def _compare_matches(source: Source, submitted: Items) -> None:
             matches.update((path,) for path in items.matching(text))
     added = matches.difference(submitted.rows)
     gone = set(submitted.rows) - matches
-    for rows, what in ((added, "it leaves out"), (gone, "it has the removed")):
+    for rows, what in ((added, "it leaves out"), (gone, "it still includes the removed")):
         if names := sorted(path for (path,) in rows if not os.path.isabs(path)):
             tell(
                 f"warning: --each lists the files from before the earlier jobs ran, so {what} "

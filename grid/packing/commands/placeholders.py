@@ -126,7 +126,7 @@ class Template:
             )
             raise PackError(
                 f"there is no column {match[0]}, only {valid_columns}",
-                f"to pass this text to the command, write: {{{match[0]}}}",
+                f"use one of these. To pass this text to the command, write: {{{match[0]}}}",
             )
         return f"{{{column}{modifier}}}" if column else match[0]
 

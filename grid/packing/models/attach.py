@@ -82,10 +82,12 @@ def _download(
     chosen: OrderedSet = {}
     for pattern in globs:
         if not (matched := list(filter(patterns.matcher(pattern), names))):
-            holder = "the hub was not reached, and the cache" if listing.is_cached_copy else "it"
+            holder = (
+                "the hub was not reached, and the cache" if listing.is_cached_copy else "the model"
+            )
             raise PackError(
                 f"no file of hf://{model} matches {pattern}",
-                f"{holder} has {first_few(names, SHOWN_MAX) or 'no files'}",
+                f"check the pattern: {holder} has {first_few(names, SHOWN_MAX) or 'no files'}",
             )
         chosen |= dict.fromkeys(matched)
     if len(chosen) > FILES_MAX:

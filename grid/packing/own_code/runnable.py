@@ -137,7 +137,9 @@ def _own_module(name: str, place: Path) -> Runnable:
     if os.path.isfile(place / "__main__.py"):
         return Runnable(name, place / "__main__.py", name)
     if not place.is_dir():
-        raise PackError(f"{name} is a compiled module, which -m can't run", "submit a script")
+        raise PackError(
+            f"{name} is a compiled module, which -m can't run", "submit a script that imports it"
+        )
     submodules = sorted(path.stem for path in place.glob("[!_]*.py"))
     raise PackError(
         f"{name} is a package without a __main__.py, so it can't be run",

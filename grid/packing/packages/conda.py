@@ -191,7 +191,8 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
                     raise PackError(
                         f"{declared.names} has Python {_python(records)}{suffix}, "
                         "but a script needs 3.11 to 3.15",
-                        "a script that doesn't import grid can run as a command: "
+                        "list such a version of python there. "
+                        "A script that doesn't import grid can run as a command: "
                         "grid submit -r FILE -- python SCRIPT",
                     ) from None
         except PackError as error:

@@ -184,7 +184,8 @@ class Resolver:
             )
         except subprocess.TimeoutExpired:
             raise PackError(
-                f"uv did not finish within {timeout_s:.0f} s", "is the package index reachable?"
+                f"uv did not finish within {timeout_s:.0f} s",
+                "check that the package index is reachable, and submit again",
             ) from None
         except OSError as error:
             raise PackError(

@@ -63,7 +63,10 @@ def unpacked(resolver: Resolver, packages: Collection[Package], *options: str) -
             with without_build_artifacts([each.folder for each in packages if each.folder]):
                 _install(resolver, words, folder)
         except PackError as error:
-            raise PackError(f"{names} can't be fetched or built: {error.message}") from None
+            raise PackError(
+                f"{names} can't be fetched or built: {error.message}",
+                error.hint or "check that pip install can fetch and build each on this machine",
+            ) from None
         return {
             canonicalize_name(link.parent.name.partition("-")[0]): link.resolve().parents[1]
             for link in folder.glob("links/*.dist-info/WHEEL")

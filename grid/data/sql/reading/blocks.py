@@ -54,5 +54,8 @@ def explaining(chunk: Chunk) -> Iterator[None]:
         reason = " ".join(str(error).split())
         # Arrow has no type or code for an encoding error.
         if isinstance(error, UnicodeError) or "invalid UTF8" in reason:
-            reason = "it is not UTF-8. Convert it with iconv"
+            reason = (
+                "it is not UTF-8. Convert it with iconv, "
+                "as in: iconv -f windows-1252 -t utf-8 FILE > NEW_FILE"
+            )
         raise SqlError(f"can't read {chunk.file.name}: {reason}") from None

@@ -349,7 +349,10 @@ def _reason(column: str, known: Evidence, function: str) -> str:
     # Only text that was parsed leaves an example. Without one, either the values came with types
     # that conflict, or there were no values.
     if known.kinds is not None and example is None:
-        return "its values have different types"
+        return (
+            "its values have different types. Give them one type in the files, "
+            "or convert their text with try_cast in the query"
+        )
     if example is None:
         return (
             f"it has nothing but markers such as NA. If they stand for numbers, write {typed_call}"

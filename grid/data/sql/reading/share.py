@@ -82,7 +82,10 @@ def read_share(chunks: list[Chunk], decided: Readings | None = None, given: Any 
                 dictionary_pagesize_limit=DICTIONARY_BYTES_MAX,
             )
         except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
-            raise SqlError(f"can't read {reader.file}: {error}") from None
+            raise SqlError(
+                f"can't read {reader.file}: {error}. "
+                "If the file is valid, report this as a bug of peergrid"
+            ) from None
         file = grid.store(folder / "rows.parquet", move=True) if reader.is_whole else None
         return Share(reader.outcome(), dict(reader.readings or {}), file, [*reader.notes.values()])
 

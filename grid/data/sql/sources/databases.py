@@ -132,7 +132,10 @@ def _cursor(database: Database) -> Iterator[Any]:
             remedy = ". Type: grid secret NAME, and end the URL with ?secret=NAME"
         # The drivers tell the following causes apart only in their text.
         if "no such collation" in message:
-            remedy = ". Only the file's own program has it. Read the tables behind the view instead"
+            remedy = (
+                ". Only the program that wrote the file has that sort order. "
+                "Read the tables behind the view instead"
+            )
         if (sandbox_info := current().setup.sandbox) is not None and (
             socket := re.search(r'on socket "(/.*?)/\.s\..*No such', message)
         ):

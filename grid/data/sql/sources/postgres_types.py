@@ -103,7 +103,8 @@ def why_text(declared: Declared, measured: Measured, table: str) -> str:
     if measured.depth_min != measured.depth_max:
         return (
             f"{start} is text, because some of its arrays have {measured.depth_min} and some "
-            f"{measured.depth_max} dimensions"
+            f"{measured.depth_max} dimensions. To get a list, select arrays with one number of "
+            "dimensions in a view in the database"
         )
     if declared.is_enum or re.match(_ORDERED, declared.type):
         return (

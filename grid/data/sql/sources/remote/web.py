@@ -162,7 +162,7 @@ def _get(place: Place, url: str, span: str, use: Callable[[Any], T]) -> T:
                 span = ""
             why = f"the server answered {error.code} {http.client.responses.get(error.code, '')}"
             if error.code not in (416, *_PASSING):
-                raise _refusal(place, url, error.code, why) from None
+                raise _refusal(place, url, error.code, f"{why}. Check the URL") from None
             retry_after_s = _retry_after_s(error.headers)
             if waited_s + retry_after_s > failures.RETRY_AFTER_MAX_S:
                 why += (
@@ -211,7 +211,7 @@ def _refusal(place: Place, url: str, status: int, why: str) -> SqlError:
             "give it the whole URL, and add ?secret=NAME"
         )
     elif 300 <= status < 400:
-        why += ", but its redirects lead to no file. Use the direct link to the file"
+        why += ": its redirects lead to no file. Use the direct link to the file"
     return (Missing if status in (404, 410) else Unavailable)(f"can't read {url}: {why}")
 
 
