@@ -212,7 +212,9 @@ async def start_again(
     """
     times = 1 + sum(key.startswith(what) for key in replica.job_state.told)
     if recorder is not None and times < times_max:
-        recorder.tell(f"{what} {times}", why and f"{why}; the script is being restarted")
+        recorder.tell(
+            f"{what} {times}", why and f"{why}; the script is being restarted automatically"
+        )
         with contextlib.suppress(NotLeadingError):
             await recorder.flushed()
         replica.resign()

@@ -397,7 +397,7 @@ class JobAnswers:
         if description.leader != self.jobs.me.hex():
             text = (
                 "the tasks' output was stored only on the machine that ran the script, which "
-                "can't be reached"
+                "can't be reached. Try again when it is back, or submit the job again"
             )
             lines = task_notes.split(error or "")[0].splitlines()
             raise ControlError(

@@ -54,7 +54,10 @@ class Snapshots:
             try:
                 files, left_out = await snapshots.take(workspace, root, self.services.store)
             except (OSError, ValueError, StoreFull, trees.TooDeepError) as error:
-                raise ControlError("output", in_one_line(error)) from None
+                raise ControlError(
+                    "output",
+                    f"{in_one_line(error)}. Try again, or without --now when the job has ended",
+                ) from None
         helpers = run.scheduler.claims.peers() if run and run.scheduler else ()
         return Snapshot(left_out, [peer.hex() for peer in helpers]), listing.pack_page(files)
 

@@ -138,7 +138,9 @@ class Submissions:
                     f"the job's new input files take {format_size(new_bytes)}, but this machine's "
                     f"peer has room for {format_size(room)}"
                 )
-                raise ControlError("disk-full", text, f"{MORE_ROOM}, and restart the peer")
+                raise ControlError(
+                    "disk-full", text, f"{MORE_ROOM}, and restart the peer: grid set --restart"
+                )
             store.leave_free(new_bytes + limits.FREE_BYTES_MIN)
             await call.event("held", body=b"".join(stored_packs))
             await call.reply()

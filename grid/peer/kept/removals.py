@@ -210,7 +210,10 @@ class Removals:
                 self.hosted.replicas.drop(job)
                 await jobs.closed.park()
         if jobs.is_open(job):
-            text = "the job has only just ended, and its log is still open on that machine"
+            text = (
+                "the job has only just ended, and its log is still open on that machine: "
+                "try again in a moment"
+            )
             raise ControlError("busy", text)
         jobs.archived.remove([job], FORGOTTEN, notice)
         if job in jobs.archived:

@@ -197,12 +197,13 @@ class Members:
             name = self.presence.name(peer)
             revoked = self.out.get(peer_id(admin)) or "an admin"
             what = (
-                f"{name} disagrees on who is a member: it has accepted statements signed by "
+                f"{name} disagrees on who is a member: it has accepted membership changes from "
                 f"{revoked}, which this machine considers revoked"
             )
             self.presence.tell(
-                f"{what}. Decide whether this machine or {name} is wrong. On the wrong machine, "
-                "type grid leave --forget, and join with a new invite"
+                f"{what}. Ask the grid's admins whether they meant to revoke that admin. If so, "
+                f"type on {name}: grid leave --forget, and join it with a new invite. "
+                "If not, do that on this machine"
             )
 
     def _revoked_machines(self) -> dict[PeerId, str]:

@@ -126,7 +126,7 @@ def identity_of(home: Home) -> Identity:
         write_file(home.identity, identity.seed)
         return identity
     except ValueError as error:
-        hint = "restore that file from a backup, or join from a new home"
+        hint = "restore that file from a backup, or join from a new home: grid join --home DIR"
         raise ConfigError("home-damaged", f"{home.identity} is damaged: {error}", hint) from None
 
 

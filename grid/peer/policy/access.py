@@ -372,7 +372,7 @@ class Access:
                 "--same-owner"
             )
             admin_hint = (
-                "this machine is not an admin"
+                "this machine is not an admin, so type this on an admin's machine"
                 if force
                 else f"an admin may type: grid cancel --force {short_id(run.job)}"
             )

@@ -126,7 +126,7 @@ class TrustList:
             raise ControlError(
                 "too-many",
                 f"at most {TRUSTED_MAX} machines can be trusted one by one",
-                "grid trust all",
+                "remove some with: grid trust --drop NAME, or trust every member: grid trust all",
             )
         if names == self.names:
             return

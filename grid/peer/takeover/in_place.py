@@ -58,7 +58,8 @@ ENDED_ELSEWHERE: Final = (
 )
 RESTARTED: Final = (
     "the job's leader has changed. The job works in place, where its files may have changed too, "
-    "so it starts from the beginning and all its tasks run again"
+    "so it starts from the beginning and all its tasks run again. No action is needed, unless a "
+    "second run over the same files does harm"
 )
 
 

@@ -110,11 +110,12 @@ long to rejoin its group. A peer that has refused to join is asked again after t
 """
 FAILED_ALONE: Final = (
     "the job has failed here without most of the machines that keep it. If it is still running on "
-    "those, it will go on when they are back"
+    "those, it will go on when they are back. Reconnect them and see grid jobs before you "
+    "submit it again"
 )
 FAILED_IN_DOUBT: Final = (
     "the job has failed after a time without most of its machines. Some are back, so the script "
-    "starts again, and its failed tasks run once more"
+    "starts again, and its failed tasks run once more. No action is needed"
 )
 
 

@@ -81,4 +81,11 @@ class Causes:
             )
         if unused and self._value:
             return f"{text}, because {self._value} differs. {_FOR_VALUES}"
-        return f"{text}, because {self._file} differs. {_FOR_FILES}" if self._file else text
+        return (
+            f"{text}, because {self._file} differs. {_FOR_FILES}"
+            if self._file
+            else (
+                f"{text}. The new calls ran instead, so no action is needed. "
+                "To keep the results next time, make the same calls in each run"
+            )
+        )

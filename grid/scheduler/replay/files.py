@@ -78,8 +78,9 @@ class RecordedFiles:
         if self._recorded_bytes >= LISTINGS_BYTES_MAX:
             self._recorder.tell(
                 "files",
-                "the script runs again, but some of its requests to grid:// were not recorded: "
-                "check its files",
+                "the script runs again, but some of its requests to grid:// were not recorded, "
+                "so it may repeat changes or see newer files there. "
+                "When the job has ended, check its files in grid://",
             )
 
     async def serve(

@@ -205,7 +205,9 @@ class Assignment:
             )
         elif now_s - self._shortage_since_s > PATIENCE_S:
             self.verifier.findings.tell(
-                shortage, f"{shortage}; waiting up to {self._wait_s:g} s for one"
+                shortage,
+                f"{shortage}; waiting up to {self._wait_s:g} s for one. "
+                "Add such a machine, or submit with --verify none",
             )
         return shortage
 
@@ -235,7 +237,7 @@ class Assignment:
                     f"late {stage.name}",
                     f"some results of {stage.name} are still waiting for a check, "
                     "because the machines that were asked have not answered. The job goes on "
-                    "waiting",
+                    "waiting. To check those machines, type: grid status",
                 )
 
 

@@ -118,7 +118,10 @@ class Findings:
                 if vote.peer in liars:
                     liar = self._names([vote.peer])
                     what = f"{liar} returned a wrong result for task {task} of {function}"
-                    text = f"{what}, as {self._names(witnesses)} have shown; {liar} is quarantined"
+                    text = (
+                        f"{what}, as {self._names(witnesses)} have shown; {liar} is quarantined, "
+                        "so it gets no more tasks of this job. Tell its owner"
+                    )
                     self._recorder.tell(f"verify liar {vote.peer.hex()}", text)
                 elif not vote.failed and vote.peer not in self.trust.quarantined:
                     self._report_difference(
@@ -183,7 +186,8 @@ class Findings:
         if basis is Basis.VARIES and cause not in DOUBTS:
             self.tell(
                 f"varies {function}",
-                f"results of {function} differ between machines and can't be verified: {cause}",
+                f"results of {function} differ between machines and can't be verified: {cause}. "
+                "If they are meant to vary, no action is needed",
             )
             return
         what = (

@@ -271,7 +271,10 @@ class Verifier:
         if may_vote and not own_only_reason:
             decisions = self.validator.take(stage.index, votes, self.conditions(stage))
         elif may_vote and self.is_own(peer):
-            where = "they run unchecked, only on your machines and on the one that runs the script"
+            where = (
+                "they run unchecked, only on your machines and on the one that runs the script. "
+                "No action is needed if you trust those machines"
+            )
             self.findings.tell(
                 f"own {stage.name}", f"tasks of {stage.name} {own_only_reason}: {where}"
             )
