@@ -219,7 +219,8 @@ def test_embedded_grid_killed_in_mid_job_is_one_line(tmp_path: Path) -> None:
     )
     assert (
         done.stdout
-        == "the grid went away in the middle of this job: its peer stopped or was killed\n"
+        == "the grid went away in the middle of this job: its peer stopped or was killed. "
+        "Check this machine with grid doctor, and run the job again unless it has resumed\n"
     ), done.stderr
     assert done.returncode == 0
 

@@ -188,8 +188,8 @@ async def test_machines_say_so_when_two_admins_have_revoked_each_other(lab: Lab)
     await trio.sleep(SPREAD_S)
     for here, there, revoked in ((one, other, admin), (other, one, founder)):
         assert (
-            f"{there.name} disagrees on who is a member: it has accepted statements "
-            f"signed by {revoked.name}" in str(await here.ask("status", {}))
+            f"{there.name} disagrees on who is a member: it has accepted membership changes "
+            f"from {revoked.name}" in str(await here.ask("status", {}))
         )
 
 

@@ -179,7 +179,9 @@ def test_repeated_setups_attributes_of_libraries_and_large_globals(
     own = "('a', 'b', True, 1, 1)"
     assert lines == [f"{own} {own}", "('a', 'b', False, 1, 1)", "2000000"]
     assert (
-        err.count("Warning") == err.count("weights, which a set-up has assigned, has 1.9 MiB") == 1
+        err.count("Warning")
+        == err.count("weights, which a function passed to grid.setup has assigned, has 1.9 MiB")
+        == 1
     )
 
 
