@@ -43,12 +43,12 @@ SECRET_TEXT: Final = re.compile(
 )
 """Matches private keys, and the access tokens whose issuers give them a fixed form."""
 INDEX_SETTINGS: Final = re.compile(
-    r"(pyproject|uv)\.toml|.*requirements.*\.(txt|in)|environment.*\.ya?ml"
-    r"|pip\.conf|Pipfile|.*\.lock"
+    r"/((pyproject|uv)\.toml|pip\.conf|Pipfile|Dockerfile|environment[^/]*\.ya?ml)$|\.lock$"
+    r"|(requirements|constraints)/?[^/]*\.(txt|in)$"
 )
-"""Matches the names of files that may hold the URL of a private package index."""
-URL_PASSWORD: Final = re.compile(rb"https?://[^\s/:@]*:(?!\$)[^\s/@]+@")
-"""Matches a URL with a password, but not one with a variable such as `${TOKEN}` in its place.
+"""Matches the paths of files that may hold the URL of a private package index."""
+URL_PASSWORD: Final = re.compile(rb"https?://([^\s/:@]*:(?!\$)[^\s/@]+|[\w-]{20,})@")
+"""Matches a URL with a password or a token, but not with a variable such as `${TOKEN}` instead.
 Other files are not searched for it, because code and manuals have such URLs as examples.
 """
 SEARCHED_BYTES: Final = 16 << 10
@@ -109,7 +109,7 @@ def is_secret(path: str) -> bool:
     if any(SECRET_NAME.fullmatch(Path(each).name) for each in (path, os.path.realpath(path))):
         return True
     head = tarball.first_bytes(path, SEARCHED_BYTES)
-    if INDEX_SETTINGS.fullmatch(Path(path).name) and URL_PASSWORD.search(head):
+    if INDEX_SETTINGS.search(path) and URL_PASSWORD.search(head):
         return True
     return head.startswith(RECOVERY_KEY.encode()) or bool(SECRET_TEXT.search(head))
 
