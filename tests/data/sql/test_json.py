@@ -169,3 +169,17 @@ def test_describe_shows_a_call_that_gives_the_same_rows(capsys: pytest.CaptureFi
     call = capsys.readouterr().err.partition("read as: ")[2]
     assert "format = 'array', encoding = 'utf-16', dateformat = {'d': '%d.%m.%Y'}" in call
     assert rows(f"FROM {call}") == rows("FROM 'a.json'") == [(datetime.date(2023, 12, 25), 1, "7")]
+
+
+def test_length_of_a_list() -> None:
+    write("a.json", '{"tags": ["a", "b"]}\n{"tags": []}\n')
+    assert rows("SELECT len(tags) FROM 'a.json'") == [(2,), (0,)]
+
+
+def test_object_inside_an_ignored_row_does_not_become_a_row() -> None:
+    query = "SELECT id FROM read_json('a.json', ignore_errors = true)"
+    write("a.json", ' {"id": 1}\n {"id": oops}\n {"id": 2}\n   {"id": 3}\n')
+    assert rows(query) == [(1,), (2,), (3,)]
+    write("a.json", '{"id": 1}\n{"id": oops,\n "items": [\n  {"id": 77}\n ]}\n{"id": 2}\n')
+    with pytest.raises(grid.SqlError, match="line 4 is indented below an invalid row"):
+        rows(query)

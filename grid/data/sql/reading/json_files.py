@@ -207,7 +207,8 @@ class _Parser:
             # Nested times are parsed here, in one notation: the user's format if there is one, and
             # otherwise the one for dates whose order is beyond doubt.
             allowed = columns.rules_of(name, self._options).notations
-            notation = next(each for each in allowed if isinstance(each, notations.Calendar))
+            calendars = (each for each in allowed if isinstance(each, notations.Calendar))
+            notation = next(calendars, notations.DATES[0])
             values = _with_times(values, None if field is None else field.type, notation)
         # In the second pass, the field is given. In the first, `guessed` marks text whose type
         # `columns.py` is to decide. Typed values and the JSON text of objects or arrays are not

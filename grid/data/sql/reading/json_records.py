@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+import math
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -46,6 +47,8 @@ class Scanner:
         self._held: list[str] = []
         """The text that is not parsed yet: the start of an incomplete row, and the later pieces."""
         self._in_array = False
+        self._skipped_indent = math.inf
+        """The least indentation of the invalid lines since the last row, if there are any."""
         self._tell = tell
         self._ignore_errors = ignore_errors
         self._decode = json.JSONDecoder(
@@ -99,6 +102,8 @@ class Scanner:
                 if isinstance(row, dict | None):
                     if self.form == "newline_delimited" and text.find("\n", offset, end) >= 0:
                         self.form = "unstructured"
+                    if self._skipped_indent < math.inf:
+                        self._resume(text, offset)
                     yield row or {}
                     offset = end
                     continue
@@ -106,6 +111,7 @@ class Scanner:
                 fault = 'has a row that is not an object such as {"a": 1}'
             if not self._ignore_errors or self._in_array:
                 raise self._error(text, offset, fault_offset, fault)
+            self._skipped_indent = min(self._skipped_indent, _indent(text, offset))
             offset = text.find("\n", offset) + 1 or len(text)
         if is_last and self._in_array:
             raise ValueError(
@@ -114,6 +120,16 @@ class Scanner:
             )
         self.line += text.count("\n", 0, offset)
         self._held = [text[offset:]] if offset < len(text) else []
+
+    def _resume(self, text: str, offset: int) -> None:
+        """Raise ValueError if the first object after invalid lines may be a part of them."""
+        if _indent(text, offset) > self._skipped_indent:
+            line = self.line + text.count("\n", 0, offset)
+            raise ValueError(
+                f"line {line} is indented below an invalid row, so it may be a part of that row. "
+                "ignore_errors leaves out only single lines: correct or remove that row"
+            )
+        self._skipped_indent = math.inf
 
     def _object(self, pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         json_object = dict(pairs)
@@ -133,6 +149,11 @@ class Scanner:
         if not self._in_array:
             remedy += ", or write read_json(…, ignore_errors = true) to leave out such lines"
         return ValueError(f"line {line}{within} {fault}: {excerpt}. {remedy}")
+
+
+def _indent(text: str, offset: int) -> int:
+    """Return the number of characters before `offset` in its line."""
+    return offset - text.rfind("\n", 0, offset) - 1
 
 
 def members(objects: Sequence[Any], names: Sequence[str] = ()) -> dict[str, list[Any]]:
