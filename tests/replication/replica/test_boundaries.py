@@ -99,7 +99,7 @@ async def test_snapshot_never_replaces_the_last_committed_entry(peers, autojump_
 @pytest.mark.parametrize(("now_s", "leads"), [(9.9, True), (10.0, False)])
 def test_leadership_ends_at_the_moment_when_the_lease_ends(now_s, leads):
     raft = Mock(role=Role.LEADER, term=1, quorum_until_s=lambda: 10.0)
-    member = Mock(raft=raft, _own_term=1, _clock=lambda: now_s)
+    member = Mock(raft=raft, _leading_term=1, _clock=lambda: now_s)
     assert Replica.leads(member) == RaftLoop.hears_leader(member) == leads
 
 
