@@ -394,3 +394,24 @@ except grid.GridError as error:
 """)
 def test_connect_without_a_peer_leaves_the_local_grid_working(done: Done) -> None:
     assert done.out == "1\nTrue 2\n", done.err
+
+
+@pytest.mark.slow
+def test_change_to_a_modules_value_that_holds_a_lambda_reaches_tasks(tmp_path: Path) -> None:
+    (tmp_path / "tables.py").write_text(
+        "import collections\n"
+        "COUNTS = collections.defaultdict(lambda: 0)\n"
+        "STEPS = [lambda x: x + 1]\n"
+        "def apply(key): return STEPS[-1](COUNTS[key])\n"
+    )
+    script = """
+        import grid, tables
+        tables.COUNTS["a"] = 5
+        print(*grid.map(tables.apply, "a"))
+        tables.STEPS[0] = lambda x: 2 * x
+        print(*grid.map(tables.apply, "a"))
+        tables.COUNTS["a"] = 7
+        print(*grid.map(tables.apply, "a"))
+        """
+    done = run(tmp_path, script)
+    assert done.stdout == "6\n10\n14\n", done.stderr

@@ -95,7 +95,7 @@ class _Missing:
 class _Imported:
     """A snapshot of the attributes of a module or of one of its classes."""
 
-    __slots__ = ("bases", "data", "holder", "large", "pickled", "values")
+    __slots__ = ("bases", "data", "holder", "large", "pickled", "values", "with_lambdas")
 
     def __init__(self, holder: Any) -> None:
         self.holder = holder
@@ -111,19 +111,32 @@ class _Imported:
         """The small mutable values, which are pickled together in `pickled`."""
         self.large: list[tuple[Any, bytes]] = []
         """The large mutable values, each with its own pickle."""
+        self.with_lambdas: list[tuple[Any, bytes]] = []
+        """The values that only `_LambdaPickler` accepts. They are checked with the large ones."""
         for name, value in self.values.items():
-            if name[:2] != "__" and not is_constant(value) and (pickled := _dump_bounded(value)):
-                if len(pickled) <= QUICK_BYTES_MAX:
-                    self.data.append(value)
-                else:
-                    self.large.append((value, pickled))
+            if name[:2] == "__" or is_constant(value):
+                continue
+            pickled = _dump_bounded(value)
+            if len(pickled) > QUICK_BYTES_MAX:
+                self.large.append((value, pickled))
+            elif pickled:
+                self.data.append(value)
+            elif pickled := _dump_bounded(value, _LambdaPickler):
+                self.with_lambdas.append((value, pickled))
         self.pickled = _dump(self.data)
 
     def is_unchanged(self) -> bool:
         """Return True if the module or class still matches the snapshot, including large values."""
-        return self.looks_unchanged() and all(
-            _dump(value) == pickled for value, pickled in self.large
-        )
+        return self.looks_unchanged() and not any(self._mutated_ids())
+
+    def _mutated_ids(self) -> Iterator[int]:
+        """Yield the id of each changed value among those that are compared one by one."""
+        for value, pickled in self.large:
+            if _dump(value) != pickled:
+                yield id(value)
+        for value, pickled in self.with_lambdas:
+            if _dump_bounded(value, _LambdaPickler) != pickled:
+                yield id(value)
 
     def looks_unchanged(self) -> bool:
         """Return True if the snapshot still matches, without checking large values for mutation."""
@@ -143,7 +156,7 @@ class _Imported:
         """
         attributes = vars(self.holder)
         mutated_ids = set() if _dump(self.data) == self.pickled else set(map(id, self.data))
-        mutated_ids |= {id(value) for value, pickled in self.large if _dump(value) != pickled}
+        mutated_ids.update(self._mutated_ids())
         new_values = dict.fromkeys(
             [name for name in self.values if name not in attributes], _Missing
         )
@@ -171,14 +184,21 @@ def is_constant(value: Any) -> bool:
     )
 
 
-def _dump_bounded(value: Any) -> bytes:
+class _LambdaPickler(pickle.Pickler):
+    """Writes each function as its identity, so that `defaultdict(lambda: 0)` can be compared."""
+
+    def reducer_override(self, value: Any) -> Any:
+        return (int, (id(value),)) if type(value) is types.FunctionType else NotImplemented
+
+
+def _dump_bounded(value: Any, pickler: type[pickle.Pickler] = pickle.Pickler) -> bytes:
     """Return the pickle of `value`, or b"" if it is too large or can't be pickled."""
     # `import grid` loads this module, and must stay light.
     from grid.api.bounded_buffer import BoundedBuffer
 
     out = BoundedBuffer(VALUE_BYTES_MAX)
     try:
-        pickle.Pickler(out, 5).dump(value)
+        pickler(out, 5).dump(value)
     except Exception:
         return b""
     return out.getvalue()
@@ -269,7 +289,9 @@ class Modules:
     def large_in(self, module: types.ModuleType) -> dict[str, Any]:
         """Return the values in `module` that are too large to check at every submit, by name."""
         imported = self._imported.get(module.__name__)
-        large = set() if imported is None else {id(value) for value, _ in imported.large}
+        if imported is None:
+            return {}
+        large = {id(value) for value, _ in imported.large + imported.with_lambdas}
         return (
             {name: value for name, value in vars(module).items() if id(value) in large}
             if large
