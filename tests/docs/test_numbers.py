@@ -11,6 +11,7 @@ from grid.api import ref_cache
 from grid.api.commands import process, records
 from grid.api.folders import large_files, leftovers
 from grid.api.session import attempts
+from grid.ipc import patterns
 from grid.packing import auto_files, tarball
 from grid.packing.models import attach
 from grid.peer.archive import retention
@@ -52,7 +53,7 @@ STATEMENTS = [
     ("operate/adding", "take over {} minutes", rollout.SAFE_S / MINUTE_S),
     ("operate/members", "to {} uses", invite.USES_MAX),
     ("operate/members", "uses and {} days", invite.INVITE_LIFETIME_S_MAX / DAY_S),
-    ("reference/details", "Inputs of up to {} MiB", job_run.REPLICATED_BYTES_MAX / MIB),
+    ("reference/details", "Inputs of up to {} MiB", patterns.SMALL_INPUTS_BYTES_MAX / MIB),
     ("reference/details", "Beyond {} MiB of inputs", large_files.COPY_BYTES_MAX / MIB),
     ("reference/details", "A file of {} MiB or more", results.FILE_BYTES_MIN / MIB),
     ("reference/details", "to {} GiB in all", leftovers.BYTES_MAX / GIB),
