@@ -6,6 +6,9 @@ and its docstring is the meaning of its key in `docs/reference/json.md`.
 
 A field that holds answers of the peer is given them as they arrived, and not as structs. A struct
 would add defaults to an older peer's answer, and drop the keys that only a newer peer knows.
+
+`UnsetType` in a field's type marks an optional key. Its alias `Later` marks a key that may be unset
+at first but is filled in before it is printed, so the manual doesn't call it optional.
 """
 
 from msgspec import UNSET, Struct, UnsetType

@@ -22,7 +22,11 @@ class AwaitableFuture(Future[Any]):
         return (_in_trio(trio, token, self) if token else _in_asyncio(self)).__await__()
 
     def remove_done_callback(self, fn: Callable[..., object]) -> int:
-        """Accept the request of `asyncio.wait`, whose callback does no harm after its end."""
+        """Do nothing, and return 0 as the number of callbacks removed.
+
+        `asyncio.wait` calls this method when it stops waiting, but the base class lacks it. The
+        callback can stay, because running it after the wait has no effect.
+        """
         return 0
 
     def _get_snapshot(self) -> tuple[bool, bool, Any, BaseException | None]:
@@ -37,9 +41,11 @@ class AwaitableFuture(Future[Any]):
 
 
 def in_own_thread(callback: Callable[[Any], object]) -> Callable[[Any], object]:
-    """Return a done callback in a form that any thread may call.
+    """Wrap a done callback of asyncio so that it runs in the thread of the current event loop.
 
-    `asyncio.wait` takes our futures for its own, and its callback must run in the event loop.
+    `asyncio.wait` treats our futures like asyncio's, and adds a callback that isn't thread-safe.
+    But our futures may run their callbacks in another thread. The callback is recognized by its
+    module, and all other callbacks are returned unchanged.
     """
     if getattr(callback, "__module__", "") != "asyncio.tasks":
         return callback
@@ -53,7 +59,9 @@ async def _in_asyncio(future: Future[Any]) -> Any:
             "a future of the grid can be awaited only in asyncio or trio: "
             "elsewhere, call its result()"
         )
-    # `wrap_future` would read the result in the loop's callback, and can't carry every exception.
+    # Wait for an event, and then read the result in this coroutine. `asyncio.wrap_future` would
+    # read it in a callback of the loop instead, and copy it to an asyncio future, which can't hold
+    # every exception (StopIteration, for example).
     loop = asyncio.get_running_loop()
     done = asyncio.Event()
     result = await _until_done(future, done, lambda: loop.call_soon_threadsafe(done.set))

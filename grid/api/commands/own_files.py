@@ -38,7 +38,11 @@ NOT_FOUND: Final = re.compile(r"(/[^\s:']+)/bin/[^\s/:]+: (not found|No such fil
 
 
 class OwnFiles:
-    """The own files of the commands in the `lines` of a plan, by their names below `root`."""
+    """Knows which files belong to which command, and warns when a command lacks a file.
+
+    `lines` are the lines of the plan. A file's *name* is its path relative to the folder `root`.
+    `names` holds the names of all commands' own files.
+    """
 
     def __init__(self, lines: list[str], root: str) -> None:
         self._lines = lines
@@ -54,14 +58,21 @@ class OwnFiles:
 
     @functools.cached_property
     def _by_listing(self) -> dict[str, list[str]]:
-        """The files and their folders, under the pattern of the listing that would show them."""
+        """A map from each folder's listing pattern to the own files and subfolders in it.
+
+        For example, "data/a/x.txt" is under "data/a/*", and "data/a" is under "data/*".
+        """
         names_by_pattern: dict[str, list[str]] = {}
         for name in sorted(_with_folders(self.names)):
             names_by_pattern.setdefault(f"{glob.escape(os.path.dirname(name))}/*", []).append(name)
         return names_by_pattern
 
     def is_log(self, name: str, key: Key) -> bool:
-        """Return True if a file holds what the Slurm script at `key` has printed."""
+        """Return True if a file holds what the Slurm script at `key` has printed.
+
+        This serves another warning, about a task that lists a folder while other tasks write to
+        it. Logs are exempt, because the grid writes them. The test is here as it needs the plan.
+        """
         call = plan.read_call(self._lines[key[1]])
         return os.path.join(self._root, name) in slurm.log_paths(call, key[1])
 
@@ -71,8 +82,11 @@ class OwnFiles:
         if self._failures > FAILURES_MAX:
             return
         text = os.fsdecode(bytes(memoryview(stderr)[-ERROR_BYTES_MAX:]))
+        # 1. The text names a file that was not uploaded. Report it as a failed lookup to `review`,
+        # which warns of such files.
         if name := self._named_in(text, unsent_hooks.names()):
             unsent_hooks.review([Read(Reading.MISSED, os.path.join(self._root, name))])
+        # 2. The shell missed FOLDER/bin/PROGRAM, and the job can't see FOLDER (`match[1]`) at all.
         match = NOT_FOUND.search(text)
         if match and match[1] not in self._warned and not os.path.lexists(match[1]):
             self._warned.add(match[1])
@@ -80,6 +94,8 @@ class OwnFiles:
                 f"the job can't see {match[1]}. If that is your virtual environment, add it to "
                 f"each machine's shares: grid set --share {shlex.quote(match[1])}"
             )
+        # 3. The text names another command's own file. `check_miss` reads only `key[1]`, so the 0
+        # in the key is a placeholder.
         other_inputs = self.names.difference(self._names_in(self._lines[position]))
         if name := self._named_in(text, sorted(other_inputs)):
             self.check_miss(name, is_pattern=False, key=(0, position))

@@ -33,6 +33,8 @@ class Results(dict[Any, Any]):
         # is an alias of another key shares that key's `Ref`. An unrelated result with equal content
         # has its own `Ref`, and is counted separately.
         self._keys: Counter[int] = Counter()
+        # `load` adds a count to `_keys` that is never taken back. `_loaded` only keeps those `Ref`s
+        # alive, so that no new `Ref` can get the same `id` and inherit the count.
         self._loaded: list[grid.Ref[Any]] = []
         self._free: list[grid.Ref[Any]] = []
         self._shuffled: dict[int, Written] = {}

@@ -74,6 +74,8 @@ def recipe_of(command: Command) -> Recipe | None:
         (source, None if source.file else submitted_items)
         for source, submitted_items in command.sources
     ]
+    # Items have columns (`Recipe.has_columns`) if they come from one of these two options, which
+    # are read as tables, or if each item combines values from several sources.
     has_tables = any(each.option in ("--each-row", "--each-value") for each, _ in sources)
     recipe = Recipe(command.program, sources, has_tables or len(sources) > 1)
     has_pattern = any(each.option == "--each" for each, _ in sources)
@@ -155,7 +157,8 @@ def _calls(recipe: Recipe, sample: plan.Call) -> Iterator[plan.Call]:
     for number, row in enumerate(all_items.rows, 1):
         words = [*program.words, row[0]] if has_shell_lines else template.command(row, number)
         argv = [*program.interpreter, *words]
-        # Keep the script's submitted path, which allows for `--chdir` and `--in-place`.
+        # The word after the interpreter is the Slurm script's path. Copy it from the submitted
+        # plan, where it was rewritten for `--chdir` or `--in-place`. `program.words` was not.
         if sample.slurm:
             argv[len(program.interpreter)] = sample.argv[len(program.interpreter)]
         # If an item names a file that was not sent, its command only fails with an explanation.

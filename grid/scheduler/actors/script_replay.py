@@ -1,11 +1,18 @@
 """Serves a replayed script its recorded answers in their earlier order, and in batches.
 
-After a change of leader, the script runs again and repeats its calls to actors. Each answer has a
-*turn*, which is its position among all results that the script received (see
-`grid.scheduler.replay.order`). An `Order` holds each result back until its turn. Recent answers are
-in memory, and older ones are in blobs called *volumes*. At the start of a replay, the order knows
-the turns of the recent answers, but only the lowest turn of each volume. It learns the others when
-the script reaches the volume.
+After a change of leader, the script runs again and repeats its calls to actors.
+
+- An *answer* is an actor's reply to a call. A *result* is either an answer or a task's outcome.
+- *Positions* number the script's calls to actors, in the order in which it made them.
+- *Turns* number the results, in the order in which the script received them.
+
+If the script got an answer, a task's outcome and another answer, for example, the calls at
+positions 0 and 1 have the turns 0 and 2.
+
+An `Order` (`grid.scheduler.replay.order`) holds each result back until its turn. Recent answers are
+in memory, and the order knows their turns from the start. Older ones are in blobs called *volumes*,
+which are read when the script reaches them. Until then, the order expects only a volume's lowest
+turn. That is enough to hold back all later results.
 
 A script that waits for every answer would need a round trip for each, and its replay would take
 almost as long as its first run. Answers whose turns come next are therefore sent ahead of their
@@ -52,7 +59,9 @@ class ScriptReplay:
         self._first_turns = {
             blob: each.first_turn for blob, each in volumes.items() if each.first_turn
         }
-        """The `first_turn` of each volume whose other turns the order doesn't know yet."""
+        """A pair (lowest turn, position of the call with that turn) for each volume whose other
+        turns the order doesn't know yet.
+        """
 
     async def prepare(self) -> None:
         """Have the order expect each volume. Call this before the script starts."""
@@ -60,7 +69,8 @@ class ScriptReplay:
             if position not in self._skipped:
                 self._order.expect(turn, turn + 1)
             elif script := (await self._volume_store.read(blob)).callers.get(SCRIPT.path):
-                # The volume's lowest turn will never come, so it can't stand in for the others.
+                # The script will skip the call with the lowest turn, so the order would wait for
+                # that turn in vain. Give it the volume's remaining turns right away instead.
                 del self._first_turns[blob]
                 self._add(await _turns(script))
 
@@ -73,22 +83,31 @@ class ScriptReplay:
                 self._add(turns)
 
     def _add(self, turns: list[tuple[int, int, int]]) -> None:
-        """Register ranges (lo, hi, turn of lo) with the order, except for skipped calls."""
+        """Register calls with the order, except for the skipped ones.
+
+        An entry (first, end, turn) gives the positions [first, end) consecutive turns from `turn`.
+        """
         for first, end, turn in turns:
             for lo, hi in self._skipped.gaps(first, end):
+                # `place` tells the order which turns these calls have, as if they were tasks of a
+                # stage `ACTOR_CALLS`. `expect` makes later results wait for those turns.
                 self._order.place(wire.ACTOR_CALLS, lo, hi, turn + lo - first)
                 self._order.expect(turn + lo - first, turn + hi - first)
 
     def send_ahead(self, link: Link, first: int) -> None:
         """Send the script its next answers, as far as their turns come next too.
 
-        The script has reported all calls before position `first`.
+        `link` is the leader's connection to the script. The script has reported all calls before
+        position `first`, and already holds the answers from there up to position `link.ahead`.
         """
         start = max(first, link.ahead)
         # Send nothing if the script still waits for an answer, repeats no recorded calls, or has
         # enough answers left.
         if link.wanted or link.recorded is None or start - first >= AHEAD_CALLS_MIN:
             return
+        # Recorded calls are decompressed one group, or *page*, at a time. `link.page` has the
+        # current page's calls by position. When moving to the next page, keep the old calls from
+        # `first` on: their answers were sent ahead, but the script has yet to report them.
         if start not in link.page and start in (next_page := link.recorded.page(start)):
             link.page = {
                 position: call for position, call in link.page.items() if position >= first

@@ -313,6 +313,7 @@ class Verifier:
             # `_take` has counted these runs already, and `complete` will count them again, so we
             # subtract them once.
             scheduler.tallies[batch.peer].executed -= batch.hi - batch.lo
+            # The second `batch.lo` is the task with whose result `batch.body` begins.
             place = stage.index, stage.function, batch.lo, batch.hi, batch.lo
             scheduler.complete(batch.peer, *place, batch.body, batch.elapsed_us)
         for task, decision, _, _ in decisions:
@@ -339,6 +340,8 @@ class Verifier:
         """
         me = self._scheduler.me
         witnesses = decided.decision.witnesses
+        # `dissent` has the votes for other results. `cause` is a possible honest reason for the
+        # difference, such as reading the clock, or "". A vote with such a reason proves no lie.
         for vote, cause in decided.decision.dissent:
             if (
                 vote.peer in decided.liars

@@ -1,5 +1,8 @@
 """Matches extra connections between two peers with the purposes for which they were agreed.
 
+Peers that can't reach each other talk through a relay. Each has one extra connection with the
+relay, called a *leg*. The relay copies bytes between the two legs, which form a *circuit*.
+
 A relay's leg and a direct path are both arranged over an existing link. The two peers agree on a
 random *ticket*, and each starts a `Meeting` for it. Either of them can then open a connection with
 the purpose `TICKET`. The handshake proves the caller's identity as usual, and the ticket tells the

@@ -8,6 +8,9 @@ exits, so start it from a long-lived thread.
 - The program sees only those parts of the peer's data folder that the caller names explicitly.
 - No mount path passes through a folder that a previous sandbox could write to. A job could have
   planted a symbolic link there.
+
+A *share* is a folder that the machine's owner shows to jobs with `--share`. It is *unanswered*
+while its file server doesn't respond. Any access to it could then block forever.
 """
 
 from __future__ import annotations
@@ -159,12 +162,15 @@ class Sandbox:
         `programs` are shown together with their libraries. Unlike `readable`, both `programs` and
         `protected` stay read-only even inside a writable shared folder.
 
-        - If `temporary` is given, TMPDIR is a link to it, and `overlays.UPPER` shows its parent.
+        - If `temporary` is given, TMPDIR is a link to it, and its parent is also mounted at
+          `overlays.UPPER`. There, the job reaches its working files without the overlay file
+          systems that cover them, as it must to move a file into or out of an overlay.
         - A `pid_max` other than 0 limits the number of process ids (see `launcher.py`).
         - `home_links` maps names in the home folder to the targets of symbolic links. A link is
           left out if the sandbox shows anything at or below its path.
-        - `unanswered` lists the shares (folders from `--share`) whose file servers don't answer.
-        - `allows_setgid` lets the program set that bit even if it can write to a share.
+        - `unanswered` lists the paths of the unanswered shares. Each is mounted once it answers.
+        - `allows_setgid` lets the program set the setgid bit in a file's mode even if a share is
+          writable. That is normally refused, as others could run the file with the peer's group.
 
         Raises OSError if the private folders can't be created.
         """
@@ -218,15 +224,20 @@ class Sandbox:
                 "/dev",
             ]
             # Describe the layout to the job's processes. Files in the `private` folders count as
-            # output, so TMPDIR is not listed.
+            # output, so TMPDIR is not listed. `facades` are the folders that lack their real
+            # contents, because they are hidden or exist only as the parents of mounts.
             private = tuple(path for path in layout.private if path != TMPDIR)
             facades = tuple(
                 path for path in layout.facades if not path.startswith(("/dev", "/sys"))
             )
             warnings = job_warnings(self.shares, unanswered)
+            # The random value is the sandbox's id, which tells it apart from all others.
             sandbox_info = wire.SandboxInfo(
                 facades, private, network, layout.mounted, os.urandom(8).hex(), warnings
             )
+            # `mount_guard.py` copies the machine's later mounts into the sandbox, and `plan` tells
+            # it which rights they get. Each entry is a letter and a path, such as "r/usr" for
+            # read-only. `layout.guarded` has the entries for the sandbox's own mounts.
             plan = [*layout.guarded, *(mount_guard.SHARE + share.path for share in self.shares)]
             launcher = _launcher(plan, pid_max, devices)
             yield Command(
