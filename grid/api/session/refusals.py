@@ -53,4 +53,7 @@ def report(uncaught: object = None) -> None:
     for name, text in list(_kept.items()):
         if text:
             _kept[name] = ""
-            outside_writes.current.warn(f"a call of {name} failed, and the script went on: {text}")
+            outside_writes.current.warn(
+                f"a call of {name} failed, and the script went on: {text.rstrip().rstrip('.')}. "
+                "If you need that call, fix the cause and run the script again"
+            )

@@ -127,14 +127,14 @@ def _cursor(database: Database) -> Iterator[Any]:
         message = re.sub(r"^.*?\bPGRES_\w+\]: (ERROR|FATAL): ", "", message)
         # If libpq can't parse a URL, its error quotes the URL, including the password.
         message = re.sub(r"password=[^&\s]*", "…", message)
-        remedy = ""
+        remedy = ". Check that the database's own client (psql or sqlite3) can read the table"
         if "password" in message:
             remedy = ". Type: grid secret NAME, and end the URL with ?secret=NAME"
         # The drivers tell the following causes apart only in their text.
         if "no such collation" in message:
             remedy = (
                 ". Only the program that wrote the file has that sort order. "
-                "Read the tables behind the view instead"
+                "Read the tables behind the view instead, each as FILE/TABLE"
             )
         if (sandbox_info := current().setup.sandbox) is not None and (
             socket := re.search(r'on socket "(/.*?)/\.s\..*No such', message)
