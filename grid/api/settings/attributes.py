@@ -31,7 +31,7 @@ from functools import reduce
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from grid.api.folders import outside_writes
+from grid.api.errors import tell
 from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.module_origin import is_installed
 from grid.api.pickling.pickler import can_send
@@ -71,6 +71,7 @@ _Values: TypeAlias = dict[Path, Any]
 
 _originals: _Values = {}
 """In a worker, the value that each attribute had before the script's value replaced it."""
+_tell_once = functools.cache(tell)
 
 
 class Target(NamedTuple):
@@ -195,8 +196,8 @@ def warn_about_unsent() -> None:
     top_level = [target for target in assigned() if target.is_top_level]
     for path, value in _values(top_level, {}).items():
         if not isinstance(value, SIMPLE):
-            outside_writes.current.warn(
-                f"tasks don't see the {type(value).__name__} that the script assigns to "
+            _tell_once(
+                f"warning: tasks don't see the {type(value).__name__} that the script assigns to "
                 f"{'.'.join(path)}. If they need it, assign it in a function passed to grid.setup"
             )
 
