@@ -298,9 +298,9 @@ class Executor(concurrent.futures.Executor):
           number, they are read gradually. If the executor has `max_workers`, that number is how
           many tasks are submitted ahead of the results that you have read.
 
-        The iterator raises the exception of a failed call. Raises `ValueError` if `chunksize` or
-        `buffersize` is less than 1, `RuntimeError` after `shutdown`, and `BrokenExecutor` once the
-        initializer has failed.
+        The iterator raises the exception of a failed call, or `BrokenExecutor` if the initializer
+        fails. Raises `ValueError` if `chunksize` or `buffersize` is less than 1, and `RuntimeError`
+        after `shutdown`.
         """
         if chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
