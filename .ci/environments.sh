@@ -29,7 +29,7 @@ test_oldest() {
 test_training() {
     "$uv" venv --quiet --clear .uv/training
     "$uv" pip install --quiet --python .uv/training --group test --editable . \
-        torch hydra-core tqdm optuna scikit-learn xarray "dask[array]" netCDF4 "h5netcdf[h5py]"
+        torch hydra-core tqdm optuna scikit-learn pyarrow xarray "dask[array]" netCDF4 "h5netcdf[h5py]"
     PATH=$PWD/.uv/training/bin:$PATH pytest "${options[@]}" -m "not full" -n 3 \
         tests/e2e/training/test_torch.py tests/e2e/pools/test_libraries.py tests/api/analysis/test_loop_state.py \
         tests/api/pickling/test_views.py
