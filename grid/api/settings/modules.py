@@ -121,8 +121,11 @@ class _Imported:
                 self.large.append((value, pickled))
             elif pickled:
                 self.data.append(value)
-            elif pickled := _dump_bounded(value, _LambdaPickler):
-                self.with_lambdas.append((value, pickled))
+            elif issubclass(type(value), dict | list | set):
+                # Other objects get no second try, which would run their own pickling code again.
+                pickled = _dump_bounded(value, _LambdaPickler)
+                if pickled:
+                    self.with_lambdas.append((value, pickled))
         self.pickled = _dump(self.data)
 
     def is_unchanged(self) -> bool:
