@@ -30,7 +30,7 @@ OFFERS_MAX: Final = 50
 """Only this many command lines are kept, because the file is rewritten for each new one."""
 SHOWN_CHARS_MAX: Final = 7
 """A longer value of `--env` may be a secret, so it is neither saved nor shown."""
-_REUSE_OPTIONS = ("--reuse", "--keep-results-of")
+_RERUN_OPTIONS = ("--reuse", "--keep-results-of")
 
 
 class Offer(NamedTuple):
@@ -139,13 +139,13 @@ def line_of(home: Home, job: str) -> str:
 
 
 def _other_options(options: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Return the options without `_REUSE_OPTIONS` and possible secrets, and `Offer.hidden`."""
+    """Return the options without `_RERUN_OPTIONS` and possible secrets, and `Offer.hidden`."""
     words = iter(options)
     others = []
     hidden = []
     for word in words:
         name, equals, value = word.partition("=")
-        if name not in (*_REUSE_OPTIONS, "--env"):
+        if name not in (*_RERUN_OPTIONS, "--env"):
             others.append(word)
             continue
         value = value if equals else next(words, "")

@@ -97,7 +97,7 @@ class MachineRows:
         self._job_names = {job.id: job.name for job in self._running}
         offered = offers.columns(status.peers, models=False, chars_max=overview.OFFER_CHARS_MAX)
         ids = [peer.id for peer in status.peers]
-        self._gpu_cells = dict(zip(ids, offered.get("gpus", ()), strict=False))
+        self._device_cells = dict(zip(ids, offered.get("gpus", ()), strict=False))
         """The text about each machine's GPUs. It is empty if no machine has any."""
 
     def columns(self) -> Columns:
@@ -146,8 +146,8 @@ class MachineRows:
         figures = self._figures(peer)
         for title, show in _FIGURES.items():
             cells[title] = show(figures[title]) if title in figures else ""
-        if self._gpu_cells:
-            cells["gpus"] = self._gpu_cells[peer.id].replace(offers.UNKNOWN, "")
+        if self._device_cells:
+            cells["gpus"] = self._device_cells[peer.id].replace(offers.UNKNOWN, "")
         (graph,) = self._history.graph(peer.id, width // HISTORY_SHARE)
         cells["load"] = "".join(text for text, _ in graph), "cyan"
         note, style = overview.short_status(peer, self._running)

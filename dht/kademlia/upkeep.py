@@ -149,7 +149,7 @@ class Upkeep:
                         nursery.start_soon(self._ping, contact)
                 # A claim is an address that a peer has advertised as its own.
                 while protocol.claims:
-                    nursery.start_soon(self._verify_address, protocol.claims.popitem(last=False)[1])
+                    nursery.start_soon(self._probe_address, protocol.claims.popitem(last=False)[1])
                 with trio.move_on_at(next_tick_s(TICK_S)):
                     await protocol.attention.wait()
 
@@ -194,7 +194,7 @@ class Upkeep:
         finally:
             del self._pinging[contact.id]
 
-    async def _verify_address(self, contact: Contact) -> None:
+    async def _probe_address(self, contact: Contact) -> None:
         """Ping a peer at the address that it advertises, and use that address if it answers."""
         try:
             await self._protocol.call_ping(contact)

@@ -71,14 +71,14 @@ class _Snapshot:
             if isinstance(value, type)
         ]
         """Each class with its current attribute values, to detect later assignments to them."""
-        reusable_snapshot = before if before is not None and before.same_definitions(self) else None
+        cached_snapshot = before if before is not None and before.same_definitions(self) else None
         self._used: set[str]
         """The names that the code of the definitions mentions."""
-        if reusable_snapshot is None:
+        if cached_snapshot is None:
             codes = (code for value in self.definitions.values() for code in _codes(value, 0))
             self._used = mentioned(codes)
         else:
-            self._used = reusable_snapshot._used
+            self._used = cached_snapshot._used
         # 2. Divide the other globals into imports and data. Data that no code can reach is dropped.
         used_names = self._used
         looks_names_up = not used_names.isdisjoint({*main_module.LOOKUPS, main_module.SUBCLASSES})
@@ -124,7 +124,7 @@ class _Snapshot:
         """The last result of `_fingerprint` for which the data was found to match `_pickled`."""
         # 5. Pickle the definitions. `code` is a hash of their code objects.
         self._dumped: tuple[bytes, Missing, bytes] = (
-            reusable_snapshot._dumped if reusable_snapshot else _dump_definitions(self.definitions)
+            cached_snapshot._dumped if cached_snapshot else _dump_definitions(self.definitions)
         )
         definitions, omitted_definitions, code = self._dumped
         missing.update(omitted_definitions)
