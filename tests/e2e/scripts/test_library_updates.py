@@ -22,9 +22,9 @@ from grid.api.folders import outside_writes
 
 def repeat_warnings():
     # Several cases cause the same warning, which is normally given once.
-    class Forgetful(set):
-        def add(self, item):
-            pass
+    class Forgetful(dict):
+        def setdefault(self, key, default):
+            return default
     outside_writes.current._known = Forgetful()
 
 grid.setup(repeat_warnings)
