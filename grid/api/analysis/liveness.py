@@ -48,6 +48,7 @@ import sys
 import threading
 import types
 from collections.abc import Iterable, Iterator
+from operator import attrgetter
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.analysis.access_paths import AccessPaths
@@ -162,8 +163,8 @@ def reads_through(reads: tuple[tuple[str, Path], ...], tasks: list[types.CodeTyp
     return _names_read(_parsed(files), (), frozenset(map(_key, tasks)), reads).paths
 
 
-def _key(code: types.CodeType) -> _Key:
-    return code.co_filename, code.co_firstlineno, code.co_name
+_key = attrgetter("co_filename", "co_firstlineno", "co_name")
+"""Returns the `_Key` of a code object."""
 
 
 def _parsed(files: Iterable[str]) -> tuple[tuple[str, tuple[_Scope, ...]], ...]:

@@ -227,7 +227,7 @@ class Process:
         # Fetch the names again, because a worker replaces its `__main__` module after it has
         # started.
         self._names = vars(sys.modules["__main__"]).keys()
-        if self._assigned:
+        if self._assigns_imported:
             warn_about_unsent()
         return self._state()
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import glob
 from collections.abc import Iterable, Iterator
+from itertools import filterfalse
 from typing import Final
 
 from grid.api.folders import opens, outside_writes, unsent_messages
@@ -58,7 +59,7 @@ def to_report(reads: Iterable[Read], sent: set[Read]) -> list[Read]:
 
     If there are too many, `READ_ANY` stands for the first ones, which are those of existing files.
     """
-    new = [read for read in reads if read not in sent]
+    new = list(filterfalse(sent.__contains__, reads))
     if len(new) > READS_MAX:
         new[:-READS_MAX] = [Read(Reading.READ_ANY)]
     if len(sent) < READS_MAX:
