@@ -350,7 +350,7 @@ class EventRecorder(Recorder):
         self.retirements = 0
         """The number of times that this leader has made stages obsolete, by a checkpoint."""
         self._proposed = 0
-        """How many of the `appended` events have been proposed to the log."""
+        """The number of `appended` events that have been proposed to the log."""
         self._told: set[str] = set()
         self._passed_on = trio.lowlevel.ParkingLot()
         """`flushed` waits here until more events are proposed, or the leadership is lost."""

@@ -127,7 +127,7 @@ class Guard:
             for name in generators
             if name in uses.variables and type(uses.variables[name]()) is not LazyImport
         ]
-        """For each random number generator, its getter and the hash of its original state."""
+        """The getter of each random number generator, and the hash of its original state."""
         self._variables: dict[str, list[_Check]] = {}
         """The checks of each watched variable, by its name."""
         # 3. Give each variable up to four kinds of checks: of its hidden state, of the parts that

@@ -89,7 +89,7 @@ _MODE_FLAGS: Final = {
 }
 
 _handlers: dict[Action, tuple[list[Handler], list[Handler]]] = {}
-"""For each action, the handlers that run before the call and those that run after it."""
+"""The handlers of each action: those that run before the call, and those that run after it."""
 _watch: Watch | None = None
 _reaped = 0
 """The number from `processes.children_state` at the last `forget`.

@@ -90,7 +90,7 @@ class _Reading(threading.local):
         self.context: contextvars.Context | None = None
         self.values: Values = {}
         self.versions: dict[str, int] = {}
-        """For each setting, its counter in `Process._versions` when it was last read."""
+        """The counter that each setting had in `Process._versions` when it was last read."""
         self.effects = 0
         """The value of `Effects.version` when the settings were read."""
         self.changes = 0

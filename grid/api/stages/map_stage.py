@@ -62,7 +62,7 @@ segment to fill could deadlock, because the input iterator may itself be waiting
 results.
 """
 FIRST_STALL_S = 2.0
-"""When a new leader replays the script, a map's first stall may last this long. The input may
+"""A map's first stall may last this long while a new leader replays the script. The input may
 merely be slow, and the results of running tasks count only if their segment is cut as before.
 """
 PLAIN = frozenset({int, float, bool, str, bytes, type(None)})
