@@ -279,8 +279,12 @@ def _enrol() -> str:
     ):
         return "skipped"
     # `order` makes versions comparable. `version` is "" if no peer is running.
-    if order(version := _running_version(home)) > order(__version__):
-        message = f"it runs the newer peergrid {version}, and was left alone"
+    version = _running_version(home)
+    installed = version or _last_line(Path.home() / ".local/bin/grid", "--version").removeprefix(
+        "grid "
+    )
+    if order(installed) > order(__version__):
+        message = f"it runs the newer peergrid {installed}, and was left alone"
         raise ControlError("newer", message, "upgrade this machine first")
     if version:
         outcome = _update(home, options, orders["release"])

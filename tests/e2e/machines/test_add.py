@@ -93,6 +93,11 @@ def test_host_is_added_left_alone_upgraded_and_kept_running(grid: Grid, tmp_path
         assert peer_of(host).cmdline()[0] == f"{new}/bin/python"
         assert peer_of(host).environ()["KEPT"] == "yes"
         assert list(releases.iterdir()) == [new]
+
+        # A newer release stays, even if its peer is stopped.
+        there("grid leave")
+        (new / "bin/grid").write_text("#!/bin/sh\necho grid 99.0.0\n")
+        assert add("ws1")[1][0]["problem"]["code"] == "newer"
     finally:
-        with contextlib.suppress(OSError, psutil.Error):
+        with contextlib.suppress(OSError, ValueError, psutil.Error):
             peer_of(host).kill()
