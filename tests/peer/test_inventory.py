@@ -195,7 +195,10 @@ def test_a_large_task_and_a_higher_priority_are_named(play):
     play(plot, 1)
 
 
-def test_gpus_and_their_holder_are_seen_through_a_relay(play):
+def test_gpus_and_their_holder_are_seen_through_a_relay(play, monkeypatch):
+    # The peers run in containers, and must offer no more memory than those have.
+    monkeypatch.setattr("grid.platform.capacity.memory_bytes", lambda: 3 * GIB)
+
     async def plot(story, vm, desk, laptop):
         story.homes(desk, laptop)
         await story.start(vm, desk, laptop, settle_s=5)
@@ -208,7 +211,7 @@ def test_gpus_and_their_holder_are_seen_through_a_relay(play):
         row = await test_links.row(laptop, desk)
         assert (row["link"], row["tags"], row["gpus_busy"]) == ("relayed", ["big", "gpu"], 0.75)
         assert row["gpus"] == [{"id": "0", "name": "NVIDIA A2", "memory_bytes": 16 * GIB}]
-        assert row["memory_bytes"] == slots_of(desk).memory_bytes
+        assert row["memory_bytes"] == slots_of(desk).memory_bytes == 3 * GIB
         assert await laptop.peer.inventory.count_slots() == (6, "")
 
     play(plot, dht=True)

@@ -28,7 +28,7 @@ from grid.peer.offered import slots_of
 from grid.peer.owners import Owners
 from grid.peer.policy.trust import TrustList
 from grid.peer.wiring import Wiring
-from grid.platform import descriptors, resources
+from grid.platform import capacity, descriptors
 from grid.protocol.gossip.job_board import JobBoard
 from grid.storage.blobs.store import BlobStore
 from grid.worker.slots import Slots
@@ -73,7 +73,7 @@ class Local:
             machine.pool(keeps_spares=slot_count > 0),
             slot_count,
             options.tags or (),
-            options.memory_bytes or resources.machine_bytes()[0],
+            options.memory_bytes or capacity.memory_bytes(),
             gpus,
         )
         if options.memory_bytes:

@@ -19,7 +19,7 @@ from grid.ipc.answers.machines import Offer
 from grid.ipc.secrets import tags as own_tags
 from grid.peer.home import Home, JoinOptions
 from grid.peer.offered import Change, describe, slots_of, worker_bytes_of
-from grid.platform import descriptors, resources
+from grid.platform import capacity, descriptors
 from grid.worker.gpu_devices import parse_gpus
 
 if TYPE_CHECKING:
@@ -89,6 +89,6 @@ class Settings:
         slots.gpus.devices = devices
         await self.secrets_changed()
         slot_count = descriptors.fit_slots(slot_count, log.warning)
-        slots.resize(slot_count, memory_bytes or resources.machine_bytes()[0])
+        slots.resize(slot_count, memory_bytes or capacity.memory_bytes())
         self.tell_others()
         self.helper.offer_changed()
