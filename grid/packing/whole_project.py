@@ -53,6 +53,8 @@ Other files are not searched for it, because code and manuals have such URLs as 
 """
 SEARCHED_BYTES: Final = 16 << 10
 """This much of each file is searched for credentials. Files of keys are smaller."""
+INDEX_BYTES_MAX: Final = 32 << 20
+"""This much of a file in `INDEX_SETTINGS` is searched. A lock file has URLs throughout."""
 
 
 def choose(
@@ -108,8 +110,9 @@ def is_secret(path: str) -> bool:
     """Return whether a file's name or its beginning shows that it holds a key or a credential."""
     if any(SECRET_NAME.fullmatch(Path(each).name) for each in (path, os.path.realpath(path))):
         return True
-    head = tarball.first_bytes(path, SEARCHED_BYTES)
-    if INDEX_SETTINGS.search(path) and URL_PASSWORD.search(head):
+    may_name_index = INDEX_SETTINGS.search(path)
+    head = tarball.first_bytes(path, INDEX_BYTES_MAX if may_name_index else SEARCHED_BYTES)
+    if may_name_index and URL_PASSWORD.search(head):
         return True
     return head.startswith(RECOVERY_KEY.encode()) or bool(SECRET_TEXT.search(head))
 

@@ -63,6 +63,7 @@ def test_password_of_a_package_index_is_not_sent(desk: Path) -> None:
         write(desk, f"part/{name}", 'index-url = "https://ann:hunter2@index.invalid/simple"')
     for name in ("requirements/base.txt", "constraints.txt", "Dockerfile"):
         write(desk, f"part/{name}", f"-i https://{'t0ken' * 8}@index.invalid/simple")
+    write(desk, "part/uv.lock", "#\n" * 50_000 + 'url = "https://ann:hunter2@index.invalid/a.whl"')
     write(desk, "part/requirements.txt", "-i https://ann:${TOKEN}@index.invalid:443/simple")
     assert sent(desk) == {"part/README.md", "part/requirements.txt"}
 
