@@ -147,6 +147,7 @@ class _Wait:
         self._queries = dependencies.queries
         self._holdings = dependencies.holdings
         self._job_list = dependencies.job_list
+        self._has_missed_files = False
 
     async def run(self) -> None:
         """Wait for the dependencies and log the result, unless an earlier leader has done so.
@@ -184,7 +185,7 @@ class _Wait:
             for dependency in run.spec.after:
                 # Missing files may be the only sign of a removal that this peer hasn't heard of.
                 # `show` is called just for its error, which says whether the job was removed.
-                if run.held_up == LOST_FILES or archive.was_removed(JobId(dependency.job)):
+                if self._has_missed_files or archive.was_removed(JobId(dependency.job)):
                     try:
                         await self._queries.show(JobId(dependency.job))
                     except ControlError as error:
@@ -365,10 +366,14 @@ class _Wait:
     async def _read(self, stored: Stored) -> bytes:
         """Return a range of a blob, and wait for a machine that has it if necessary."""
         while (body := await self._copies.fetch(stored)) is None:
-            self._run.held_up = LOST_FILES
+            self._report_missing_files()
             await self._holdings.connect(())
             await trio.sleep(AGAIN_S)
         return payloads.read(body)
+
+    def _report_missing_files(self) -> None:
+        self._has_missed_files = True
+        self._run.held_up = LOST_FILES
 
     async def _path(self, ref: BlobRef) -> Path:
         """Return a blob's local path. Reading its first byte makes this peer download it."""
@@ -405,5 +410,5 @@ class _Wait:
             for blob in [*(holders if is_first else missing)]:
                 copies.spread(blob, missing.pop(BlobId(blob)), holders.get(blob, ()))
             if missing:
-                self._run.held_up = LOST_FILES
+                self._report_missing_files()
                 await trio.sleep(AGAIN_S)
