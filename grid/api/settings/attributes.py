@@ -25,6 +25,7 @@ import importlib
 import numbers
 import re
 import sys
+import traceback
 import types
 import warnings
 from functools import reduce
@@ -71,7 +72,9 @@ _Values: TypeAlias = dict[Path, Any]
 
 _originals: _Values = {}
 """In a worker, the value that each attribute had before the script's value replaced it."""
-_tell_once = functools.cache(tell)
+WARNINGS_MAX: Final = 1_024
+"""The number of warnings that are remembered, so that they are not repeated."""
+_tell_once = functools.lru_cache(WARNINGS_MAX)(tell)
 
 
 class Target(NamedTuple):
@@ -83,8 +86,8 @@ class Target(NamedTuple):
     """The dotted name of what the script imports as `name`, or "" if there is no such import. The
     import may be anywhere in the script.
     """
-    is_top_level: bool
-    """False if the assignment is in a function, which tasks or `grid.setup` may run in workers."""
+    function: str
+    """The name of the innermost function around the assignment, or "" at the top level."""
 
 
 def assigned() -> list[Target]:
@@ -105,11 +108,13 @@ def _assigned_in(file: str) -> list[Target]:
     imports: dict[str, str] = {}
     # Each entry is (line, column, the parts of the dotted target).
     assignments: list[tuple[int, int, list[str]]] = []
-    function_lines: set[int] = set()
+    # `ast.walk` yields outer functions first, so inner ones replace them here.
+    function_by_line: dict[int, str] = {}
     for node in nodes:
         match node:
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.Lambda():
-                function_lines.update(range(node.lineno, (node.end_lineno or 0) + 1))
+                lines = range(node.lineno, (node.end_lineno or 0) + 1)
+                function_by_line |= dict.fromkeys(lines, getattr(node, "name", "<lambda>"))
             case ast.Import(names):
                 imports.update((alias.asname, alias.name) for alias in names if alias.asname)
                 imports.update(
@@ -131,7 +136,7 @@ def _assigned_in(file: str) -> list[Target]:
                 )
                 assignments.append((node.lineno, node.col_offset, [*_dotted(owner), attribute]))
     targets = (
-        Target(name, ".".join(rest), imports.get(name, ""), line not in function_lines)
+        Target(name, ".".join(rest), imports.get(name, ""), function_by_line.get(line, ""))
         for line, _, (name, *rest) in sorted(assignments)
         if name
     )
@@ -192,9 +197,17 @@ def _expanded(owner: Any, rest: str) -> list[str]:
 
 
 def warn_about_unsent() -> None:
-    """Warn about each object that the script's top level assigns, and that tasks won't see."""
-    top_level = [target for target in assigned() if target.is_top_level]
-    for path, value in _values(top_level, {}).items():
+    """Warn about each object that the script assigns, and that tasks won't see.
+
+    This covers the top level, and the functions that are running now, such as `main`. Any other
+    function may be one that tasks or `grid.setup` run in the workers.
+    """
+    running = {""}
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if frame.f_globals.get("__name__") == "__main__":
+            running.add(frame.f_code.co_name)
+    targets = [target for target in assigned() if target.function in running]
+    for path, value in _values(targets, {}).items():
         if not isinstance(value, SIMPLE):
             _tell_once(
                 f"warning: tasks don't see the {type(value).__name__} that the script assigns to "

@@ -156,13 +156,20 @@ for value in (
 ):
     colorsys.ONE_THIRD = value
     assert grid.submit(seen).result() == value, value
+
+def main():
+    colorsys.rgb_to_yiq = types.SimpleNamespace()
+    list(grid.map(abs, [1]))
+
+main()
 """
 
 
 @case(ASSIGNED)
 def test_value_assigned_to_a_library_reaches_tasks_or_is_reported(done: Done) -> None:
     runs(done, "")
-    assert done.err.count("tasks don't see") == 1
+    assert done.err.count("tasks don't see") == 2
+    assert "the SimpleNamespace that the script assigns to colorsys.rgb_to_yiq" in done.err
     assert "the SimpleNamespace that the script assigns to colorsys.ONE_SIXTH" in done.err
 
 
