@@ -503,7 +503,11 @@ def _check_here(output: JobOutput, params: QueryParams) -> None:
     """Raise ControlError if a requested position lies in a gap of this peer's output."""
     logs = ((output.stdout, params.get("stdout", -1)), (output.stderr, params.get("stderr", -1)))
     if any(0 <= offset < stream.length and not stream.readable(offset) for stream, offset in logs):
-        raise ControlError("not-here", "no reachable peer has that part of the job's output")
+        raise ControlError(
+            "not-here",
+            "no reachable peer has that part of the job's output",
+            "start the machines under 'copies on' in grid show JOB, or submit the job again",
+        )
 
 
 def _finished_files(run: JobRun | None, first: int) -> FinishedFiles:

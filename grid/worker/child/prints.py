@@ -46,7 +46,8 @@ TASK_PRINT_BYTES_MAX: Final = 1 << 20
 """The most output that is copied for one task. More would drown out the other tasks' output."""
 
 TOO_MUCH: Final = (
-    b"\n[this task printed more than 1 MiB: the rest is dropped here; see the job's stdout]\n"
+    b"\n[this task printed more than 1 MiB: the rest is dropped here. A script's stdout still "
+    b"gets all of it. For stderr, or after grid.connect(), write to a file]\n"
 )
 
 _BYTES_PASS: Final = ("C", "POSIX", "C.UTF-8", "C.utf8", "UTF-8")
