@@ -4,7 +4,8 @@ The *driver* is the process that runs the script. It talks to the peer over a lo
 frames that `grid.ipc.wire` defines. `serve_driver` reads these frames, and passes each one to its
 handler:
 
-- Calls go to the scheduler.
+- Calls, such as `grid.map`, go to the scheduler through a `Producer`. A `Stage` frame opens a group
+  of tasks, and `Page` frames bring their arguments, inline or in a file.
 - Requests for files and blobs go to the job's storage.
 - Other requests go to the extension that declares them (see `extension.py`).
 """
@@ -110,8 +111,9 @@ async def serve_driver(
     is_clean = False
     try:
         async for message, data in driver.frames:
-            # A script that has made no call may outlive this run (see `script.py`). Its requests
-            # are served in the workspace's nursery, so that the run's end doesn't cancel them.
+            # A script is *independent* until it sends a request that enters the job's log. Until
+            # then, its process may outlive this leader's term (see `script.py`). Its requests are
+            # therefore served in the workspace's nursery, which the term's end doesn't cancel.
             if script is not None and script.is_independent:
                 if isinstance(message, WORKSPACE_REQUESTS):
                     script.tenancy.nursery.start_soon(place.data.serve, post, message, data)
@@ -130,8 +132,9 @@ async def serve_driver(
                     pass
                 case wire.Stage() if not scheduler.ledger.next_stage:
                     producer.handle(message, data)
-                    # A leader that finds no call in the log starts the job afresh, perhaps on
-                    # another machine. No task may begin while that can still happen.
+                    # This is the job's first stage. A new leader that finds no stage in the log
+                    # starts the job afresh, and no task may begin while that can still happen. We
+                    # therefore read no `Page` until the stage is committed.
                     with contextlib.suppress(NotLeadingError):
                         await scheduler.recorder.flushed(patient=False)
                     if scheduler.recorder.lost:
@@ -173,6 +176,8 @@ def _arguments(
     try:
         if not page.shared:
             return place.spool.take(page.path)
+        # Only a sandboxed script has a `loans_folder`. To open its shared memory, we need its
+        # process id as seen from outside the sandbox.
         pid = driver.pid if place.setup.loans_folder else None
         return place.spool.share(
             page.path, lambda path, reusable: post(wire.Released(path, reusable)), pid

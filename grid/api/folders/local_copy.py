@@ -58,6 +58,8 @@ class LocalCopy:
         self.root = root
         self.base_snapshot = base_snapshot
         self.watch = watcher.Watch(root, watcher.ALL if worker else watcher.FINISHED)
+        # Without inotify, an edit that preserves size and mtime is invisible. These process-wide
+        # switches turn on the fallbacks: ctimes for ordinary files, and hashes for shared ones.
         changes.compares_ctime = not self.watch.active
         large_files.unwatched_root = "" if self.watch.active else root
         self._shared: set[str] = set()
@@ -72,11 +74,13 @@ class LocalCopy:
         self._arrived = 0
         """The number of files that results have added since `arrived` last drained the queue."""
         self.quiet = self.watch.quiet
+        """Returns True if it is certain that nothing has changed."""
         self.opened: Callable[[], bool] = (lambda: True) if worker else self.watch.opened
         """Returns False if no file was opened since the previous call. Workers don't watch for
         this, because a user may have only 128 queues of events.
         """
         self.watch.follow(["", *(name for name, state in self.first.items() if state.is_folder)])
+        # `follow` may have run out of watches. Only `first` would need ctimes so far.
         self.adapt({})
         self.settle()
 
@@ -186,6 +190,7 @@ class LocalCopy:
         timestamp.
         """
         self.arrivals = Arrivals(self.root)
+        """Merges the files from task results into this copy, in the order of the calls."""
 
     def poll(self, ignored: int = 0) -> None:
         """Read the kernel's pending events into `since_call`, and in a worker into `since_task`
@@ -198,8 +203,9 @@ class LocalCopy:
         if self.is_worker:
             _add(self.since_task, events)
             return
-        # The script's log tells the peer which output files don't build on an earlier version.
-        # That includes a file that Python renames into place, but only inotify sees the rename.
+        # The peer must know whether an output file replaces an earlier version or adds to it. It
+        # reads that from this process's log of file uses (see `grid.platform.open_log`). A file
+        # that Python renames into place is a replacement, but only inotify sees the rename.
         # If the script has run other programs, the rename may be theirs, so nothing is logged.
         renamed = [name for name, mask in events.items() if mask & MOVED]
         for name in renamed if renamed and not observer.has_run_programs() else ():
@@ -224,8 +230,8 @@ class LocalCopy:
 
         `events` says which names to examine, and `before` holds their earlier states. A file that
         was written or replaced counts as changed even if its size and time are the same. In the
-        result, each folder precedes its contents. Differences that the job has not caused are
-        written to `before` instead.
+        result, each folder precedes its contents. A difference that the grid itself has caused, as
+        by filling a stub, is not returned. `before` is updated in place to absorb it.
         """
         if watcher.FOLDERS in events or _may_hide_link(events):
             large_files.reveal_edits()

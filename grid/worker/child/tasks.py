@@ -107,6 +107,9 @@ class TaskLoop:
         self._open.running, self._open.spool = lambda: self.session.task, setup.spool
         self._attempt: WorkerAttempt | None = None
         self._is_probed = False
+        """True if the bundle is a *probe*: under `--verify`, its results have differed between
+        machines, so it runs again to see whether its tasks read anything that varies.
+        """
         self.session.attempt = self._running_attempt
 
         def touched() -> None:
@@ -131,8 +134,11 @@ class TaskLoop:
         self.session.trace_failure = self.stopwatch.fails
         self.reporter = _reporter_for(setup)(self.session, self.prints, self._files, self.stopwatch)
         self._tidy = Tidy(self.prints, touched)
+        # Tasks run one at a time here, so a task may reuse a `grid.put` object that an earlier one
+        # has loaded. The cache tells tasks apart by (bundle, index).
         cache.reuses, cache.running_task = True, lambda: (cell[2], cell[0])
         SETUPS.running_task = lambda: self.session.task
+        # A random generator that a task imports later must get that task's seed too.
         self._seeder.watch(lambda: self._seeder.of(self.session.seed_stage, self.session.task[1]))
 
     def _describe_task(self, message: wire.Slow) -> None:
@@ -190,6 +196,8 @@ class TaskLoop:
             reporter.fail_all("raised", error, f"{refusals.NO_FUNCTION}{error}")
             return
         try:
+            # A call with futures as arguments must see the files that their tasks wrote. Unpickling
+            # lists those in `inherited`, and `enter_inherited` puts them over the caller's files.
             folder.inherited.clear()
             call, items, kind = self.loader.arguments(run, body, loaded.function)
             if self._files is not None:
@@ -220,6 +228,7 @@ class TaskLoop:
             # Discard any text that set-ups and newly imported modules have printed. The script has
             # run the same code, so the user has already seen that text.
             self.prints.take()
+            # Settings that imports have changed become the baseline to restore after tasks.
             process.PROCESS.adopt()
             self._restore_process()
         self._cleanup_reasons.clear()
@@ -240,6 +249,9 @@ class TaskLoop:
 
     def _load(self, run: wire.Run) -> LoadedFunction:
         """Return the bundle's function. Raises what `Loader.function` does."""
+        # Per-task seeds must not override a PyTorch seed from the user. A function is in `pickled`
+        # until its first use, when `loading` detects a seed from its set-ups or imports. On later
+        # uses, `spares_torch` preserves a seed from its pool's initializer.
         if run.fn in self.loader.pickled:
             self._seeder.spares_torch = False
             with self._seeder.loading():
@@ -249,6 +261,7 @@ class TaskLoop:
         return loaded
 
     def _after_initializer(self, loaded: LoadedFunction) -> None:
+        """Keep a pool initializer's PyTorch seed, and don't report its changes as lost updates."""
         loaded.watch_again()
         self._seeder.spares_torch = loaded.has_own_seed = self._seeder.has_users_seed()
 
@@ -366,6 +379,7 @@ class TaskLoop:
         return self.prints.take()
 
     def _seed_of(self, number: int) -> int:
+        """Return this task's seed for the generator whose original state hashes to `number`."""
         return task_seed(stage_seed(number, self.session.seed_stage), self._cell[0])
 
     def _report_failure(self, index: int, error: BaseException) -> None:
@@ -458,6 +472,7 @@ class _TaskSession(Session):
         self._nested = value
         if value:
             self._cleanup_reasons.append("calls")
+            # Nested tasks may read files unobserved, so assume that the whole folder was read.
             touches.current.give_up()
 
     @property
