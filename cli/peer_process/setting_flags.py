@@ -40,7 +40,7 @@ class SettingFlags(Flags, frozen=True):
         metavar="N",
         min=0,
         max=SLOTS_MAX,
-        help="How many tasks to run at once (default: one per CPU core).",
+        help="How many tasks to run at once (default: one per core). Only grid set takes 0.",
     )
     memory: str | None = option(
         metavar="SIZE|all", help="Memory that all tasks together may use, e.g. 8G."
@@ -76,7 +76,9 @@ class SettingFlags(Flags, frozen=True):
     allow_network: bool | None = _jobs(
         "--allow-network/--no-network", help="Also run jobs that ask for the network."
     )
-    cores: int | None = _jobs(metavar="N", min=1, help="Limit all jobs together to N CPU cores.")
+    cores: int | None = _jobs(
+        metavar="N", min=1, help="Limit all jobs together to N CPU cores, on Linux."
+    )
     scratch: str | None = _jobs(
         metavar="SIZE",
         help="Disk space for each job's working files (default: 90% of the free space).",

@@ -86,7 +86,7 @@ class Status(Struct):
     peers: list[Machine] = []
     """This machine, and then the others by name."""
     jobs: list[JobRow] = []
-    """Up to 100 jobs: those that run, and then the newest."""
+    """Up to 100 jobs: running, pending, then ended, each newest first."""
     jobs_known: int = 0
     """The number of jobs that this machine knows, including those that aren't listed."""
     alone: str = ""
