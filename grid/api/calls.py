@@ -21,21 +21,25 @@ import threading
 import types
 import weakref
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 import msgspec
 
 from grid.api.analysis import purity
 from grid.api.analysis.captures import Captures
+from grid.api.analysis.uses import uses_of
 from grid.api.call_types import Args, Function, Iterables, Kwargs
 from grid.api.errors import warn
 from grid.api.pickling import serialize, unsendable
 from grid.api.pickling.definitions import SCALARS
+from grid.api.pickling.main_module import mentioned
 from grid.api.refs import Ref
 from grid.api.session import process_state
 from grid.api.session.current import current
 from grid.api.session.function_table import Fixed, function_name
 from grid.api.session.session import Session
+from grid.api.settings.modules import MODULES, QUICK_BYTES_MAX
 from grid.api.stages import feed, progress
 from grid.api.stages.dependent_map import DependentMap, has_futures
 from grid.api.stages.map_stage import MapStage
@@ -351,12 +355,14 @@ class _Entry:
     Where possible, it keeps neither the function nor the function's captured values alive.
     """
 
-    __slots__ = ("captures", "function", "stage", "states", "used")
+    __slots__ = ("captures", "function", "names", "stage", "states", "used")
 
     def __init__(self, stage: SubmitStage, function: Function) -> None:
         self.stage = stage
         self.used = -1
         """The number of the latest call that was added to the stage."""
+        self.names: set[str] | None = None
+        """The result of `_used_names`, once it was needed."""
         self.captures: Captures | None
         if type(function) is Fixed:
             # A `Fixed` is never checked for changes. `object` has no captured values to compare.
@@ -395,7 +401,18 @@ class _Entry:
         closed = captures.closed and not kwargs
         for value in args:
             closed = closed and type(value) in SCALARS
+        if MODULES.tracked and not closed and type(function) is not Fixed:
+            used_names = partial(self._used_names, captures, function, args)
+            MODULES.check_tracked(QUICK_BYTES_MAX, used_names)
         return captures.changed(function) or process_state.changed(self.states, closed)
+
+    def _used_names(self, captures: Captures, function: Function, args: Args) -> set[str]:
+        """Return the globals and attributes that a call's function and its callees name."""
+        if function is _apply:
+            return mentioned(uses_of(args[0]).codes)
+        if self.names is None:
+            self.names = mentioned([*captures.codes, *uses_of(function).codes])
+        return self.names
 
 
 class OpenFunctions:
@@ -407,7 +424,7 @@ class OpenFunctions:
         self._entries: dict[Any, _Entry] = {}
         """The open stages. They are looked up without the lock, which guards only changes."""
         self._kinds: dict[Any, int] = {}
-        """How often a new stage was needed, by the callable's `_kind` and its caller."""
+        """The number of new stages that were needed, by the callable's `_kind` and its caller."""
 
     def submit(
         self,

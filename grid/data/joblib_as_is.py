@@ -81,6 +81,7 @@ class AsIsBackend(_RunOwner, LokyBackend):  # type: ignore[misc]
         if self._run is None:
             if self._shares_arrays:
                 raise StaysLocal("its calls share arrays through mmap_mode")
+            MODULES.check_tracked()
             if MODULES.capture() is not None:
                 raise StaysLocal("the script has changed a module that its processes import afresh")
             self._scan, self._checked = Scan(), -1

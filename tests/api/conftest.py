@@ -18,6 +18,7 @@ def no_earlier_modules(monkeypatch: pytest.MonkeyPatch) -> None:
     """
     monkeypatch.setattr("grid.api.settings.modules.MODULES._imported", {})
     monkeypatch.setattr("grid.api.settings.modules.MODULES._last", (None, []))
+    monkeypatch.setattr("grid.api.settings.modules.MODULES.tracked", {})
     monkeypatch.setattr("grid.api.settings.sources.SOURCES.versions", {})
 
 

@@ -35,7 +35,6 @@ from grid.api.pickling.fingerprint import Policy, by_address, dump
 from grid.api.pickling.foreign import FIELD
 from grid.api.pickling.main_module import Namespace
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
-from grid.api.settings.modules import MODULES
 from grid.ipc.phrases import format_size
 
 COMPARED_BYTES_WARN = 100 << 20
@@ -81,6 +80,8 @@ class Captures:
 
     def __init__(self, thing: Any) -> None:
         self._is_unknown = False
+        self.codes: list[types.CodeType] = []
+        """The code of the functions that are sent, and not imported by name."""
         try:
             self._record(thing)
         except Exception:
@@ -155,6 +156,7 @@ class Captures:
             # it does not look like a change later.
             copyreg._slotnames(part)  # type: ignore[attr-defined]
         else:
+            self.codes.append(part.__code__)
             for name in cloudpickle._extract_code_globals(part.__code__):
                 value = part.__globals__.get(name, _MISSING)
                 self._note(part.__globals__)[name] = value
@@ -162,12 +164,6 @@ class Captures:
                     self._set_up.append((module, name, value))
                     continue
                 yield f"global {name!r}", value
-                # `MODULES` watches the globals of modules, but doesn't check large values at every
-                # submit. Those that this function names, as in `config.table`, are compared here.
-                if isinstance(value, types.ModuleType):
-                    for attribute, large_value in MODULES.large_in(value).items():
-                        if attribute in part.__code__.co_names:
-                            yield f"{name}.{attribute}", large_value
             is_stdlib = part.__globals__.get("__name__") in sys.stdlib_module_names
             for name, cell in zip(part.__code__.co_freevars, part.__closure__ or (), strict=True):
                 value = cloudpickle._get_cell_contents(cell)

@@ -28,8 +28,9 @@ from grid.api.errors import GridError, warn
 from grid.api.pickling import serialize
 from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.pickling.functions import States, dump_function, unwrap, wrap
-from grid.api.pickling.main_module import Script
+from grid.api.pickling.main_module import Script, mentioned
 from grid.api.session import initializers, process_state
+from grid.api.settings.modules import MODULES, SENDING_BYTES_MAX
 from grid.api.settings.process import PROCESS
 from grid.ipc import file_use, wire
 from grid.ipc.phrases import format_size
@@ -122,6 +123,8 @@ class Functions:
         is_fixed = type(function) is Fixed
         is_direct = _is_direct_call()
         standard_pool = getattr(function, "standard_pool", None) if is_fixed else None
+        if MODULES.tracked:
+            MODULES.check_tracked(SENDING_BYTES_MAX, functools.partial(mentioned, uses.codes))
         states = {**process_state.capture()}
         # Workers normally watch for changes that the caller would miss. A standard pool's tasks are
         # expected to change only copies, and get the settings from the pool's creation. (That is a

@@ -34,7 +34,7 @@ from grid.api.pickling import main_module, own_variables
 from grid.api.pickling.definitions import DEFINITIONS, nested
 from grid.api.pickling.functions import dump_function, load_function, load_states, unwrap, wrap
 from grid.api.pickling.own_variables import Variable
-from grid.api.settings.modules import MODULES
+from grid.api.settings.modules import MODULES, mutated_ids
 from grid.api.settings.process import PROCESS, Snapshot
 
 SETUPS_MAX: Final = 1000
@@ -160,6 +160,7 @@ class Setups:
                 f"grid.setup was called over {SETUPS_MAX} times, and each new worker must repeat "
                 "all these calls: pass values that keep changing to the tasks as arguments"
             )
+        MODULES.check_tracked()
         states = {aspect.name: aspect.capture() for aspect in (DEFINITIONS, MODULES)}
         return Step(key, name, module, wrap(pickled, states)), PROCESS.snapshot()
 
@@ -325,6 +326,8 @@ class _Globals:
             for variable, value in self._values.items()
             if variable[1] in mentioned_names
         }
+        # The set-up may also change a large value indirectly, as `lib.load_model()` does.
+        self._tracked = {tracked: tracked.checksum for tracked in list(MODULES.tracked.values())}
         # An assignment may leave the script's value as it was, and still differ in a worker.
         self._assigned = {
             (getattr(function, "__module__", ""), name)
@@ -334,10 +337,13 @@ class _Globals:
 
     def changed(self) -> tuple[Variable, ...]:
         """Return the variables that have been assigned since, or changed in place."""
+        MODULES.check_tracked()
+        mutated = mutated_ids(self._tracked)
         return tuple(
             variable
             for variable, value in _variables(self._modules)
             if variable in self._assigned
+            or id(value) in mutated
             # `self` serves as a default that no variable holds, so a new variable counts.
             or self._values.get(variable, self) is not value
             or (

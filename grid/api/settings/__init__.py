@@ -15,6 +15,7 @@ therefore sent with each function, and a worker applies them before it runs the 
 - `threads.py` limits the thread pools of numerical libraries in a worker.
 - `attributes.py` covers the script's assignments to attributes of installed modules.
 - `modules.py` covers changes to the job's own modules. It works independently of `process.py`.
+- `tracked_values.py` detects changes to the large values of those modules.
 - `pristine.py` finds out whether tasks have left state in those modules.
 - `sources.py` makes workers run the same version of those modules as their caller.
 - `compiled.py` tells `modules.py` when a module in C or Cython has been imported.

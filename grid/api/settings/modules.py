@@ -8,7 +8,7 @@ them. See `grid.api.session.process_state`. The rules are:
 - Only the job's own modules are covered, which are those beside the script or on PYTHONPATH.
   `attributes.py` covers installed modules. Compiled modules count too (see `compiled.py`).
 - A name that was rebound is detected by comparing identities. Mutable data is pickled and compared
-  with its earlier pickle, up to a size of a few megabytes.
+  with its earlier pickle, or with a checksum if it is large (see `tracked_values.py`).
 - The changes apply to the version of the module that the caller runs (see `sources.py`).
 - If a task imports a module later, the changes are applied at that import.
 - A worker undoes one caller's changes before it runs the tasks of another caller.
@@ -33,13 +33,16 @@ import types
 from collections.abc import Callable, Iterator
 from importlib.machinery import SourceFileLoader
 from operator import is_
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from grid.api import patches
 from grid.api.pickling.module_origin import is_own
 from grid.api.settings import compiled
 from grid.api.settings.prototypes import PROTOTYPES
 from grid.api.settings.sources import SOURCES, is_outdated, on_cell_end
+
+if TYPE_CHECKING:
+    from grid.api.settings.tracked_values import Checksum, TrackedValue
 
 # Every `import grid` loads this module, so it does without what older Pythons don't need.
 # A `LazyImport` is the placeholder that `lazy import` binds. `peek` returns the object behind it,
@@ -54,15 +57,10 @@ else:
 
 
 QUICK_BYTES_MAX = 16 << 10
-"""Values that pickle to at most this size are checked at every submit. A check takes about 50 µs.
-
-Larger values are checked only when a function is sent to the workers. Repeated submits of one
-function normally send it only once. If the function refers to such a value directly,
-`grid.api.analysis.captures` still checks that value at every submit.
-"""
-VALUE_BYTES_MAX = 4 << 20
-"""Values that pickle to more than this size are never checked for mutation. Pickling a value of
-this size adds about 30 ms to the module's import.
+"""Values that pickle to at most this size are always checked. A check takes about 50 µs."""
+SENDING_BYTES_MAX = 4 << 20
+"""Values of at most this size are always checked when a function is sent, as for a map. Repeated
+submits of one function normally send it only once. A check takes about 30 ms.
 """
 _CONSTANT = frozenset(
     {
@@ -95,9 +93,10 @@ class _Missing:
 class _Imported:
     """A snapshot of the attributes of a module or of one of its classes."""
 
-    __slots__ = ("bases", "data", "holder", "large", "pickled", "values", "with_lambdas")
+    __slots__ = ("bases", "data", "holder", "pickled", "tracked", "values")
 
-    def __init__(self, holder: Any) -> None:
+    def __init__(self, holder: Any, all_tracked: dict[int, TrackedValue]) -> None:
+        """Take the snapshot, and add its large values to `all_tracked` (`Modules.tracked`)."""
         self.holder = holder
         """The live module or class."""
         if isinstance(holder, type):
@@ -109,45 +108,32 @@ class _Imported:
         """A class's bases, which `vars` omits. A caller may replace them (see `_left_behind`)."""
         self.data: list[Any] = []
         """The small mutable values, which are pickled together in `pickled`."""
-        self.large: list[tuple[Any, bytes]] = []
-        """The large mutable values, each with its own pickle."""
-        self.with_lambdas: list[tuple[Any, bytes]] = []
-        """The values that only `_LambdaPickler` accepts. They are checked with the large ones."""
+        self.tracked: dict[TrackedValue, Checksum] = {}
+        """The other mutable values, each with the checksum that it had at this snapshot."""
         for name, value in self.values.items():
             if name[:2] == "__" or is_constant(value):
                 continue
-            pickled = _dump_bounded(value)
-            if len(pickled) > QUICK_BYTES_MAX:
-                self.large.append((value, pickled))
-            elif pickled:
+            # `import grid` loads this module, and must stay light.
+            from grid.api.settings.tracked_values import TrackedValue
+
+            tracked = all_tracked.get(id(value)) or TrackedValue(f"{holder.__name__}.{name}", value)
+            checksum = tracked.checksum
+            if checksum.is_complete and checksum.size <= QUICK_BYTES_MAX and _dump(value):
                 self.data.append(value)
-            elif issubclass(type(value), dict | list | set):
-                # Other objects get no second try, which would run their own pickling code again.
-                pickled = _dump_bounded(value, _LambdaPickler)
-                if pickled:
-                    self.with_lambdas.append((value, pickled))
+            elif checksum.size:
+                tracked.names.add(name)
+                all_tracked[id(value)] = tracked
+                self.tracked[tracked] = checksum
         self.pickled = _dump(self.data)
 
     def is_unchanged(self) -> bool:
-        """Return True if the module or class still matches the snapshot, including large values."""
-        return self.looks_unchanged() and not any(self._mutated_ids())
-
-    def _mutated_ids(self) -> Iterator[int]:
-        """Yield the id of each changed value among those that are compared one by one."""
-        for value, pickled in self.large:
-            if _dump(value) != pickled:
-                yield id(value)
-        for value, pickled in self.with_lambdas:
-            if _dump_bounded(value, _LambdaPickler) != pickled:
-                yield id(value)
-
-    def looks_unchanged(self) -> bool:
-        """Return True if the snapshot still matches, without checking large values for mutation."""
+        """Return True if the module or class still matches the snapshot."""
         values = vars(self.holder)
         return (
             len(values) == len(self.values)
             and all(map(is_, values.values(), self.values.values()))
             and (not self.data or _dump(self.data) == self.pickled)
+            and not (self.tracked and mutated_ids(self.tracked))
         )
 
     def differences(self) -> dict[str, Any]:
@@ -158,23 +144,26 @@ class _Imported:
         The first use of a lazy import is no change either.
         """
         attributes = vars(self.holder)
-        mutated_ids = set() if _dump(self.data) == self.pickled else set(map(id, self.data))
-        mutated_ids.update(self._mutated_ids())
+        mutated = set() if _dump(self.data) == self.pickled else set(map(id, self.data))
+        mutated.update(mutated_ids(self.tracked))
         new_values = dict.fromkeys(
             [name for name in self.values if name not in attributes], _Missing
         )
         for name, value in attributes.items():
             old = self.values.get(name, _Missing)
-            differs = (old is not value and peek(old) is not peek(value)) or id(
-                value
-            ) in mutated_ids
+            is_rebound = old is not value and peek(old) is not peek(value)
             if (
-                differs
+                (is_rebound or id(value) in mutated)
                 and name[:2] != "__"
                 and sys.modules.get(f"{self.holder.__name__}.{name}", _Missing) is not value
             ):
                 new_values[name] = value
         return new_values
+
+
+def mutated_ids(old_checksums: dict[TrackedValue, Checksum]) -> set[int]:
+    """Return the ids of the values in which `Modules.check_tracked` has since found a change."""
+    return {id(tracked.value) for tracked, old in old_checksums.items() if tracked.checksum != old}
 
 
 def is_constant(value: Any) -> bool:
@@ -185,26 +174,6 @@ def is_constant(value: Any) -> bool:
         or kind.__module__ in _CONSTANTS_OF
         or isinstance(value, (type, types.ModuleType))
     )
-
-
-class _LambdaPickler(pickle.Pickler):
-    """Writes each function as its identity, so that `defaultdict(lambda: 0)` can be compared."""
-
-    def reducer_override(self, value: Any) -> Any:
-        return (int, (id(value),)) if type(value) is types.FunctionType else NotImplemented
-
-
-def _dump_bounded(value: Any, pickler: type[pickle.Pickler] = pickle.Pickler) -> bytes:
-    """Return the pickle of `value`, or b"" if it is too large or can't be pickled."""
-    # `import grid` loads this module, and must stay light.
-    from grid.api.bounded_buffer import BoundedBuffer
-
-    out = BoundedBuffer(VALUE_BYTES_MAX)
-    try:
-        pickler(out, 5).dump(value)
-    except Exception:
-        return b""
-    return out.getvalue()
 
 
 def _dump(value: Any) -> bytes:
@@ -228,6 +197,10 @@ class Modules:
         """An optional callback, which is called once one of the job's own modules is ready."""
         self.changes_compiled = False
         """True once `capture` has found a change in a compiled module."""
+        self.tracked: dict[int, TrackedValue] = {}
+        """The values that are compared by checksum, by id. All snapshots share these objects, so
+        that taking a snapshot doesn't read a large value again.
+        """
         self._imported: dict[str, _Imported] = {}
         """The snapshot taken at each import, by owner: a module's name or "module:Class"."""
         self._early: set[str] = set()
@@ -257,10 +230,10 @@ class Modules:
             return
         earlier_names = [*SOURCES.versions[name].values] if name in SOURCES.versions else []
         SOURCES.note(module, source)
-        snapshot = self._imported[name] = _Imported(module)
+        snapshot = self._imported[name] = _Imported(module, self.tracked)
         for key, value in snapshot.values.items():
             if isinstance(value, type) and value.__module__ == name:
-                self._imported[f"{name}:{key}"] = _Imported(value)
+                self._imported[f"{name}:{key}"] = _Imported(value, self.tracked)
         if old_snapshot is not None and is_reloaded and source is None:
             # A worker still has the names that the reload has dropped. Keeping them in the
             # snapshot, with the dummy value None, makes `differences` report them as deleted.
@@ -283,28 +256,27 @@ class Modules:
     def release(self) -> None:
         """Drop all references to the script's objects, so that they can be freed when it ends."""
         self._imported, self._early, self._last = {}, set(), (None, [])
+        self.tracked = {}
         SOURCES.release()
 
     def names(self) -> list[str]:
         """Return the names of the job's own modules whose import has ended."""
         return [name for name in list(self._imported) if ":" not in name]
 
-    def large_in(self, module: types.ModuleType) -> dict[str, Any]:
-        """Return the values in `module` that are too large to check at every submit, by name."""
-        imported = self._imported.get(module.__name__)
-        if imported is None:
-            return {}
-        large = {id(value) for value, _ in imported.large + imported.with_lambdas}
-        return (
-            {name: value for name, value in vars(module).items() if id(value) in large}
-            if large
-            else {}
-        )
+    def check_tracked(
+        self, cheap_bytes: float = float("inf"), used_names: Callable[[], set[str]] = set
+    ) -> None:
+        """Look for in-place changes to large values. `TrackedValue.check` has the arguments."""
+        for tracked in list(self.tracked.values()):
+            tracked.check(cheap_bytes, used_names)
 
     # ---- the caller ----
 
     def capture(self) -> bytes | None:
-        """Return a pickle of all changes to the job's modules, or None if there are no changes."""
+        """Return a pickle of all changes to the job's modules, or None if there are no changes.
+
+        Call `check_tracked` first, because this doesn't read the large values.
+        """
         changes = self._assigned_early() | _left_behind(self._imported)
         # `_imported` must remain the baseline. These further snapshots describe the present, so
         # that `changed` can quickly tell whether this capture is still valid.
@@ -313,10 +285,17 @@ class Modules:
             if snapshot.is_unchanged():
                 current_snapshots.append(snapshot)
             else:
-                current_snapshots.append(_Imported(snapshot.holder))
+                current_snapshots.append(_Imported(snapshot.holder, self.tracked))
                 changes.update(
                     {(name, key): value for key, value in snapshot.differences().items()}
                 )
+        # Forget the values that only the previous capture's snapshots held.
+        if self.tracked:
+            self.tracked = {
+                id(tracked.value): tracked
+                for snapshot in [*current_snapshots, *self._imported.values()]
+                for tracked in snapshot.tracked
+            }
         # A worker may have resolved `lazy from a import b` already, so it needs the new `b` too.
         sent_ids = set(map(id, changes.values()))
         for name, snapshot in list(self._imported.items()) if sent_ids and LazyImport else ():
@@ -371,19 +350,19 @@ class Modules:
                 for target, value in changes.items()
                 if can_send(value, warning.format(*target).replace(":", "."))
             }
-            return cloud_dumps((sendable, sources))
+            return cloud_dumps((sendable, sources)) if sendable or sources else None
 
     def changed(self, state: bytes | None) -> bool:
         """Return True if the modules no longer match `state`, an earlier result of `capture`.
 
-        A mutation of a large value may go unnoticed here.
+        A change to a large value counts only once `check_tracked` has found it.
         """
         last_state, snapshots = self._last
         # If `state` is the latest capture and no module was added since, its snapshots can prove
         # that nothing has changed. Otherwise we must capture again.
         if last_state == state and len(snapshots) == len(self._imported):
             for snapshot in snapshots:
-                if not snapshot.looks_unchanged():
+                if not snapshot.is_unchanged():
                     break
             else:
                 return False
@@ -413,7 +392,11 @@ class Modules:
         that can't be compared. The caller's own changes don't count, since `enter` undoes them.
         """
         for owner, snapshot in list(self._imported.items()):
-            compared_ids = set(map(id, (*snapshot.data, *(value for value, _ in snapshot.large))))
+            compared_ids = set(map(id, snapshot.data))
+            for tracked, checksum in snapshot.tracked.items():
+                if checksum.is_complete and QUICK_BYTES_MAX < checksum.size <= SENDING_BYTES_MAX:
+                    tracked.check(SENDING_BYTES_MAX, set)
+                    compared_ids.add(id(tracked.value))
             has_changed = any((owner, name) not in self._entered for name in snapshot.differences())
             values = (value for name, value in snapshot.values.items() if name[:2] != "__")
             yield has_changed, [value for value in values if id(value) not in compared_ids]
