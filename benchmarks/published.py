@@ -37,7 +37,7 @@ COMMANDS = {
     "sandbox": "benchmarks sandbox --rounds 3",
     "queued": "benchmarks.envelope --only queued arguments",
     "inputs": "benchmarks.inputs --rounds 2",
-    "networks": "benchmarks networks --only short results --rivals",
+    "networks": "benchmarks networks --only results both_ways file --links wifi home --rivals",
     "relays": "benchmarks relays --rounds 1",
     "failover": "benchmarks.failover --only deaths --kills 3 --tasks 1000",
     "long-queue": "benchmarks.long_queue",
