@@ -257,7 +257,7 @@ class Selection:
                 self.client.reopen()
         if unsuccessful and self.is_many and self._command in OUTCOME_COMMANDS and not console.json:
             console.alert(
-                f"{len(unsuccessful):,} of {plural(len(self.jobs), 'job')} have not succeeded: "
+                f"{len(unsuccessful):,} of {plural(len(self.jobs), 'job')} did not succeed: "
                 f"{listed([*map(self.label, unsuccessful)])}. "
                 f"See: grid logs {short(unsuccessful[0])}"
             )

@@ -35,7 +35,7 @@ def test_sweep_with_one_failure_is_repaired_and_fetched(one: Peer, tmp_path: Pat
     assert (one.folder / records(done)[2]["folder"] / "n.txt").read_text() == "2\n"
 
     summary = one("wait", "--all", "fit").err.splitlines()[-1]
-    assert summary.startswith(f"1 of 3 jobs have not succeeded: job {bad[:8]}")
+    assert summary.startswith(f"1 of 3 jobs did not succeed: job {bad[:8]}")
 
     assert one("retry", "--state", "failed", "fit").status != 0
     fault.unlink()
