@@ -280,9 +280,8 @@ def _enrol() -> str:
         return "skipped"
     # `order` makes versions comparable. `version` is "" if no peer is running.
     version = _running_version(home)
-    installed = version or _last_line(Path.home() / ".local/bin/grid", "--version").removeprefix(
-        "grid "
-    )
+    launcher = Path.home() / ".local/bin/grid"
+    installed = version or _last_line(launcher, "--version").removeprefix("grid ")
     if order(installed) > order(__version__):
         message = f"it runs the newer peergrid {installed}, and was left alone"
         raise ControlError("newer", message, "upgrade this machine first")
