@@ -39,7 +39,8 @@ from grid.api.session import process_state
 from grid.api.session.current import current
 from grid.api.session.function_table import Fixed, function_name
 from grid.api.session.session import Session
-from grid.api.settings.modules import MODULES, QUICK_BYTES_MAX
+from grid.api.settings.module_snapshot import QUICK_BYTES_MAX
+from grid.api.settings.modules import MODULES
 from grid.api.stages import feed, progress
 from grid.api.stages.dependent_map import DependentMap, has_futures
 from grid.api.stages.map_stage import MapStage

@@ -40,6 +40,7 @@ from typing import Any, NamedTuple, ParamSpec, TypeAlias, TypedDict, TypeVar, Un
 import msgspec
 
 from grid.api import pool_hints
+from grid.api.analysis.uses import uses_of
 from grid.api.call_types import Args, Deadline, Function, Iterables, Kwargs, deadline_after
 from grid.api.calls import DEFAULT, Options, identity_of, slots
 from grid.api.pickling.main_module import INITIALIZED
@@ -47,6 +48,7 @@ from grid.api.session import initializers, refusals, task_output
 from grid.api.session.current import current
 from grid.api.session.function_table import function_name
 from grid.api.session.session import Session
+from grid.api.settings import attributes
 from grid.api.stages.dependent_map import DependentMap
 from grid.api.stages.futures import OnDone
 from grid.api.stages.map_stage import MapStage
@@ -573,6 +575,7 @@ class Executor(concurrent.futures.Executor):
                     self._prepared.clear()
                 if not self._number:
                     self._number = _number_initializer()
+                    attributes.note_run_by_workers(uses_of(self._initializer).codes)
                 wrapper = self._prepared[key] = _Prepared(
                     function, self._number, self._initializer, self._initargs
                 )

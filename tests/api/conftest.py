@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from grid.api.settings.module_history import ImportLog
+from grid.api.settings.unsent_changes import UnsentChanges
 from tests.api.fake_peer import FakePeer, driving
 
 
@@ -19,6 +21,8 @@ def no_earlier_modules(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("grid.api.settings.modules.MODULES._imported", {})
     monkeypatch.setattr("grid.api.settings.modules.MODULES._last", (None, []))
     monkeypatch.setattr("grid.api.settings.modules.MODULES.tracked", {})
+    monkeypatch.setattr("grid.api.settings.modules.MODULES.unsent", UnsentChanges())
+    monkeypatch.setattr("grid.api.settings.modules.MODULES._log", ImportLog())
     monkeypatch.setattr("grid.api.settings.sources.SOURCES.versions", {})
 
 

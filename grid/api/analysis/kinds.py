@@ -17,7 +17,6 @@ import functools
 import gc
 import io
 import itertools
-import re
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from types import MethodWrapperType, SimpleNamespace
@@ -26,6 +25,7 @@ from typing import Any, Final
 from grid.api.analysis.uses import is_own
 from grid.api.errors import type_name
 from grid.api.pickling.definitions import SCALARS
+from grid.api.pickling.fingerprint import is_cache_name
 
 ITEMS_MAX: Final = 20
 """`parts_of` looks at this many items of each collection."""
@@ -142,12 +142,6 @@ def is_service(kind: Any) -> bool:
         or base.__name__.endswith(("Cache", "Logger", "ProgressBar", "SummaryWriter"))
         for base in kind.__mro__
     )
-
-
-@functools.lru_cache(1024)
-def is_cache_name(name: str) -> bool:
-    """Return True if the name of a variable or attribute declares it to be a cache."""
-    return bool(re.search(r"cache|memo(?![a-z])|memoi[sz]", name, re.IGNORECASE))
 
 
 def is_cache(name: str, value: object) -> bool:

@@ -47,7 +47,6 @@ from grid.api.analysis.kinds import (
     ITEMS_MAX,
     flattened,
     is_cache,
-    is_cache_name,
     is_compared_by_content,
     is_from_pandas,
     is_iterator,
@@ -74,6 +73,7 @@ from grid.api.call_types import Args
 from grid.api.errors import tell
 from grid.api.pickling import own_variables
 from grid.api.pickling.definitions import SCALARS
+from grid.api.pickling.fingerprint import is_cache_name
 from grid.api.pickling.lazy_imports import LazyImport, describe, submodules
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.settings.modules import MODULES

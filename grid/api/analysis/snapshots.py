@@ -92,7 +92,8 @@ def snapshot(
             dump(part, Policy(reduce), out.write, buffers.append, opaque)
             return out.getvalue(), *(zlib.crc32(buffer.raw()) for buffer in buffers)
         except Exception:
-            return id(value)
+            # A `View` puts the parts that it reads into a new list each time.
+            return tuple(map(id, value)) if type(value) is list else id(value)
 
     return Snapshot(contents(value), contents(frame_contents) if frame_contents else None)
 

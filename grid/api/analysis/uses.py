@@ -26,7 +26,7 @@ from grid.api.analysis.bytecode import operands
 from grid.api.call_types import Args, Kwargs
 from grid.api.pickling.definitions import SCALARS, nested
 from grid.api.pickling.lazy_imports import LazyImport, peek
-from grid.api.pickling.module_origin import is_user_code
+from grid.api.pickling.module_origin import is_library_function, is_user_code
 
 OBJECT: Final = "its object"
 """A synthetic name for the `__self__` of a built-in method. If the task's function is
@@ -61,6 +61,8 @@ class Uses(NamedTuple):
     """
     scalars: set[str]
     """The keys of `values` that stand for defaults or a partial's arguments, if all are scalars."""
+    module_ids: set[int]
+    """The ids of the values that the calls reach through the user's imported modules."""
     is_complete: bool = True
     """False if an object could not be inspected, so that the calls may use anything."""
 
@@ -84,6 +86,7 @@ def uses_of(function: Any, loaded: Container[str] = sys.modules) -> Uses:
         search.bound,
         search.others | search.variables,
         search.scalars,
+        search.module_ids,
         is_complete,
     )
 
@@ -113,6 +116,7 @@ class _Search:
         """The entries of `Uses.values` that are not variables."""
         self.bound: set[str] = set()
         self.scalars: set[str] = set()
+        self.module_ids: set[int] = set()
         self.owners: list[Any] = []
         """The user's objects, classes and functions that own the attributes in `variables`."""
         self.pending = [function]
@@ -130,6 +134,8 @@ class _Search:
         if type(function).__module__ == "grid.api.executor":
             _add_unique(self.others, ARGUMENT, function._initargs)
             return self.unwrapped(function.func)
+        if is_library_function(function):
+            return function
         if isinstance(function, types.MethodType):
             _add_unique(self.others, OBJECT, function.__self__)
             self._add((), partial(getattr, function, "__self__"))
@@ -153,6 +159,9 @@ class _Search:
         self.codes.append(function.__code__)
         if function.__defaults__ or function.__kwdefaults__:
             self._add_arguments(function.__defaults__, function.__kwdefaults__)
+            if function.__module__ != "__main__":
+                self.module_ids.update(map(id, function.__defaults__ or ()))
+                self.module_ids.update(map(id, (function.__kwdefaults__ or {}).values()))
         for name, cell in zip(
             function.__code__.co_freevars, function.__closure__ or (), strict=True
         ):
@@ -163,13 +172,14 @@ class _Search:
             # this loop, and the new modules are searched too.
             for namespace in itertools.chain([function.__globals__], map(vars, self._modules)):
                 for name in code.co_names:
-                    if name in namespace:
-                        self._add(
-                            (name,)
-                            if namespace.get("__name__") == "__main__"
-                            else (name, f".{name}"),
-                            partial(read, namespace, name),
-                        )
+                    if name not in namespace:
+                        continue
+                    get = partial(read, namespace, name)
+                    if namespace.get("__name__") == "__main__":
+                        self._add((name,), get)
+                    else:
+                        self._add((name, f".{name}"), get)
+                        self.module_ids.add(id(get()))
             self.pending += [
                 _definition(owner, name) for name in code.co_names for owner in self.owners
             ]

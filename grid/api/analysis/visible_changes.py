@@ -32,11 +32,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from copyreg import dispatch_table
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from grid.api.analysis.kinds import is_cache_name, is_random_generator
+from grid.api.analysis.kinds import is_random_generator
 from grid.api.folders import observer
 from grid.api.pickling import reducers
 from grid.api.pickling.definitions import CODE_TYPES
-from grid.api.pickling.fingerprint import Policy, by_address, dump
+from grid.api.pickling.fingerprint import Policy, by_address, dump, is_cache_name
 from grid.api.settings import threads
 
 PICKLE_BYTES_MAX: Final = 1 << 20

@@ -34,7 +34,7 @@ from grid.api.calls import DEFAULT, Options, submit
 from grid.api.errors import GridError, tell
 from grid.api.executor import PREPARED_MAX, Executor
 from grid.api.pickling import paths
-from grid.api.pickling.module_origin import is_user_code
+from grid.api.pickling.module_origin import is_library_function, is_user_code
 from grid.api.session.function_table import Fixed, StandardPool
 from grid.api.settings.process import PROCESS
 from grid.api.stages.futures import OnDone
@@ -97,11 +97,10 @@ class Router:
         self._initial_code = [*scan.code.values()]
         # This is called only to raise early if the initializer's variables can't be sent.
         inherited.checksums(self._initial_code)
-        # `random.seed` is a bound method, so its pickle would seed a copy of the generator. Send a
-        # function that seeds the worker's own. The default is `...` as `initializer` may be None.
-        for module in in_workers.GENERATORS if forks else ():
-            if initializer is getattr(sys.modules.get(module), "seed", ...):
-                initializer = partial(in_workers.seed, module)
+        # Without a fork, the pool pickles an initializer such as `random.seed`, which then seeds
+        # only a copy of the generator.
+        if not forks and is_library_function(initializer):
+            initializer = None
         self.executor = Executor(None, initializer, initargs, options=per_machine(size))
         self.is_local = False
         self._number = next(_pools)

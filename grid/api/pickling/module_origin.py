@@ -13,6 +13,7 @@ from __future__ import annotations
 import functools
 import os
 import sys
+import types
 from typing import Any
 
 # These are the folders of peergrid's own packages.
@@ -129,3 +130,18 @@ def is_own_module(name: str) -> bool:
 def is_user_code(name: Any) -> bool:
     """Return True if `name` is "__main__" or the name of one of the user's own modules."""
     return name == "__main__" or (name not in sys.stdlib_module_names and is_own_module(name))
+
+
+def is_library_function(value: Any) -> bool:
+    """Return True for a bound method that a library offers as a function, such as `random.randint`.
+
+    Its object belongs to the process. A copy of that generator would repeat the same numbers in
+    each task, and `random.seed` would not affect it.
+    """
+    if type(value) not in (types.MethodType, types.BuiltinFunctionType):
+        return False
+    if value.__self__ is None or issubclass(type(value.__self__), (type, types.ModuleType)):
+        return False
+    module = type(value.__self__).__module__
+    functions = getattr(sys.modules.get(module), "__dict__", {})
+    return functions.get(getattr(value, "__name__", "")) is value and not is_user_code(module)

@@ -59,6 +59,7 @@ from grid.api.pickling import (
     paths,
     reducers,
 )
+from grid.api.pickling.module_origin import is_library_function
 
 _NAMELESS = frozenset(
     {
@@ -73,6 +74,7 @@ _NAMELESS = frozenset(
 """Types that are frequent in pickled functions and are never pickled as a global of the script. For
 objects of these types, the pickler doesn't search `__main__` for a name.
 """
+_METHODS = frozenset({types.MethodType, types.BuiltinFunctionType})
 _BUILTIN = frozenset(
     {*cloudpickle._BUILTIN_TYPE_NAMES, type(None), type(...), type(NotImplemented)}
 )
@@ -233,6 +235,8 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return NotImplemented
         if type(obj) is exceptions.Place or type(obj) is paths.PortablePath:
             return obj.__reduce_ex__(5)
+        if type(obj) in _METHODS and is_library_function(obj):
+            return reducers.reduce_library_function(obj)
         if type(obj) in _NAMELESS:
             if (
                 self._table is None

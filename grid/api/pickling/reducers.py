@@ -184,6 +184,11 @@ def _make_type_parameter(kind: Any, arguments: Args, options: Kwargs, module: st
 # ---- methods ----
 
 
+def reduce_library_function(function: Any) -> Reduced:
+    """Reduce a function such as `random.randint` to its name (see `is_library_function`)."""
+    return _find_constant, (type(function.__self__).__module__, function.__name__)
+
+
 def _reduce_method(method: types.MethodType) -> Reduced:
     """Reduce a bound method to an attribute lookup on its object, where possible.
 

@@ -21,6 +21,7 @@ from grid.api.folders import folder
 from grid.api.folders.layers import written
 from grid.api.pickling import definitions, main_module
 from grid.api.pickling.functions import States, unwrap, wrap
+from grid.api.session import initializers
 from grid.api.session.setups import SETUPS
 from grid.api.settings import modules, process, warning_hooks
 from grid.api.settings.prototypes import PROTOTYPES
@@ -70,7 +71,12 @@ def include_setups() -> None:
 
 def capture() -> States:
     """Return the current state of each aspect that differs from a fresh process, by name."""
-    return {aspect.name: state for aspect in ASPECTS if (state := aspect.capture()) is not None}
+    states = {aspect.name: state for aspect in ASPECTS if (state := aspect.capture()) is not None}
+    # The history is no aspect, which keeps it out of `identify`. It lists the imported modules, and
+    # a replay may import some of those at other times.
+    if history := modules.MODULES.history:
+        states[modules.HISTORY] = history
+    return states
 
 
 def features(states: States) -> list[str]:
@@ -103,7 +109,11 @@ def enter(states: States) -> None:
     if SETUPS.name in states:
         include_setups()
     for aspect in ASPECTS:
-        aspect.enter(states.get(aspect.name))
+        if aspect is modules.MODULES:
+            pool = states.get(initializers.FRESH)
+            modules.MODULES.enter(states.get(aspect.name), states.get(modules.HISTORY), pool)
+        else:
+            aspect.enter(states.get(aspect.name))
 
 
 def identify(data: bytes, states: States) -> bytes:

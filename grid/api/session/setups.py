@@ -29,12 +29,15 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from cloudpickle import cloudpickle
 
 from grid.api.analysis.bytecode import mentioned, operands
+from grid.api.analysis.uses import uses_of
 from grid.api.errors import GridError
 from grid.api.pickling import main_module, own_variables
 from grid.api.pickling.definitions import DEFINITIONS, nested
 from grid.api.pickling.functions import dump_function, load_function, load_states, unwrap, wrap
 from grid.api.pickling.own_variables import Variable
-from grid.api.settings.modules import MODULES, mutated_ids
+from grid.api.settings import attributes
+from grid.api.settings.module_snapshot import mutated_ids
+from grid.api.settings.modules import HISTORY, MODULES
 from grid.api.settings.process import PROCESS, Snapshot
 
 SETUPS_MAX: Final = 1000
@@ -162,6 +165,7 @@ class Setups:
             )
         MODULES.check_tracked()
         states = {aspect.name: aspect.capture() for aspect in (DEFINITIONS, MODULES)}
+        states[HISTORY] = MODULES.history
         return Step(key, name, module, wrap(pickled, states)), PROCESS.snapshot()
 
     def _register(self, step: Step, snapshot: Snapshot, code: types.CodeType | None) -> None:
@@ -198,10 +202,11 @@ class Setups:
 
     def _call(self, key: str, function: _SetUp) -> None:
         """Call a set-up, and record its threads and its effect on the process's settings."""
+        attributes.note_run_by_workers(uses_of(function).codes)
         old_threads = set(threading.enumerate())
         self._thread.is_running = True
         try:
-            with PROCESS.setting_up(key):
+            with PROCESS.setting_up(key), MODULES.unsent.repeated_by_workers():
                 function()
         finally:
             self._thread.is_running = False
@@ -265,8 +270,8 @@ class Setups:
         """In a worker, recreate the state that the script had before a set-up, and call it."""
         states = load_states(unwrap(step.data)[0])
         PROCESS.enter(step.settings)
-        for aspect in (DEFINITIONS, MODULES):
-            aspect.enter(states[aspect.name])
+        DEFINITIONS.enter(states[DEFINITIONS.name])
+        MODULES.enter(states[MODULES.name], states.get(HISTORY))
         if step.module:
             importlib.import_module(step.module)
             PROCESS.adopt()
@@ -307,6 +312,7 @@ def _namespace(module: str) -> main_module.Namespace:
 
 def _record_variables(step: Step) -> None:
     """Tell `own_variables` which values the set-up has left in this process's globals."""
+    MODULES.keep_contents(step.variables)
     for module, name in step.variables:
         if name in (values := _namespace(module)):
             own_variables.add((module, name), values[name])

@@ -15,6 +15,10 @@ therefore sent with each function, and a worker applies them before it runs the 
 - `threads.py` limits the thread pools of numerical libraries in a worker.
 - `attributes.py` covers the script's assignments to attributes of installed modules.
 - `modules.py` covers changes to the job's own modules. It works independently of `process.py`.
+- `module_snapshot.py` compares one of those modules with its state after the import.
+- `module_history.py` records which objects were changed in place, and before which imports.
+- `applied_changes.py` applies the changes in a worker, and `contents.py` updates one object.
+- `unsent_changes.py` warns about changes to closures and other state that tasks don't get.
 - `tracked_values.py` detects changes to the large values of those modules.
 - `pristine.py` finds out whether tasks have left state in those modules.
 - `sources.py` makes workers run the same version of those modules as their caller.

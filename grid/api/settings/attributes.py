@@ -25,7 +25,6 @@ import importlib
 import numbers
 import re
 import sys
-import traceback
 import types
 import warnings
 from functools import reduce
@@ -33,7 +32,7 @@ from pathlib import PurePath
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.errors import tell
-from grid.api.pickling.definitions import SCALARS
+from grid.api.pickling.definitions import SCALARS, nested
 from grid.api.pickling.module_origin import is_installed
 from grid.api.pickling.pickler import can_send
 from grid.api.settings.standard import Setting
@@ -72,6 +71,8 @@ _Values: TypeAlias = dict[Path, Any]
 
 _originals: _Values = {}
 """In a worker, the value that each attribute had before the script's value replaced it."""
+_run_by_workers: set[str] = set()
+"""The names of the functions that tasks, initializers and set-ups may run."""
 WARNINGS_MAX: Final = 1_024
 """The number of warnings that are remembered, so that they are not repeated."""
 _tell_once = functools.lru_cache(WARNINGS_MAX)(tell)
@@ -196,17 +197,17 @@ def _expanded(owner: Any, rest: str) -> list[str]:
     ]
 
 
-def warn_about_unsent() -> None:
-    """Warn about each object that the script assigns, and that tasks won't see.
+def note_run_by_workers(codes: list[types.CodeType]) -> None:
+    """Record that workers run these functions too, and so make their assignments themselves."""
+    if assigned():
+        _run_by_workers.update(part.co_name for code in codes for part in nested(code))
 
-    This covers the top level, and the functions that are running now, such as `main`. Any other
-    function may be one that tasks or `grid.setup` run in the workers.
-    """
-    running = {""}
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        if frame.f_globals.get("__name__") == "__main__":
-            running.add(frame.f_code.co_name)
-    targets = [target for target in assigned() if target.function in running]
+
+def warn_about_unsent() -> None:
+    """Warn about each object that the script assigns, and that tasks won't see."""
+    targets = [target for target in assigned() if target.function not in _run_by_workers]
+    if not any(target.imported for target in targets):
+        return
     for path, value in _values(targets, {}).items():
         if not isinstance(value, SIMPLE):
             _tell_once(

@@ -7,8 +7,8 @@ them. See `grid.api.session.process_state`. The rules are:
 
 - Only the job's own modules are covered, which are those beside the script or on PYTHONPATH.
   `attributes.py` covers installed modules. Compiled modules count too (see `compiled.py`).
-- A name that was rebound is detected by comparing identities. Mutable data is pickled and compared
-  with its earlier pickle, or with a checksum if it is large (see `tracked_values.py`).
+- An object that the caller has changed in place is changed in place in the worker too, so that all
+  references to it see the change (see `module_history.py` and `applied_changes.py`).
 - The changes apply to the version of the module that the caller runs (see `sources.py`).
 - If a task imports a module later, the changes are applied at that import.
 - A worker undoes one caller's changes before it runs the tasks of another caller.
@@ -26,163 +26,46 @@ imports. Its top-level imports must therefore be fast and must have no side effe
 from __future__ import annotations
 
 import builtins
-import copyreg
+import contextlib
+import functools
 import pickle
 import sys
 import types
 from collections.abc import Callable, Iterator
 from importlib.machinery import SourceFileLoader
-from operator import is_
 from typing import TYPE_CHECKING, Any, Final
 
 from grid.api import patches
 from grid.api.pickling.module_origin import is_own
 from grid.api.settings import compiled
+from grid.api.settings.module_snapshot import (
+    MISSING,
+    QUICK_BYTES_MAX,
+    SENDING_BYTES_MAX,
+    Changes,
+    LazyImport,
+    Snapshot,
+    Target,
+    dump,
+    is_constant,
+    module_of,
+    peek,
+)
 from grid.api.settings.prototypes import PROTOTYPES
 from grid.api.settings.sources import SOURCES, is_outdated, on_cell_end
 
 if TYPE_CHECKING:
-    from grid.api.settings.tracked_values import Checksum, TrackedValue
+    from grid.api.settings.applied_changes import AppliedChanges
+    from grid.api.settings.module_history import ImportLog
+    from grid.api.settings.tracked_values import TrackedValue
+    from grid.api.settings.unsent_changes import UnsentChanges
 
-# Every `import grid` loads this module, so it does without what older Pythons don't need.
-# A `LazyImport` is the placeholder that `lazy import` binds. `peek` returns the object behind it,
-# if that is already loaded.
-if sys.version_info >= (3, 15):
-    from grid.api.pickling.lazy_imports import LazyImport, peek
-else:
-    LazyImport: Any = None
-
-    def peek(value: Any) -> Any:
-        return value
-
-
-QUICK_BYTES_MAX = 16 << 10
-"""Values that pickle to at most this size are always checked. A check takes about 50 µs."""
-SENDING_BYTES_MAX = 4 << 20
-"""Values of at most this size are always checked when a function is sent, as for a map. Repeated
-submits of one function normally send it only once. A check takes about 30 ms.
-"""
-_CONSTANT = frozenset(
-    {
-        int,
-        float,
-        complex,
-        str,
-        bytes,
-        bool,
-        type(None),
-        types.FunctionType,
-        types.BuiltinFunctionType,
-        LazyImport,
-    }
-)
-_CONSTANTS_OF = frozenset(
-    {"datetime", "decimal", "fractions", "functools", "logging", "pathlib", "re", "typing", "uuid"}
-)
-"""The modules whose objects are immutable or are pickled by name, and so need no comparison."""
-Changes = dict[tuple[str, str], Any]
-"""The new values, by (owner, attribute name). The owner is a module's name or "module:Class"."""
-
-
-class _Missing:
-    """The value that represents a deleted name. Don't rename this class. Pickles refer to it by
-    name, and other releases must be able to load them.
-    """
-
-
-class _Imported:
-    """A snapshot of the attributes of a module or of one of its classes."""
-
-    __slots__ = ("bases", "data", "holder", "pickled", "tracked", "values")
-
-    def __init__(self, holder: Any, all_tracked: dict[int, TrackedValue]) -> None:
-        """Take the snapshot, and add its large values to `all_tracked` (`Modules.tracked`)."""
-        self.holder = holder
-        """The live module or class."""
-        if isinstance(holder, type):
-            # Pickling an instance caches `__slotnames__` on its class. Trigger that before the
-            # snapshot, so that it doesn't look like a change.
-            copyreg._slotnames(holder)  # type: ignore[attr-defined]
-        self.values = dict(vars(holder))
-        self.bases = {"__bases__": holder.__bases__} if isinstance(holder, type) else {}
-        """A class's bases, which `vars` omits. A caller may replace them (see `_left_behind`)."""
-        self.data: list[Any] = []
-        """The small mutable values, which are pickled together in `pickled`."""
-        self.tracked: dict[TrackedValue, Checksum] = {}
-        """The other mutable values, each with the checksum that it had at this snapshot."""
-        for name, value in self.values.items():
-            if name[:2] == "__" or is_constant(value):
-                continue
-            # `import grid` loads this module, and must stay light.
-            from grid.api.settings.tracked_values import TrackedValue
-
-            tracked = all_tracked.get(id(value)) or TrackedValue(f"{holder.__name__}.{name}", value)
-            checksum = tracked.checksum
-            if checksum.is_complete and checksum.size <= QUICK_BYTES_MAX and _dump(value):
-                self.data.append(value)
-            elif checksum.size:
-                tracked.names.add(name)
-                all_tracked[id(value)] = tracked
-                self.tracked[tracked] = checksum
-        self.pickled = _dump(self.data)
-
-    def is_unchanged(self) -> bool:
-        """Return True if the module or class still matches the snapshot."""
-        values = vars(self.holder)
-        return (
-            len(values) == len(self.values)
-            and all(map(is_, values.values(), self.values.values()))
-            and (not self.data or _dump(self.data) == self.pickled)
-            and not (self.tracked and mutated_ids(self.tracked))
-        )
-
-    def differences(self) -> dict[str, Any]:
-        """Return the attributes that were added, rebound, mutated or deleted since the snapshot.
-
-        The small mutable values are compared together, so if one has changed, all of them are
-        returned. Submodules are left out, because importing a submodule adds it to its package.
-        The first use of a lazy import is no change either.
-        """
-        attributes = vars(self.holder)
-        mutated = set() if _dump(self.data) == self.pickled else set(map(id, self.data))
-        mutated.update(mutated_ids(self.tracked))
-        new_values = dict.fromkeys(
-            [name for name in self.values if name not in attributes], _Missing
-        )
-        for name, value in attributes.items():
-            old = self.values.get(name, _Missing)
-            is_rebound = old is not value and peek(old) is not peek(value)
-            if (
-                (is_rebound or id(value) in mutated)
-                and name[:2] != "__"
-                and sys.modules.get(f"{self.holder.__name__}.{name}", _Missing) is not value
-            ):
-                new_values[name] = value
-        return new_values
-
-
-def mutated_ids(old_checksums: dict[TrackedValue, Checksum]) -> set[int]:
-    """Return the ids of the values in which `Modules.check_tracked` has since found a change."""
-    return {id(tracked.value) for tracked, old in old_checksums.items() if tracked.checksum != old}
-
-
-def is_constant(value: Any) -> bool:
-    """Return True for a value that is immutable, or that is pickled by name."""
-    kind = type(value)
-    return (
-        kind in _CONSTANT
-        or kind.__module__ in _CONSTANTS_OF
-        or isinstance(value, (type, types.ModuleType))
-    )
-
-
-def _dump(value: Any) -> bytes:
-    """Return a pickle of `value` for comparisons in this process, or b"" if pickling fails."""
-    try:
-        return pickle.dumps(value, 5)
-    # The value may be a connection or a lock, or the user's own methods may raise anything.
-    except Exception:
-        return b""
+ALIASES: Final = "module aliases"
+"""The key of the entry in the process state that holds the result of `Modules.aliases`."""
+HISTORY: Final = "module history"
+"""The key of the entry in the process state that `module_history.py` describes."""
+_Missing = MISSING
+"""Pickles refer to that class by this name, and other releases must be able to load them."""
 
 
 class Modules:
@@ -201,14 +84,49 @@ class Modules:
         """The values that are compared by checksum, by id. All snapshots share these objects, so
         that taking a snapshot doesn't read a large value again.
         """
-        self._imported: dict[str, _Imported] = {}
+        self._imported: dict[str, Snapshot] = {}
         """The snapshot taken at each import, by owner: a module's name or "module:Class"."""
         self._early: set[str] = set()
         """The modules that were imported before `grid`. Their snapshots may include changes."""
-        self._last: tuple[bytes | None, list[_Imported]] = None, []
+        self._last: tuple[bytes | None, list[Snapshot]] = None, []
         """The last result of `capture`, and snapshots of the modules at that time."""
-        self._entered: Changes = {}
+        self.history: bytes | None = None
+        """The entry `HISTORY` that goes with the last result of `capture`."""
+        self._importing: list[str] = []
+        """The job's own modules whose imports are under way."""
+        self._unlogged: list[str] = []
+        """The modules that the outermost import has loaded so far."""
+        self._applied: AppliedChanges | None = None
         """The changes that a worker's current caller has made to its modules."""
+        self._entered: object = None
+        """All that determined the last call of `enter`, if that was for a pool."""
+
+    # The following two are loaded on demand, because many scripts have no modules of their own.
+
+    @functools.cached_property
+    def unsent(self) -> UnsentChanges:
+        """The watcher of the modules' variables that are never sent."""
+        from grid.api.settings.unsent_changes import UnsentChanges
+
+        return UnsentChanges()
+
+    @functools.cached_property
+    def _log(self) -> ImportLog:
+        from grid.api.settings.module_history import ImportLog
+
+        return ImportLog()
+
+    @contextlib.contextmanager
+    def importing(self, name: str) -> Iterator[None]:
+        """Wrap the import of one of the job's own modules, including the call of `note`."""
+        with contextlib.ExitStack() as stack:
+            if self._applied is not None:
+                stack.enter_context(self._applied.importing(name))
+            if not self._importing:
+                stack.enter_context(self.unsent.repeated_by_workers())
+            self._importing.append(name)
+            stack.callback(self._importing.remove, name)
+            yield
 
     def note(
         self, module: types.ModuleType, is_fresh: bool = True, source: bytes | None = None
@@ -230,10 +148,20 @@ class Modules:
             return
         earlier_names = [*SOURCES.versions[name].values] if name in SOURCES.versions else []
         SOURCES.note(module, source)
-        snapshot = self._imported[name] = _Imported(module, self.tracked)
-        for key, value in snapshot.values.items():
-            if isinstance(value, type) and value.__module__ == name:
-                self._imported[f"{name}:{key}"] = _Imported(value, self.tracked)
+        snapshots = self._take_snapshots(module)
+        snapshot = snapshots[name]
+        self._unlogged.append(name)
+        if self._importing in ([], [name]):
+            # Nothing is known about the time before `import grid`.
+            others = {
+                owner: other
+                for owner, other in (list(self._imported.items()) if is_fresh else ())
+                if owner not in snapshots
+            }
+            self._log.add(self._unlogged, others)
+            self._unlogged = []
+        self._imported.update(snapshots)
+        self.unsent.add(name, list(snapshots.values()))
         if old_snapshot is not None and is_reloaded and source is None:
             # A worker still has the names that the reload has dropped. Keeping them in the
             # snapshot, with the dummy value None, makes `differences` report them as deleted.
@@ -242,21 +170,32 @@ class Modules:
             )
         if not is_fresh:
             self._early.add(name)
-        self._apply(
-            {
-                target: value
-                for target, value in self._entered.items()
-                if target[0].partition(":")[0] == name
-            }
-        )
+        if self._applied is not None:
+            self._applied.add(name)
         PROTOTYPES.note(module, is_fresh)
         if self.on_own_import is not None:
             self.on_own_import()
+
+    def _take_snapshots(self, module: types.ModuleType) -> dict[str, Snapshot]:
+        """Return snapshots of a module and of the classes that it defines, by owner."""
+        snapshots = {}
+        pending: list[tuple[str, Any]] = [(module.__name__, module)]
+        for owner, holder in pending:
+            snapshot = snapshots[owner] = Snapshot(holder, self.tracked)
+            snapshot.find_parts()
+            for key, value in snapshot.values.items():
+                if not issubclass(type(value), type) or value.__module__ != module.__name__:
+                    continue
+                # A class may refer to any other class, but only a nested one belongs to it.
+                if holder is module or value.__qualname__ == f"{holder.__qualname__}.{key}":
+                    pending.append((f"{owner}:{key}", value))
+        return snapshots
 
     def release(self) -> None:
         """Drop all references to the script's objects, so that they can be freed when it ends."""
         self._imported, self._early, self._last = {}, set(), (None, [])
         self.tracked = {}
+        vars(self).pop("unsent", None)
         SOURCES.release()
 
     def names(self) -> list[str]:
@@ -272,12 +211,36 @@ class Modules:
 
     # ---- the caller ----
 
+    def report_unsent(self, reads_large: bool) -> None:
+        """Warn about the changes that tasks won't see (see `unsent_changes.py`)."""
+        if self._imported:
+            self.unsent.report(reads_large)
+
+    def aliases(self, script_globals: dict[str, Any], ids: set[int]) -> dict[str, Target]:
+        """Return those of the script's globals that are also mutable globals of its modules, as
+        after `from config import OPTIONS`. Only the objects with the given `ids` count.
+        """
+        aliases: dict[str, Target] = {}
+        for name, value in list(script_globals.items()) if ids else ():
+            if id(value) not in ids or is_constant(value):
+                continue
+            for module in self.names():
+                for key, other in list(vars(self._imported[module].holder).items()):
+                    if other is value:
+                        aliases.setdefault(name, (module, key))
+        return aliases
+
     def capture(self) -> bytes | None:
         """Return a pickle of all changes to the job's modules, or None if there are no changes.
 
         Call `check_tracked` first, because this doesn't read the large values.
         """
-        changes = self._assigned_early() | _left_behind(self._imported)
+        undated = self._assigned_early() | _left_behind(self._imported)
+        # A task passes on its caller's changes to the modules that this worker has not imported.
+        received = self._applied.changes if self._applied else {}
+        changes = undated | {
+            target: value for target, value in received.items() if target[0] not in self._imported
+        }
         # `_imported` must remain the baseline. These further snapshots describe the present, so
         # that `changed` can quickly tell whether this capture is still valid.
         current_snapshots = []
@@ -285,7 +248,7 @@ class Modules:
             if snapshot.is_unchanged():
                 current_snapshots.append(snapshot)
             else:
-                current_snapshots.append(_Imported(snapshot.holder, self.tracked))
+                current_snapshots.append(Snapshot(snapshot.holder, self.tracked))
                 changes.update(
                     {(name, key): value for key, value in snapshot.differences().items()}
                 )
@@ -303,12 +266,38 @@ class Modules:
                 if type(value) is LazyImport and id(resolved_value := peek(value)) in sent_ids:
                     changes.setdefault((name, key), resolved_value)
         self.changes_compiled |= any(
-            compiled.is_compiled(sys.modules.get(owner.partition(":")[0])) for owner, _ in changes
+            compiled.is_compiled(sys.modules.get(module_of(owner))) for owner, _ in changes
         )
         # Workers of earlier releases look for the source code of reloaded modules here.
         state = self._pickle(changes, dict(SOURCES.reloaded))
+        self.history = self._history(changes, undated) if self._imported or changes else None
         self._last = state, current_snapshots
         return state
+
+    def _history(self, changes: Changes, undated: Changes) -> bytes | None:
+        """Return the entry `HISTORY` for `changes`, or None if a worker doesn't need it."""
+        from grid.api.pickling import own_variables
+        from grid.api.pickling.pickler import cloud_dumps
+        from grid.api.settings.module_history import origins_of
+
+        own = {
+            target: value
+            for target, value in changes.items()
+            if own_variables.is_own(*target, value)
+        }
+        imports = self._log.to_send(changes, undated, own)
+        if not changes and not any(imports.values()):
+            return None
+        # A worker keeps the values of its set-ups. Where the caller has an object from before a
+        # reload, the worker has the new one.
+        spared_ids = set(map(id, (undated | own).values()))
+        origins = origins_of(changes, dict(self._imported), spared_ids)
+        if self._applied is not None:
+            imports |= self._applied.imports
+            for address, origin in self._applied.origins.items():
+                if address[0][0] not in self._imported:
+                    origins.setdefault(address, origin)
+        return cloud_dumps((origins, imports))
 
     def _assigned_early(self) -> Changes:
         """Return the constants that the script may have assigned before it imported `grid`.
@@ -358,6 +347,8 @@ class Modules:
         A change to a large value counts only once `check_tracked` has found it.
         """
         last_state, snapshots = self._last
+        if snapshots:
+            self.report_unsent(reads_large=False)
         # If `state` is the latest capture and no module was added since, its snapshots can prove
         # that nothing has changed. Otherwise we must capture again.
         if last_state == state and len(snapshots) == len(self._imported):
@@ -370,22 +361,60 @@ class Modules:
 
     # ---- the worker ----
 
-    def enter(self, state: bytes | None) -> None:
-        """Undo the previous caller's changes, and apply those in `state`, a result of `capture`."""
-        for name, key in self._entered:
-            if (snapshot := self._imported.get(name)) is not None:
-                original = snapshot.bases.get(key) or snapshot.values.get(key, _Missing)
-                self._apply({(name, key): original})
-        self._entered = {}
+    def enter(self, state: bytes | None, history: bytes | None = None, pool: object = None) -> None:
+        """Undo the previous caller's changes, and apply those in `state`, a result of `capture`.
+
+        `history` is the caller's entry `HISTORY`, and `pool` identifies its pool, if it has one.
+        """
+        # The functions of one pool must all see what its initializer did to the caller's values.
+        entered = (state, SOURCES.sent, pool) if pool else None
+        if entered and entered == self._entered:
+            return
+        if self._applied is not None:
+            self._applied.undo()
+        self._applied = self._entered = None
         # Update the modules' code before unpickling, because the changes may refer to classes that
         # only the new code defines. If the caller has sent no sources separately, they are inside
         # `state`, and only the second `run` can apply them. Otherwise that call does nothing.
         if SOURCES.sent:
             SOURCES.run(SOURCES.sent)
-        changes, reloaded = pickle.loads(state) if state is not None else ({}, {})
+        if state is None and history is None:
+            SOURCES.run(SOURCES.sent)
+            return
+        from grid.api.settings.applied_changes import AppliedChanges
+
+        # Unpickling the changes may import modules, which must find the values of their time.
+        origins, imports = pickle.loads(history) if history else ({}, {})
+        self._applied = AppliedChanges(self._imported, origins, imports)
+        self._applied.begin({})
+        changes, reloaded = pickle.loads(state) if state else ({}, {})
         SOURCES.run(SOURCES.sent or reloaded)
-        self._entered = changes
-        self._apply(changes)
+        self._applied.begin(changes)
+        self._entered = entered
+
+    def link(self, script_globals: dict[str, Any], aliases: dict[str, Target]) -> None:
+        """Let a function that was just loaded share its globals with the modules, as in the caller.
+
+        `aliases` is the caller's result of that method. A function is pickled with copies of its
+        globals, so a task's change to one would not reach the module's code. A copy is kept if
+        the import gave this worker other contents, or if something else refers to the copy.
+        """
+        for name, (module, key) in aliases.items():
+            snapshot = self._imported.get(module)
+            # One reference is the global, and the other is the argument of `getrefcount`.
+            if snapshot is None or sys.getrefcount(script_globals.get(name)) > 2:
+                continue
+            if self._is_applied((module, key)) or snapshot.matches(key, script_globals[name]):
+                script_globals[name] = snapshot.read(key)
+
+    def keep_contents(self, targets: tuple[Target, ...]) -> None:
+        """Keep the next `enter` from undoing what a set-up has stored in these names' values."""
+        if self._applied is not None:
+            self._applied.keep_contents(targets)
+
+    def _is_applied(self, target: Target) -> bool:
+        applied = self._applied
+        return applied is not None and target in applied.names and target in applied.changes
 
     def review(self) -> Iterator[tuple[bool, list[Any]]]:
         """Yield for each module and class whether tasks have changed it, and those of its values
@@ -397,21 +426,14 @@ class Modules:
                 if checksum.is_complete and QUICK_BYTES_MAX < checksum.size <= SENDING_BYTES_MAX:
                     tracked.check(SENDING_BYTES_MAX, set)
                     compared_ids.add(id(tracked.value))
-            has_changed = any((owner, name) not in self._entered for name in snapshot.differences())
+            has_changed = not all(
+                self._is_applied((owner, name)) for name in snapshot.differences()
+            )
             values = (value for name, value in snapshot.values.items() if name[:2] != "__")
             yield has_changed, [value for value in values if id(value) not in compared_ids]
 
-    def _apply(self, changes: Changes) -> None:
-        for (name, key), value in changes.items():
-            if name in self._imported:
-                holder = self._imported[name].holder
-                if value is not _Missing:
-                    setattr(holder, key, value)
-                elif key in vars(holder):
-                    delattr(holder, key)
 
-
-def _left_behind(imported: dict[str, _Imported]) -> Changes:
+def _left_behind(imported: dict[str, Snapshot]) -> Changes:
     """Return the imported names and the base classes that date from before a module's reload.
 
     Suppose that module `b` has run `from a import f`, and the caller then reloads `a`. The caller's
@@ -423,10 +445,10 @@ def _left_behind(imported: dict[str, _Imported]) -> Changes:
     """
     old_values: Changes = {}
     for (name, key), (module, original) in list(SOURCES.borrowed.items()):
-        old = vars(SOURCES.versions[name].module).get(key, _Missing)
+        old = vars(SOURCES.versions[name].module).get(key, MISSING)
         new = vars(module).get(original, old)
         has_code = isinstance(old, (type, types.FunctionType))
-        if old is not new and (is_outdated(old, new) if has_code else _dump(old) != _dump(new)):
+        if old is not new and (is_outdated(old, new) if has_code else dump(old) != dump(new)):
             old_values[name, key] = old
     for owner, snapshot in list(imported.items()) if SOURCES.reloaded else ():
         for base in snapshot.bases.get("__bases__", ()):
@@ -470,16 +492,18 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
         )
         if is_grid_module:
             vars(module)["__builtins__"] = OWN_BUILTINS
-        if (source := SOURCES.source_for(module)) is None:
-            execute(self, module)
-        else:
-            SOURCES.execute(module, source)
-        if is_grid_module:
-            # Rebind a global such as `time` in the grid's module to the private copy.
-            vars(module).update(
-                {name: copy for name, copy in copies.items() if name in vars(module)}
-            )
-        ended(module, source=source)
+        is_own_module = is_own(self.path)
+        with MODULES.importing(module.__name__) if is_own_module else contextlib.nullcontext():
+            if (source := SOURCES.source_for(module)) is None:
+                execute(self, module)
+            else:
+                SOURCES.execute(module, source)
+            if is_grid_module:
+                # Rebind a global such as `time` in the grid's module to the private copy.
+                vars(module).update(
+                    {name: copy for name, copy in copies.items() if name in vars(module)}
+                )
+            ended(module, source=source)
 
     # Python omits the import system's frames from tracebacks. Giving our function the import
     # system's file name hides its frame too.

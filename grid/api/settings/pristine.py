@@ -19,7 +19,8 @@ from cloudpickle import cloudpickle
 
 from grid.api.pickling.main_module import nested
 from grid.api.pickling.module_origin import is_user_code
-from grid.api.settings.modules import MODULES, is_constant
+from grid.api.settings.module_snapshot import is_constant
+from grid.api.settings.modules import MODULES
 
 
 def is_pristine() -> bool:

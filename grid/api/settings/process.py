@@ -46,7 +46,7 @@ from typing import Any
 from grid.api import patches
 from grid.api.errors import GridError
 from grid.api.pickling.pickler import can_send, cloud_dumps
-from grid.api.settings.attributes import ATTRIBUTES, Target, assigned, warn_about_unsent
+from grid.api.settings.attributes import ATTRIBUTES, Target, assigned
 from grid.api.settings.effects import Effects, Overridden, Values
 from grid.api.settings.libraries import LIBRARIES, PRIVATE_SETTERS
 from grid.api.settings.standard import (
@@ -227,8 +227,6 @@ class Process:
         # Fetch the names again, because a worker replaces its `__main__` module after it has
         # started.
         self._names = vars(sys.modules["__main__"]).keys()
-        if self._assigns_imported:
-            warn_about_unsent()
         return self._state()
 
     def _state(self) -> bytes | None:

@@ -69,7 +69,7 @@ def _read(path: str) -> bytes | None:
         return None
 
 
-def _functions(values: Iterable[Any], module: str) -> list[types.FunctionType]:
+def functions_in(values: Iterable[Any], module: str) -> list[types.FunctionType]:
     """Return the functions among `values`, in classes of `module`, and inside decorators."""
     import gc
 
@@ -95,7 +95,7 @@ def _functions(values: Iterable[Any], module: str) -> list[types.FunctionType]:
 def is_outdated(old: Any, new: Any) -> bool:
     """Return True if a function or class has code that its reloaded version `new` lacks."""
     old_codes, new_codes = (
-        {function.__code__ for function in _functions([value], old.__module__)}
+        {function.__code__ for function in functions_in([value], old.__module__)}
         for value in (old, new)
     )
     return not old_codes <= new_codes
@@ -111,7 +111,7 @@ class _Version:
         self.stamp = _stamp(self.path)
         self.values = dict(vars(module))
         self.functions = (
-            _functions(self.values.values(), module.__name__) if is_interactive() else []
+            functions_in(self.values.values(), module.__name__) if is_interactive() else []
         )
         self.parts = list(chain.from_iterable(map(_patchable, self.functions)))
         """The code and the closure of each function, alternating in one flat list."""

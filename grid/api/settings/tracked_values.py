@@ -1,6 +1,6 @@
 """Detects in-place changes to the large values of the job's own modules, as in `lib.TABLE[0] = 7`.
 
-`modules.py` keeps a pickle of a module's small values, and compares it at every call. This file
+A snapshot keeps a pickle of a module's small values, and compares it at every call. This file
 keeps a checksum of each other value: the large ones, and those that the standard pickler refuses,
 such as `defaultdict(lambda: 0)`.
 

@@ -32,6 +32,7 @@ from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.pickling.functions import States, load_function, load_states, unwrap
 from grid.api.session import function_table, initializers, process_state
 from grid.api.settings import pristine, threads
+from grid.api.settings.modules import ALIASES, MODULES
 from grid.ipc import file_use, wire
 from grid.worker.child import kept_caches
 
@@ -124,6 +125,8 @@ class Loader:
         # Unpickling must not reset the functions and classes that an initializer has changed.
         with main_module.after_initializer():
             function, caches = self._caches.load(partial(load_function, pickled), states)
+        if ALIASES in states:
+            MODULES.link(main_module.namespace(), states[ALIASES])
         loaded = self._functions[run.fn] = LoadedFunction(function, states, caches)
         del self.pickled[run.fn]
         return loaded

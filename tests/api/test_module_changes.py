@@ -1,0 +1,305 @@
+"""Tests that tasks see a script's own modules as a serial run does, by whatever way they look."""
+
+import textwrap
+
+import pytest
+
+from tests.api.test_embedded import run
+
+pytestmark = pytest.mark.slow
+
+
+def output(folder, script, **modules):
+    """Run a script beside these modules, and return what it prints. It must get no warning."""
+    for name, text in modules.items():
+        (folder / f"{name}.py").write_text(textwrap.dedent(text))
+    done = run(folder, script)
+    assert (done.returncode, done.stderr) == (0, ""), done.stderr
+    return done.stdout
+
+
+CONFIG = """
+    import argparse, collections, dataclasses, numpy
+
+    @dataclasses.dataclass(slots=True, eq=False)
+    class Slotted:
+        n: int = 0
+
+    class Model:
+        class Limits:
+            n = 0
+        def __init__(self):
+            self.n = 0
+        def predict(self):
+            return self.n
+
+    N = 0
+    TABLE = [0]
+    OPTIONS = {"n": 0, "db": {"n": 0}}
+    ORDERED = collections.OrderedDict(n=0)
+    QUEUE = collections.deque([0], 2)
+    SEEN = {0}
+    ARGS = argparse.Namespace(n=0)
+    ARRAY = numpy.zeros(3, int)
+    SLOTTED = Slotted()
+    MODEL = Model()
+    predict = MODEL.predict
+    PAIR = ([0], [0])
+    """
+READER = """
+    import functools, types
+
+    DOUBLE = 2 * N + TABLE[0]
+    DB = OPTIONS["db"]
+    get = OPTIONS.get
+    first = functools.partial(sum, TABLE)
+    proxy = types.MappingProxyType(ORDERED)
+    HANDLERS = {"seen": (lambda seen: lambda: sorted(seen))(SEEN)}
+
+    def read(
+        _, n=N, table=TABLE, db=DB, args=ARGS, model=MODEL, *, slotted=SLOTTED, array=ARRAY,
+        queue=QUEUE, left=PAIR[0],
+    ):
+        return repr([
+            N, n, DOUBLE, TABLE, table, table is TABLE, OPTIONS, DB, db, db is OPTIONS["db"],
+            get("n"), first(), dict(proxy), HANDLERS["seen"](), args, args is ARGS, model.n,
+            predict(), slotted, slotted is SLOTTED, array, queue, left, PAIR, Model.Limits.n,
+        ])
+    """
+CHANGES = [
+    "config.N = n",
+    "config.TABLE[0] = n",
+    "config.TABLE = [n]",
+    "config.OPTIONS['n'] = n",
+    "config.OPTIONS['db']['n'] = n",
+    "config.OPTIONS['db'] = {'n': n}",
+    "config.OPTIONS['table'] = config.TABLE",
+    "config.ORDERED['n'] = n",
+    "config.QUEUE.append(n)",
+    "config.SEEN ^= {n}",
+    "config.ARGS.n = n",
+    "config.ARRAY[1] = n",
+    "config.SLOTTED.n = n",
+    "config.MODEL.n = n",
+    "config.Model.Limits.n = n",
+    "config.PAIR[0][0] = n",
+]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_random_changes_give_the_results_of_a_serial_run(tmp_path, seed):
+    script = f"""
+        import random, grid, config, first, second
+        rng = random.Random({seed})
+        calls = []
+        for _ in range(30):
+            exec(rng.choice({CHANGES}), dict(config=config, n=rng.randrange(3)))
+            read = rng.choice([config, first, second]).read
+            calls.append((grid.submit(read, 0), read(0)))
+            if rng.random() < 0.5:
+                assert set(grid.map(read, range(4))) == {{read(0)}}, (read(0), *grid.map(read, [0]))
+        print(sum(future.result() == expected for future, expected in calls))
+        """
+    importer = f"\n    from config import *{READER}"
+    modules = {"config": CONFIG + READER, "first": importer, "second": importer}
+    assert output(tmp_path, script, **modules) == "30\n"
+
+
+@pytest.mark.parametrize(
+    "value", ["[1]", "[1] * 2_000_000", "array.array('i', [1])", "pandas.Series([1])"]
+)
+def test_sweep_can_return_to_the_imported_value(tmp_path, value):
+    script = """
+        import grid, config, model
+        for config.T[0] in (5, 1, 6):
+            print(*set(grid.map(model.read, range(8))))
+        """
+    config = f"import array{', pandas' * ('pandas' in value)}\nT = {value}"
+    model = "from config import T\ndef read(_): return int(T[0])"
+    assert output(tmp_path, script, config=config, model=model) == "5\n1\n6\n"
+
+
+@pytest.mark.parametrize("last", [1, 5, 6])
+def test_module_is_imported_with_the_values_of_its_time(tmp_path, last):
+    script = f"""
+        import grid, config, early
+        config.N = 5
+        import late
+        config.N = {last}
+        def read():
+            import lazy
+            return early.M, late.M, lazy.M, config.N
+        print(*grid.submit(read).result())
+        """
+    user = "import config\nM = config.N\nclass Plugin: pass\nconfig.PLUGINS.append(Plugin)"
+    modules = {"config": "N = 1\nPLUGINS = []", "early": user, "late": user, "lazy": user}
+    assert output(tmp_path, script, **modules) == f"1 5 {last} {last}\n"
+
+
+def test_registration_at_import_counts_once(tmp_path):
+    script = "import grid, one, two\nprint(grid.submit(two.names).result())"
+    plugin = "from registry import NAMES\nNAMES.append(__name__)\ndef names(): return NAMES"
+    modules = {"registry": "NAMES = []", "one": plugin, "two": plugin}
+    assert output(tmp_path, script, **modules) == "['one', 'two']\n"
+
+
+@pytest.mark.parametrize("change", ["pass", "OPTIONS['other'] = 1"])
+def test_task_shares_an_imported_global_with_the_module(tmp_path, change):
+    script = f"""
+        import grid, model
+        from config import OPTIONS
+        def trial(rate):
+            OPTIONS["rate"] = rate
+            return model.train()
+        {change}
+        print(list(grid.map(trial, [3, 4])))
+        with grid.Pool(2) as pool:
+            print(pool.map(trial, [5, 6]))
+        """
+    model = "from config import OPTIONS\ndef train(options=OPTIONS): return options['rate']"
+    modules = {"config": "OPTIONS = {'rate': 1}", "model": model}
+    assert output(tmp_path, script, **modules) == "[3, 4]\n[5, 6]\n"
+
+
+def test_table_that_a_task_has_loaded_survives_a_change_beside_it(tmp_path):
+    library = """
+        OPTIONS, TABLE, is_loaded = {}, {}, False
+        def look(key):
+            global is_loaded
+            if not is_loaded:
+                TABLE["a"], is_loaded = 1, True
+            return TABLE.get(key)
+        """
+    script = """
+        import grid, lib
+        for lib.OPTIONS["round"] in range(4):
+            print(*set(grid.map(lib.look, "aaaa")))
+        """
+    assert output(tmp_path, script, lib=library) == "1\n" * 4
+
+
+def test_initializer_and_set_up_build_on_the_changes_of_the_script(tmp_path):
+    library = """
+        import os
+        POOL, OWN = {}, {}
+        def initialize(): POOL["b"] = 2
+        def one(_, values=POOL): return sum(values.values())
+        def two(_): return sum(POOL.values())
+        def load(): OWN["pid"] = os.getpid()
+        def own(get=OWN.get): return get("a"), get("pid") == os.getpid()
+        """
+    script = """
+        import grid, lib
+        lib.POOL["a"] = lib.OWN["a"] = 1
+        with grid.Pool(2, lib.initialize) as pool:
+            print({*pool.map(lib.one, range(8)), *pool.map(lib.two, range(8))})
+        grid.setup(lib.load)
+        print(grid.submit(lib.two, 0).result(), *grid.submit(lib.own).result())
+        """
+    assert output(tmp_path, script, lib=library) == "{3}\n1 1 True\n"
+
+
+def test_nested_call_sees_a_module_that_its_caller_never_imported(tmp_path):
+    script = """
+        import grid, lib
+        lib.T[0] = 7
+        def inner(_):
+            from lib import read
+            return read()
+        print(grid.submit(lambda: set(grid.map(inner, range(4)))).result())
+        """
+    assert output(tmp_path, script, lib="T = [0]\ndef read(t=T): return t[0]") == "{7}\n"
+
+
+def test_large_graph_keeps_each_node_once(tmp_path):
+    library = """
+        class Node: pass
+        ROOT = Node()
+        ROOT.children = [Node() for _ in range(3_000)]
+        for child in ROOT.children:
+            child.parent = ROOT
+        def read(root=ROOT): return root.n, all(each.parent is ROOT for each in ROOT.children)
+        """
+    script = "import grid, lib\nlib.ROOT.n = 7\nprint(grid.submit(lib.read).result())"
+    assert output(tmp_path, script, lib=library) == "(7, True)\n"
+
+
+@pytest.mark.parametrize("module", ["random", "numpy.random"])
+def test_imported_random_functions_use_the_generator_of_the_task(tmp_path, module):
+    imports = f"from {module} import randint, random, seed"
+    script = f"""
+        import grid, lib
+        {imports}
+        def seeded(n):
+            seed(n)
+            return randint(0, 1 << 60), random(), lib.draw()
+        print(list(map(seeded, range(4))) == list(grid.map(seeded, range(4))))
+        for draw in (lambda: randint(0, 1 << 60), lib.draw):
+            print(len({{grid.submit(lambda n=n: draw()).result() for n in range(20)}}))
+        """
+    library = f"{imports}\ndef draw(): return randint(0, 1 << 60)"
+    assert output(tmp_path, script, lib=library) == "True\n20\n20\n"
+
+
+PRIVATE = """
+import functools, queue
+
+def make():
+    rate, cache = 1, {}
+    def set_rate(value):
+        nonlocal rate
+        rate = value
+    return set_rate, lambda n: cache.setdefault(n, n)
+
+def add(item, items=[]):
+    items.append(item)
+
+set_rate, remember = make()
+add.limit = 1
+register = functools.partial(add, items=[])
+JOBS = queue.Queue()
+"""
+
+
+@pytest.mark.parametrize(
+    ("change", "subject"),
+    [
+        ("lib.set_rate(2)", "variable rate of lib."),
+        ("lib.add(2)", "argument items of lib.add"),
+        ("lib.register(2)", "argument items of lib.register"),
+        ("setattr(lib.add, 'limit', 2)", "attribute limit of lib.add"),
+        ("setattr(lib.JOBS, 'maxsize', 2)", "attribute maxsize of lib.JOBS"),
+    ],
+)
+def test_change_that_is_not_sent_gets_one_warning(tmp_path, change, subject):
+    script = """
+        import grid, lib
+        for n in range(5):
+            grid.submit(lib.remember, lib.remember(n)).result()
+            if n == 2:
+                {}
+        """
+    assert output(tmp_path, script.format(f"grid.setup(lambda: {change})"), lib=PRIVATE) == ""
+    [warning] = run(tmp_path, script.format(change)).stderr.splitlines()
+    assert f"tasks don't see the script's change to the {subject}" in warning
+
+
+@pytest.mark.parametrize(
+    ("call", "warnings"),
+    [
+        ("configure()", 1),
+        ("grid.setup(configure)", 0),
+        ("grid.submit(configure).result()", 0),
+        ("grid.Pool(1, configure).apply(abs, [1])", 0),
+    ],
+)
+def test_object_that_a_helper_assigns_to_a_library_gets_a_warning(tmp_path, call, warnings):
+    script = f"""
+        import json, grid
+        def configure():
+            json._default_encoder = json.JSONEncoder(indent=2)
+        {call}
+        print(grid.submit(json.dumps, 1).result())
+        """
+    done = run(tmp_path, script)
+    assert (done.stdout, done.stderr.count("tasks don't see the JSONEncoder")) == ("1\n", warnings)
