@@ -76,11 +76,11 @@ def _cause(host: str, error: Exception, network: Network) -> str:
     except ValueError:
         ip = None
     is_private = ip is not None and any(ip in each for each in PRIVATE_NETWORKS)
-    code_note = " (another network may use the same private address)" if is_private else ""
+    address_note = " (another network may use the same private address)" if is_private else ""
     if host in network.own_hosts() or (ip is not None and ip.is_loopback):
-        return f"is an address of this machine itself, and {_symptom(error)}{code_note}"
+        return f"is an address of this machine itself, and {_symptom(error)}{address_note}"
     if isinstance(error, HandshakeError):
-        return _symptom(error) + code_note
+        return _symptom(error) + address_note
     error_number = _first_attempt_error(error).errno if isinstance(error, OSError) else None
     if error_number == errno.ECONNREFUSED:
         return f"{_symptom(error)} (no peer runs on that port, or a firewall rejects it)"
