@@ -44,7 +44,7 @@ SECRET_TEXT: Final = re.compile(
 """Matches private keys, and the access tokens whose issuers give them a fixed form."""
 INDEX_SETTINGS: Final = re.compile(
     r"/((pyproject|uv)\.toml|pip\.conf|Pipfile|Dockerfile|environment[^/]*\.ya?ml)$|\.lock$"
-    r"|(requirements|constraints)/?[^/]*\.(txt|in)$"
+    r"|(requirements|constraints)/?[^/]*\.(txt|in)$|\.(sh|bash|sbatch|slurm)$|/Makefile$"
 )
 """Matches the paths of files that may hold the URL of a private package index."""
 URL_PASSWORD: Final = re.compile(rb"https?://([^\s/:@]*:(?!\$)[^\s/@]+|[\w-]{20,})@")

@@ -61,7 +61,7 @@ def test_credentials_stay_even_in_a_named_folder(desk: Path, args: tuple[str, ..
 def test_password_of_a_package_index_is_not_sent(desk: Path) -> None:
     for name in ("uv.toml", "pyproject.toml", "requirements-dev.txt", "README.md"):
         write(desk, f"part/{name}", 'index-url = "https://ann:hunter2@index.invalid/simple"')
-    for name in ("requirements/base.txt", "constraints.txt", "Dockerfile"):
+    for name in ("requirements/base.txt", "constraints.txt", "Dockerfile", "setup.sh", "Makefile"):
         write(desk, f"part/{name}", f"-i https://{'t0ken' * 8}@index.invalid/simple")
     write(desk, "part/uv.lock", "#\n" * 50_000 + 'url = "https://ann:hunter2@index.invalid/a.whl"')
     write(desk, "part/requirements.txt", "-i https://ann:${TOKEN}@index.invalid:443/simple")
