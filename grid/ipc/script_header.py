@@ -144,11 +144,15 @@ def seeds_generator(text: str) -> bool:
             statements = ast.parse(text.removeprefix("\ufeff")).body
     except (SyntaxError, ValueError, RecursionError):
         return False
+    imported = {
+        alias.asname or alias.name: f"{each.module}.{alias.name}"
+        for each in statements
+        if isinstance(each, ast.ImportFrom)
+        for alias in each.names
+    }
     calls = (each.value for each in statements if isinstance(each, ast.Expr))
-    return any(
-        isinstance(call, ast.Call) and f".{ast.unparse(call.func)}".endswith(".random.seed")
-        for call in calls
-    )
+    names = (ast.unparse(call.func) for call in calls if isinstance(call, ast.Call))
+    return any(f".{imported.get(name, name)}".endswith(".random.seed") for name in names)
 
 
 def _option(path: Path, name: str, value: Any) -> tuple[str, Any]:

@@ -464,5 +464,6 @@ def test_script_that_seeds_what_its_tasks_draw_from_is_told_how_they_are_seeded(
     )
     assert packed(desk, text, seed=3).notes == []
     assert packed(desk, "import random; random.seed (1)").notes != []
+    assert packed(desk, "from random import seed; seed(1)").notes != []
     assert packed(desk, f'"""An example:\n{text}"""').notes == []
     assert packed(desk, "import random\ndef task(i):\n    random.seed(i)\n").notes == []
