@@ -757,7 +757,7 @@ class JobRun:
         files = self._recorder.files[first : first + count]
         return [(file.blob, file.size, self.copies.holders(file.blob)) for file in files]
 
-    def runs_again(self, task: Task, blob: bytes) -> bool:
+    def request_retry(self, task: Task, blob: bytes) -> bool:
         """Return True if `task` should be retried, and False if it should fail.
 
         The task ran on another peer, and could not obtain `blob` there.
@@ -766,7 +766,7 @@ class JobRun:
             # This run can't recover the blob. If the job has a log, the job's next run will hand
             # the task out again, so the task must not fail.
             return self.replica is not None
-        return self._execution.lost_blobs.runs_again(task, blob)
+        return self._execution.lost_blobs.request_retry(task, blob)
 
     async def _report_progress(self) -> None:
         """Wake the commands that follow the job when tasks progress, at most 5 times a second."""
@@ -923,7 +923,7 @@ class JobRun:
             return ""
         await self.copies.settled(execution.spread)
         refs = (ref for ref in execution.kept.contents if ref.id in execution.spread)
-        lost = await execution.lost_blobs.find_output(refs)
+        lost = await execution.lost_blobs.restart_or_count_lost(refs)
         if not lost:
             return ""
         return (

@@ -48,7 +48,7 @@ class LostBlobs:
         ledger: Ledger,
         copies: CopyManager,
         restart: Callable[[str], Awaitable[None]],
-        counts: StoredBlobs,
+        ref_counts: StoredBlobs,
         flushed: Callable[[], Awaitable[None]],
     ) -> None:
         """Prepare to recover lost blobs.
@@ -57,7 +57,7 @@ class LostBlobs:
         only if the script has already been restarted too often. `flushed` waits until `job_state`
         reflects all events so far.
         """
-        self._counts = counts
+        self._ref_counts = ref_counts
         self._flushed = flushed
         self._job_state = job_state
         self._ledger = ledger
@@ -75,7 +75,7 @@ class LostBlobs:
         """Return the log's record of a blob that should be recovered, or None."""
         # A blob that this run has discarded is not recovered. Either a duplicate run of a finished
         # task is asking for it, or the script has a bug.
-        if blob in self._counts.freed:
+        if blob in self._ref_counts.freed:
             return None
         records = (stored for stored in self._job_state.blobs() if stored.blob == blob)
         # The log marks a discarded blob with a record whose `size` is 0. Taking the smallest record
@@ -93,16 +93,16 @@ class LostBlobs:
                 await self._flushed()
             stored = self._stored(blob)
             if stored is None:
-                self._counts.disown(blob)
+                self._ref_counts.disown(blob)
                 return
             body = await self._copies.fetch(msgspec.structs.replace(stored, size=stored.blob_size))
             if body is not None:
                 payloads.release(body)
-            elif blob not in self._counts.freed and not self._gave_up:
+            elif blob not in self._ref_counts.freed and not self._gave_up:
                 await self._restart(LOST if stored.size else DISCARDED_NEEDED)
                 self._gave_up = True
 
-    async def find_output(self, blobs: Iterable[BlobRef]) -> int:
+    async def restart_or_count_lost(self, blobs: Iterable[BlobRef]) -> int:
         """Restart the script if an output file is lost and a task can write it again.
 
         Otherwise return the number of these blobs that no peer has. Nothing is downloaded.
@@ -114,12 +114,12 @@ class LostBlobs:
             and not await self._copies.has(Stored(ref.id, ref.size, 0, ref.size))
         ]
         for blob in lost:
-            if (stored := self._stored(blob)) or self._counts.from_task(blob):
+            if (stored := self._stored(blob)) or self._ref_counts.from_task(blob):
                 await self._restart(DISCARDED_NEEDED if stored and not stored.size else LOST)
                 break
         return len(lost)
 
-    def runs_again(self, task: Task, blob: bytes) -> bool:
+    def request_retry(self, task: Task, blob: bytes) -> bool:
         """Return True if `task` should be retried. The task ran on another peer and could not find
         `blob`.
 
@@ -133,7 +133,7 @@ class LostBlobs:
         if (
             self._gave_up
             or task[1] in stage.settled
-            or not (self._counts.from_task(blob) or self._stored(blob))
+            or not (self._ref_counts.from_task(blob) or self._stored(blob))
         ):
             return False
         self._wanted[blob] = None

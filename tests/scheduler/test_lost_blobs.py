@@ -67,16 +67,16 @@ async def test_script_starts_anew_only_for_what_a_task_stored_and_nobody_has(wor
 
 
 async def test_task_on_another_peer_runs_again_while_that_may_help(world: World) -> None:
-    assert world.lost_blobs.runs_again((0, 1), KNOWN.blob)
-    assert not world.lost_blobs.runs_again((0, 1), b"?" * 32)
+    assert world.lost_blobs.request_retry((0, 1), KNOWN.blob)
+    assert not world.lost_blobs.request_retry((0, 1), b"?" * 32)
     await trio.testing.wait_all_tasks_blocked()
     assert world.restarts == 1
-    assert not world.lost_blobs.runs_again((0, 1), KNOWN.blob)
+    assert not world.lost_blobs.request_retry((0, 1), KNOWN.blob)
 
 
 async def test_task_that_an_earlier_leader_gave_out_never_fails(world: World) -> None:
-    assert world.lost_blobs.runs_again((0, 2), b"?" * 32)
-    assert world.lost_blobs.runs_again((1, 0), b"?" * 32)
+    assert world.lost_blobs.request_retry((0, 2), b"?" * 32)
+    assert world.lost_blobs.request_retry((1, 0), b"?" * 32)
 
 
 async def test_late_reader_of_what_the_script_has_discarded_starts_nothing_anew(
@@ -85,7 +85,7 @@ async def test_late_reader_of_what_the_script_has_discarded_starts_nothing_anew(
     world.counts.add(KNOWN.blob, (0, 0))
     world.counts.discard(KNOWN.blob)
     await world.lost_blobs.recover((0, 1), KNOWN.blob)
-    assert not world.lost_blobs.runs_again((0, 1), KNOWN.blob)
+    assert not world.lost_blobs.request_retry((0, 1), KNOWN.blob)
     assert world.restarts == 0
 
 
@@ -97,6 +97,6 @@ async def test_what_an_earlier_run_discarded_is_made_again_when_it_is_missed(wor
 
 async def test_task_runs_again_though_the_log_does_not_name_the_lost_blob_yet(world: World) -> None:
     world.counts.add(b"n" * 32, (0, 0))
-    assert world.lost_blobs.runs_again((0, 1), b"n" * 32)
+    assert world.lost_blobs.request_retry((0, 1), b"n" * 32)
     await trio.testing.wait_all_tasks_blocked()
-    assert not world.lost_blobs.runs_again((0, 1), b"n" * 32), "it never will"
+    assert not world.lost_blobs.request_retry((0, 1), b"n" * 32), "it never will"

@@ -315,8 +315,8 @@ class Folder:
             path[root_length:] for path in opens.read_first
         }
         # inotify reports no read of an empty file, but it shows that a reader has closed the file.
-        closed_names = self.copy.watch.closed
-        self.copy.watch.closed = set()
+        closed_names = self.copy.watch.closed_by_readers
+        self.copy.watch.closed_by_readers = set()
         read_names.update(
             name for name in closed_names if name in self._base and not self._base[name].size
         )
@@ -340,8 +340,8 @@ class Folder:
         reports: dict[str, FileChange] = {}
         if not large_files.has_shared():
             return reports
-        # The key `watcher.FOLDERS` means that any file may have changed.
-        for name in self._base if watcher.FOLDERS in events else {**events, **changed}:
+        # The key `watcher.RESCAN_ALL` means that any file may have changed.
+        for name in self._base if watcher.RESCAN_ALL in events else {**events, **changed}:
             if (old := self._base.get(name)) is None:
                 continue
             is_same_file = (state := changed.get(name)) is not None and state.inode == old.inode
@@ -414,8 +414,8 @@ class Folder:
             for name, folder in denied.items():
                 os.chmod(self.copy.path(name), folder.mode | stat.S_IRWXU)
                 restrictive_modes[name] = FileChange(name, FOLDER, folder.mode)
-            # The key `watcher.FOLDERS` asks for a scan of the whole copy.
-            changed = self.copy.changed({**events, watcher.FOLDERS: 0}, self._base)
+            # The key `watcher.RESCAN_ALL` asks for a scan of the whole copy.
+            changed = self.copy.changed({**events, watcher.RESCAN_ALL: 0}, self._base)
         return changed, [*restrictive_modes.values()]
 
     def _read_first(self, events: Events, names: Iterable[str]) -> set[str]:

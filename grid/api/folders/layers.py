@@ -106,7 +106,7 @@ class LayerBuilder:
     def __init__(self, copy: LocalCopy) -> None:
         self._copy = copy
         self._lock = threading.RLock()
-        self._shared: tuple[str, ...] = ()
+        self._read_write_names: tuple[str, ...] = ()
         """The names of the files that are open for reading and writing. They may change without an
         inotify event, so their states are compared at each call.
         """
@@ -132,14 +132,14 @@ class LayerBuilder:
         self._all: _Fingerprints = {}
         """The fingerprint of each name in this process's layers, whoever has changed it."""
         # The XORs of the fingerprints in `_all`: one for folders, and one for all other names.
-        self._files = self._folders = 0
+        self._files_fingerprint = self._folders_fingerprint = 0
         self._folder_names: set[str] = set()
         self.contents: tuple[Layers, int, int] = layers, 0, 0
         """The current layers, and the XORs of the fingerprints of their files and of their folders.
         Unlike the layers' hashes, these don't depend on the order in which files were written.
         The keys of `--reuse` are built from them.
         """
-        self._written = written(layers)
+        self._written_fingerprint = written(layers)
         """The XOR of the fingerprints in `_own` and the fingerprint of the inherited layers."""
 
     @property
@@ -155,10 +155,12 @@ class LayerBuilder:
 
     @own.setter
     def own(self, own: _Fingerprints) -> None:
-        self._own, self._written = own, functools.reduce(operator.xor, own.values(), 0)
-        self._layers = tuple((blob, size, self._written) for blob, size, _ in self._layers)
+        self._own, self._written_fingerprint = own, functools.reduce(operator.xor, own.values(), 0)
+        self._layers = tuple(
+            (blob, size, self._written_fingerprint) for blob, size, _ in self._layers
+        )
 
-    def excusable(self, layers: Layers, count_max: int) -> _Fingerprints | None:
+    def per_file_fingerprints(self, layers: Layers, count_max: int) -> _Fingerprints | None:
         """Return the fingerprint of each file that the script had written as of `layers`.
 
         With these, a restarted script can reuse a result although a file differs, if the task never
@@ -168,7 +170,7 @@ class LayerBuilder:
         `count_max`, if one is a symbolic link, or if another thread has changed them since.
         """
         with self._lock:
-            if len(self._own) > count_max or self._written != written(layers):
+            if len(self._own) > count_max or self._written_fingerprint != written(layers):
                 return None
             has_links = any(
                 state.is_link for state in filter(None, map(self._states.get, self._own))
@@ -202,10 +204,10 @@ class LayerBuilder:
                     ]
                 )
                 self._unsent = []
-                self._layers = *self._layers, (*stored, self._written)
+                self._layers = *self._layers, (*stored, self._written_fingerprint)
                 self._records.append(self._next)
                 self._next = _LayerFacts()
-            self.contents = self._layers, self._files, self._folders
+            self.contents = self._layers, self._files_fingerprint, self._folders_fingerprint
             return self._layers
 
     def _take_layer(self) -> list[Change]:
@@ -215,9 +217,9 @@ class LayerBuilder:
         difference between that and the disk, and `_states` is advanced to include it.
         """
         # Return early if there are no events, because searching the open files would take a tenth
-        # of a small map's time. Only the files in `_shared` can change without an event.
+        # of a small map's time. Only the files in `_read_write_names` can change without an event.
         if (
-            not (self._copy.opened() or self._shared or self._copy.since_call)
+            not (self._copy.may_have_opened() or self._read_write_names or self._copy.since_call)
             and self._copy.quiet()
         ):
             return []
@@ -226,8 +228,8 @@ class LayerBuilder:
         self._copy.poll()
         writing_inodes = open_inodes(self._copy.root)
         read_write_inodes = open_inodes(self._copy.root, os.O_RDWR) if writing_inodes else {}
-        self._shared = tuple(read_write_inodes.values())
-        events = {**dict.fromkeys(self._shared, 0), **self._copy.since_call}
+        self._read_write_names = tuple(read_write_inodes.values())
+        events = {**dict.fromkeys(self._read_write_names, 0), **self._copy.since_call}
         self._copy.since_call = {}
         if events == {}:
             return []
@@ -286,28 +288,30 @@ class LayerBuilder:
         # 5. Update the fingerprints. Files that a merge only repeats keep theirs.
         by_name = {change.name: change for change in layer}
         for name in newly_changed:
-            self._count(by_name.get(name) or Change(name, changes.REMOVED), name in own_names)
+            self._update_fingerprint(
+                by_name.get(name) or Change(name, changes.REMOVED), name in own_names
+            )
         for name in own_names:
             fingerprint = self._all[name] if name in by_name else 0
-            self._written ^= self._own.get(name, 0) ^ fingerprint
+            self._written_fingerprint ^= self._own.get(name, 0) ^ fingerprint
             self._own[name] = fingerprint
         return layer
 
-    def _count(self, change: Change, is_own: bool) -> None:
+    def _update_fingerprint(self, change: Change, is_own: bool) -> None:
         """Replace a name's fingerprint in `_all`, and in the XOR of its kind."""
         name = change.name
         fingerprint = _fingerprint(change, is_own)
         if name in self._folder_names:
-            self._folders ^= self._all[name]
+            self._folders_fingerprint ^= self._all[name]
             self._folder_names.remove(name)
         else:
-            self._files ^= self._all.get(name, 0)
+            self._files_fingerprint ^= self._all.get(name, 0)
         self._all[name] = fingerprint
         if change.kind == FOLDER:
-            self._folders ^= fingerprint
+            self._folders_fingerprint ^= fingerprint
             self._folder_names.add(name)
         else:
-            self._files ^= fingerprint
+            self._files_fingerprint ^= fingerprint
 
     def _drop_newest_layers(self, old_states: Changed) -> Changed:
         """Drop the newest layers, which are about to be merged into a new layer.
@@ -367,7 +371,7 @@ class LayerBuilder:
         if (
             self._copy.quiet()
             and self._copy.since_call == {}
-            and not any(map(self._differs, self._shared))
+            and not any(map(self._differs, self._read_write_names))
         ):
             return self._layers != layers
         return self.capture() != layers

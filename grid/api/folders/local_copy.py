@@ -8,7 +8,7 @@ submits tasks, such as `grid.map`. A name is a path relative to the root of the 
 The copy may hold a million files. The time to find changes must therefore depend on the number of
 changes, not on the size of the folder. Only the names that the kernel has reported are examined. A
 new folder has no inotify watch yet, so it is scanned once and then watched. The whole copy is
-scanned only if events were missed, which the key `watcher.FOLDERS` among the events indicates.
+scanned only if events were missed, which the key `watcher.RESCAN_ALL` among the events indicates.
 
 A large file may be a *stub*, a placeholder that is filled when it is first opened, or a *shared*
 file, a hard link to the machine's single copy. A process makes a shared file *private*, by copying
@@ -75,7 +75,9 @@ class LocalCopy:
         """The number of files that results have added since `arrived` last drained the queue."""
         self.quiet = self.watch.quiet
         """Returns True if it is certain that nothing has changed."""
-        self.opened: Callable[[], bool] = (lambda: True) if worker else self.watch.opened
+        self.may_have_opened: Callable[[], bool] = (
+            (lambda: True) if worker else self.watch.may_have_opened
+        )
         """Returns False if no file was opened since the previous call. Workers don't watch for
         this, because a user may have only 128 queues of events.
         """
@@ -167,7 +169,7 @@ class LocalCopy:
         )
         created = {name: events[name] for name in sorted(new_names)}
         created[os.path.relpath(large_files.placed_at(inode), self.root)] = 0
-        states = self._scan("") if watcher.FOLDERS in events else self._examine(created)
+        states = self._scan("") if watcher.RESCAN_ALL in events else self._examine(created)
         names = [name for name, state in states.items() if state.inode == inode]
         for name in names:
             os.unlink(self.path(name))
@@ -177,8 +179,8 @@ class LocalCopy:
     def settle(self) -> None:
         """Discard all pending events, so that later changes are measured from the current state."""
         self.watch.take()
-        self.watch.closed.clear()
-        self.watch.entered.clear()
+        self.watch.closed_by_readers.clear()
+        self.watch.opened_names.clear()
         self.watch.listings.found.clear()
         opens.forget()
         self.since_task = {}
@@ -233,7 +235,7 @@ class LocalCopy:
         result, each folder precedes its contents. A difference that the grid itself has caused, as
         by filling a stub, is not returned. `before` is updated in place to absorb it.
         """
-        if watcher.FOLDERS in events or _may_hide_link(events):
+        if watcher.RESCAN_ALL in events or _may_hide_link(events):
             large_files.reveal_edits()
             current_states = self._scan("")
             names: Iterable[str] = current_states.keys() | before.keys()

@@ -159,14 +159,14 @@ class Touches:
         if self._copy is None:
             return
         watch = self._copy.watch
-        if watcher.FOLDERS in events:
+        if watcher.RESCAN_ALL in events:
             self.give_up()
-        # `closed` and `entered` add the files that were merely opened. A path exists with a final
+        # `closed_by_readers` and `opened_names` add the files that were merely opened. A path exists with a final
         # slash only if it is a folder, and folders are left to the next loop.
-        for name in (*events, *watch.closed, *watch.entered):
+        for name in (*events, *watch.closed_by_readers, *watch.opened_names):
             if name in layered and not exists(f"{self._copy.path(name)}/"):
                 self.add(name)
-        watch.entered.clear()
+        watch.opened_names.clear()
         for name in watch.listings.found:
             path = self._copy.path(name).rstrip("/")
             # inotify doesn't say whether an import made this listing. An import would have cached

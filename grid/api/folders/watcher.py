@@ -45,7 +45,7 @@ from grid.platform.notifications import (
 
 READ_FIRST: Final = 1 << 16
 """An extra bit in a file's event mask, which means that the file's first event was a read."""
-FOLDERS: Final = ""
+RESCAN_ALL: Final = ""
 """A special key in the result of `Watch.take`. Its presence means that any file or folder may have
 changed, usually because events were missed.
 """
@@ -89,15 +89,15 @@ class Watch:
         """The changed paths in the folders that were passed to `follow_outside`. A value of True
         means that anything below the path may have changed too.
         """
-        self.closed: set[str] = set()
+        self.closed_by_readers: set[str] = set()
         """The names that were open only for reading. The owner of the watcher clears this set."""
-        self.entered: set[str] = set()
+        self.opened_names: set[str] = set()
         """The names that were opened after `follow_opens`. The owner clears this set too."""
         self.listings = Listings(root)
         self._markers: set[int | None] = set()
         """The watch descriptors of the files by which the peer announces a walk of the folder."""
         self._extra_kinds = 0
-        """The events that are watched only for `listings` and `entered`."""
+        """The events that are watched only for `listings` and `opened_names`."""
         self._events = Notifications(is_allowed)
         self._has_all_watches = True
         self._open_detector = OpenDetector(root)
@@ -125,7 +125,7 @@ class Watch:
             self.follow([*self._folders.values()])
 
     def follow_opens(self) -> None:
-        """Start to fill `entered`."""
+        """Start to fill `opened_names`."""
         if not self._extra_kinds & OPEN:
             self._extra_kinds |= OPEN
             self.follow([*self._folders.values()])
@@ -162,7 +162,7 @@ class Watch:
         has_outside_changes = self.elsewhere or self._unwatchable
         return self._has_all_watches and not has_outside_changes and self._events.quiet()
 
-    def opened(self) -> bool:
+    def may_have_opened(self) -> bool:
         """Return False if it is certain that no file was opened since the previous call."""
         return not self.active or self._open_detector.may_have_opened(self._folders)
 
@@ -171,11 +171,11 @@ class Watch:
         value is the bitwise OR of that path's event masks.
         """
         has_missed_events = not self.active
-        masks: dict[str, int] = {FOLDERS: 0} if has_missed_events else {}
+        masks: dict[str, int] = {RESCAN_ALL: 0} if has_missed_events else {}
         for watch_id, mask, name in self._events.take():
             if mask & OVERFLOW:
                 has_missed_events = True
-                masks[FOLDERS] = 0
+                masks[RESCAN_ALL] = 0
             elif watch_id in self._markers:
                 self._on_marker_event(watch_id, mask)
             elif watch_id in self._outside:
@@ -211,19 +211,19 @@ class Watch:
         path = os.path.join(self._folders[watch_id], name).rstrip("/")
         if mask & ATTRIB and not path:
             # The root's own attributes, such as its permissions, can affect every file.
-            masks[FOLDERS] = 0
+            masks[RESCAN_ALL] = 0
             return
         if mask & READ:
             self.listings.note_read(path, is_folder=bool(mask & IS_FOLDER))
         # During a walk, the peer may read a file that the task has written, in order to copy it.
         # That must not count as the task's read, so READ is dropped from the mask and the name is
-        # kept out of `closed`. `READ_FIRST` is still reliable: the peer's read follows a write.
+        # kept out of `closed_by_readers`. `READ_FIRST` is still reliable: the peer's read follows a write.
         peer_is_walking = bool(self.listings.walks)
         is_listing = mask == READ | IS_FOLDER
         if mask & OPEN or (peer_is_walking and mask & CLOSE_UNWRITTEN):
-            self.entered.add(path)
+            self.opened_names.add(path)
         elif mask & CLOSE_UNWRITTEN:
-            self.closed.add(path)
+            self.closed_by_readers.add(path)
         elif name and mask & self._kinds and not is_listing:
             masks.setdefault(path, READ_FIRST if mask & READ else 0)
             masks[path] |= mask & ~READ if peer_is_walking else mask

@@ -112,7 +112,7 @@ def _own_files(
     """
     assert folder.current is not None
     layers = states.get(folder.ASPECT.name, ())
-    versions = folder.current.layer_builder.excusable(layers, FILES_MAX)
+    versions = folder.current.layer_builder.per_file_fingerprints(layers, FILES_MAX)
     if (
         versions is None
         or not uses.is_complete

@@ -39,7 +39,7 @@ from grid.api.refs import Ref
 from grid.api.session.session import Session
 from grid.api.stages import inherited_files
 from grid.api.stages.futures import OrderedFuture
-from grid.api.stages.outcomes import CANCELLED, Outcome, Refs, Unloaded
+from grid.api.stages.outcomes import CANCELLED, Outcome, PickledSegment, Refs
 from grid.ipc import wire
 
 FUTURES = "futures"
@@ -86,7 +86,11 @@ class _Call:
         size = self.item.size
         for dependency in self.dependencies:
             # Only a plain pickled result without files can be passed on by copying its bytes.
-            if type(dependency.kept) is not Unloaded or dependency.has_files or dependency.layers:
+            if (
+                type(dependency.kept) is not PickledSegment
+                or dependency.has_files
+                or dependency.layers
+            ):
                 return False
             size += dependency.kept.size
         return size < OUT_OF_BAND_BYTES
@@ -256,10 +260,10 @@ def _fill(call: _Call) -> Pickled:
     """
     future = call.future
     # Each value becomes a small segment, which replaces its future's placeholder in the arguments.
-    # For a large value, the segment only names a blob, and `passed_on` adds that blob to `refs`.
+    # For a large value, the segment only names a blob, and `argument_segment` adds that blob to `refs`.
     refs: Refs = []
     segments = [
-        dependency.kept.passed_on(dependency.index, refs) for dependency in call.dependencies
+        dependency.kept.argument_segment(dependency.index, refs) for dependency in call.dependencies
     ]
     # A layer is a blob with the file changes of one earlier task. The layers travel as a wrapper
     # around the first value.

@@ -7,7 +7,7 @@ result calls `Outcome.load`.
 
 Results arrive in segments. A segment holds the pickled results of consecutive tasks. A dependent
 call has another call's future as an argument. It gets that result still pickled, so a future keeps
-its segment (`Unloaded`) even after its value was read.
+its segment (`PickledSegment`) even after its value was read.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ LOADED_SEGMENTS_MAX = 32
 """The number of segments that stay in memory beside their loaded values. Further ones are moved to
 files, so that a script that keeps many futures doesn't hold each result twice.
 """
-MOVED_BYTES_MIN = 8 << 10
+SPILL_BYTES_MIN = 8 << 10
 """A smaller segment always stays in memory, because a file would save little."""
-_loaded: weakref.WeakSet[Unloaded] = weakref.WeakSet()
+_unspilled: weakref.WeakSet[PickledSegment] = weakref.WeakSet()
 Loaded: TypeAlias = tuple[Any, BaseException | None]
 """A call's value and its error. At least one of them is None."""
 Refs: TypeAlias = list[Ref[Any]]
@@ -80,7 +80,7 @@ class Outcome:
         """Return the file changes that have arrived with a task's value. Raises GridError."""
         return []
 
-    def passed_on(self, index: int, refs: Refs) -> bytes:
+    def argument_segment(self, index: int, refs: Refs) -> bytes:
         """Return a task's value for a dependent call, as `placeholders.filled` takes it.
 
         A Ref for each blob that the call will need is added to `refs`. Raises GridError if the
@@ -114,7 +114,7 @@ class Failure(Outcome):
         return None, self._error
 
 
-class Unloaded(Outcome):
+class PickledSegment(Outcome):
     """A segment of results as it has arrived, which any later call may need as an argument.
 
     The segment is `body`, or else the file `path`. The file is removed when no future needs it any
@@ -140,12 +140,12 @@ class Unloaded(Outcome):
         session = self._session
         weakref.finalize(self, session.flusher.soon, _Removal(session, path)).atexit = False
 
-    def loaded(self) -> None:
+    def maybe_spill(self) -> None:
         """Note that the caller has the segment's values, so that the segment is rarely needed."""
-        if len(self._body) < MOVED_BYTES_MIN:
+        if len(self._body) < SPILL_BYTES_MIN:
             return
-        if len(_loaded) < LOADED_SEGMENTS_MAX:
-            _loaded.add(self)
+        if len(_unspilled) < LOADED_SEGMENTS_MAX:
+            _unspilled.add(self)
             return
         with contextlib.suppress(GridError):
             self._path = self._session.requests.spool([self._body])
@@ -171,7 +171,7 @@ class Unloaded(Outcome):
     def files(self, index: int) -> list[Any]:
         return effects.in_segment(self._view())[index + self.offset].files
 
-    def passed_on(self, index: int, refs: Refs) -> bytes:
+    def argument_segment(self, index: int, refs: Refs) -> bytes:
         splitter = self._splitter or placeholders.Splitter(self._view())
         if not self._path:
             self._splitter = splitter
@@ -240,9 +240,9 @@ class Values(Outcome):
     `data` is what `kept.open` has returned. If it is None, the segment is opened on first use.
     """
 
-    kept: Unloaded
+    kept: PickledSegment
 
-    def __init__(self, kept: Unloaded, data: wire.Buffer | None, lo: int, hi: int) -> None:
+    def __init__(self, kept: PickledSegment, data: wire.Buffer | None, lo: int, hi: int) -> None:
         super().__init__()
         self.kept = kept
         self._data = data
@@ -268,7 +268,7 @@ class Values(Outcome):
                     serialize.load_results(self._data, self._lo + offset, self._hi + offset)
                 )
                 self._data = b""
-                self.kept.loaded()
+                self.kept.maybe_spill()
             # One of the values can't be unpickled. Load them one by one instead, so that only that
             # value's future fails.
             except Exception:

@@ -21,14 +21,14 @@ from grid.api.channel import open_stages
 from grid.api.pickling import placeholders, serialize
 from grid.api.refs import Ref
 from grid.api.session.session import Session
-from grid.api.stages.outcomes import Refs, Unloaded, open_file
+from grid.api.stages.outcomes import PickledSegment, Refs, open_file
 from grid.ipc import wire
 
 SPENT_BYTES_MAX = 512 << 20
 """The total size of the spent results that are kept. The newest is kept even if it is larger."""
 
 
-class StoredResult(Unloaded):
+class StoredResult(PickledSegment):
     """The result of one task, which has arrived in a segment of the kind `IN_BLOB`."""
 
     _stored: Ref[Any]
@@ -48,7 +48,7 @@ class StoredResult(Unloaded):
             self._release.detach()
         return open_file(self._session.requests.fetch(self._stored.name, self._stored.size))
 
-    def passed_on(self, index: int, refs: Refs) -> bytes:
+    def argument_segment(self, index: int, refs: Refs) -> bytes:
         refs.append(self._stored)
         return placeholders.segment_of(placeholders.Stored(self._stored.name, self._stored.size, 0))
 

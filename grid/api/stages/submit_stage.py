@@ -42,7 +42,7 @@ from grid.api.session import refusals, task_output
 from grid.api.session.session import Session
 from grid.api.stages.dependents import Dependents
 from grid.api.stages.futures import OrderedFuture, next_settled
-from grid.api.stages.outcomes import CANCELLED, Failure, Outcome, Unloaded, Values, can_map
+from grid.api.stages.outcomes import CANCELLED, Failure, Outcome, PickledSegment, Values, can_map
 from grid.api.stages.stage import SEGMENT_BYTES, Stage
 from grid.api.stages.stored_results import StoredResult
 from grid.ipc import segment_format, wire
@@ -271,7 +271,9 @@ class SubmitStage(Stage):
         # The byte after the magic is the segment's kind. `IN_BLOB` means that we got only the name
         # of a large result, which has stayed on its machine (see `stored_results.py`).
         is_stored = data[len(segment_format.MAGIC)] == segment_format.IN_BLOB
-        segment = (StoredResult if is_stored else Unloaded)(self.session, body, path, skip - lo)
+        segment = (StoredResult if is_stored else PickledSegment)(
+            self.session, body, path, skip - lo
+        )
         self._give_credit(segment.size)
         failure = self._arrive_files(lo, hi, data, skip)
         # Open a file of results now, so that it can be read even after the session has ended. Once

@@ -145,7 +145,7 @@ def pack_command(
     # Step 2. `sent_labels` describes what is sent unasked, for a message to the user.
     sent_labels = [*command.sent]
     in_tarball, large = _choose(
-        collector, specs, code_files, sent_labels, notes, template.own_paths
+        collector, specs, code_files, sent_labels, notes, template.item_path_templates
     )
     # A job without items has a single command, which gets real copies of its large files in place
     # of read-only links. To that end, step 3 adds `copied` to that command's own files.
@@ -172,7 +172,7 @@ def pack_command(
         calls = [call._replace(files={}) for call in calls]
         # An earlier job may still have to write the list of items. Passing the unfilled paths
         # records the folders that any item will need, such as `out` for `out/{}.txt`.
-        own_files.call(calls[0], template.own_paths)
+        own_files.call(calls[0], template.item_path_templates)
     # An SQLite database with a log is sent as one consistent copy. Its auxiliary files, such as
     # NAME-wal, are then `superseded`: they are not sent, so no command may ask for them.
     database_copies = databases.Copies(
@@ -462,12 +462,12 @@ def _choose(
     code: list[Path],
     sent: list[str],
     notes: Notes,
-    own_paths: list[str],
+    item_path_templates: list[str],
 ) -> tuple[list[str], list[str]]:
     """Return the shared files that go into the tarball, and those that are too large for it.
 
     The files of `specs`, the `code`, and the files that are arguments are sent whatever their size.
-    A file that a script merely mentions is sent only if it fits. `own_paths` are the command's
+    A file that a script merely mentions is sent only if it fits. `item_path_templates` are the command's
     paths with placeholders, such as "in/{}.fq". A description of the automatically chosen files is
     appended to `sent`. Raises PackError.
     """
@@ -488,7 +488,7 @@ def _choose(
     # A group is the files that one path or pattern matches. If it did not fit, there are three
     # cases. An argument goes into packs. A folder that the command lists would silently look empty,
     # which is an error unless the user has chosen files with `--file`. Anything else gets a
-    # warning, unless it equals one of `own_paths`, whose files reach their commands anyway.
+    # warning, unless it equals one of `item_path_templates`, whose files reach their commands anyway.
     for group in omitted:
         if Path(group.path) in collector.argument_paths:
             large |= dict.fromkeys(inputs.expand(group.path, collector.cwd, notes))
@@ -499,7 +499,9 @@ def _choose(
                 "which is too large to send automatically",
                 f"add {file_option(group)}",
             )
-        elif (group.fallback or group).label not in (each.replace("{}", "*") for each in own_paths):
+        elif (group.fallback or group).label not in (
+            each.replace("{}", "*") for each in item_path_templates
+        ):
             notes.append(
                 warning_note(
                     f"too large to send automatically: {auto_files.listed([group])}; "

@@ -60,7 +60,7 @@ class Template:
         For example, with the headings ("id", "file"), the command `tool --out=res/{file/.}` gives:
 
             words       tool, --out=res/{2/.}
-            own_paths   {2}, --out=res/{2/.}, res/{2/.}
+            item_path_templates   {2}, --out=res/{2/.}, res/{2/.}
         """
         self._headings = headings
         # First, list all valid placeholders.
@@ -112,7 +112,7 @@ class Template:
             if columns
             else ["{}"]
         )
-        self.own_paths = [
+        self.item_path_templates = [
             *dict.fromkeys([*unmodified_placeholders, *filter(self.varies, [*parts, *named])])
         ]
         """The words, and parts of words, that may name a different file for each item."""
@@ -153,9 +153,9 @@ class Template:
         return [filled for word in self.words for filled in self._fill_word(word, row, number)]
 
     def paths(self, row: Row, number: int) -> list[str]:
-        """Return `own_paths`, with their placeholders filled in for one item."""
+        """Return `item_path_templates`, with their placeholders filled in for one item."""
         paths = []
-        for path in self.own_paths:
+        for path in self.item_path_templates:
             # `{//}` is the item's folder, which holds the other items too. A final "/." tells
             # `pack._OwnFiles` to create the folder without sending its content.
             suffix = "/." if path.rstrip("/").endswith("//}") else ""

@@ -188,7 +188,7 @@ class JobMessages:
         run = self.jobs.led.get(JobId(message.job))
         if run is None:
             return Holders((), again=True)
-        again = message.task is not None and run.runs_again(message.task, message.blob)
+        again = message.task is not None and run.request_retry(message.task, message.blob)
         return Holders(tuple(await run.find(message.blob)), again)
 
 
