@@ -56,6 +56,9 @@ class LostBlobs:
         `restart` restarts the script for the given reason. It normally does not return, and returns
         only if the script has already been restarted too often. `flushed` waits until `job_state`
         reflects all events so far.
+
+        `ref_counts` has the reference counts of the blobs that this run has stored. It tells which
+        were freed on purpose, and which came from a task, even before the log records that task.
         """
         self._ref_counts = ref_counts
         self._flushed = flushed
@@ -93,8 +96,12 @@ class LostBlobs:
                 await self._flushed()
             stored = self._stored(blob)
             if stored is None:
+                # The blob was freed, or the log names no task that could store it again. Make
+                # `from_task` false, or `request_retry` would retry the blob's readers forever.
                 self._ref_counts.disown(blob)
                 return
+            # Ask for the whole blob. A discarded blob's record has the size 0, for which `fetch`
+            # would return b"" without looking for a copy.
             body = await self._copies.fetch(msgspec.structs.replace(stored, size=stored.blob_size))
             if body is not None:
                 payloads.release(body)
@@ -105,7 +112,8 @@ class LostBlobs:
     async def restart_or_count_lost(self, blobs: Iterable[BlobRef]) -> int:
         """Restart the script if an output file is lost and a task can write it again.
 
-        Otherwise return the number of these blobs that no peer has. Nothing is downloaded.
+        `blobs` are the contents of output files. If the script is not restarted, return the number
+        of them that no peer has. Nothing is downloaded.
         """
         lost = [
             ref.id

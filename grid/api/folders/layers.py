@@ -128,9 +128,17 @@ class LayerBuilder:
         self._bytes = 0
         """The size of the files inside this process's layers, which `EAGER_BYTES_MAX` limits."""
         self._own: _Fingerprints = {}
-        """The fingerprint of each file that this process itself has changed, by name."""
+        """The fingerprint of each file that this process itself has changed, by name.
+
+        Files that tasks returned are left out, so a restarted script arrives at the same values.
+        They are used to match its calls with the recorded ones.
+        """
         self._all: _Fingerprints = {}
-        """The fingerprint of each name in this process's layers, whoever has changed it."""
+        """The fingerprint of each name in this process's layers, whoever has changed it.
+
+        Unlike `_own`, this includes the files that tasks returned. It describes the folder as the
+        next tasks will see it, for `contents` and `version_of`.
+        """
         # The XORs of the fingerprints in `_all`: one for folders, and one for all other names.
         self._files_fingerprint = self._folders_fingerprint = 0
         self._folder_names: set[str] = set()
@@ -298,7 +306,7 @@ class LayerBuilder:
         return layer
 
     def _update_fingerprint(self, change: Change, is_own: bool) -> None:
-        """Replace a name's fingerprint in `_all`, and in the XOR of its kind."""
+        """Replace a name's fingerprint in `_all`, and in the XOR for folders or for files."""
         name = change.name
         fingerprint = _fingerprint(change, is_own)
         if name in self._folder_names:
@@ -395,8 +403,9 @@ def store(layer: list[Change]) -> Blob:
 def _fingerprint(change: Change, is_own: bool) -> int:
     """Return a 128-bit hash of a change's name, permissions and data.
 
-    SHA-256 is twice as fast on today's processors. But the hashes of a process's own files are part
-    of its functions' identities, which all releases must compute alike.
+    A process's own files are hashed with BLAKE2b, because their hashes are part of its functions'
+    identities, which all releases must compute alike. Other files use SHA-256, which is twice as
+    fast as BLAKE2b on today's processors.
     """
     data = change.data
     head = repr((change.name, stat.S_IMODE(change.mode))).encode()

@@ -161,8 +161,8 @@ class Touches:
         watch = self._copy.watch
         if watcher.RESCAN_ALL in events:
             self.give_up()
-        # `closed_by_readers` and `opened_names` add the files that were merely opened. A path exists with a final
-        # slash only if it is a folder, and folders are left to the next loop.
+        # `closed_by_readers` and `opened_names` add the files that were merely opened. A path
+        # exists with a final slash only if it is a folder, and folders are left to the next loop.
         for name in (*events, *watch.closed_by_readers, *watch.opened_names):
             if name in layered and not exists(f"{self._copy.path(name)}/"):
                 self.add(name)

@@ -47,7 +47,7 @@ READ_FIRST: Final = 1 << 16
 """An extra bit in a file's event mask, which means that the file's first event was a read."""
 RESCAN_ALL: Final = ""
 """A special key in the result of `Watch.take`. Its presence means that any file or folder may have
-changed, usually because events were missed.
+changed, usually because events were missed. The caller must then scan the whole folder.
 """
 FINISHED: Final = ATTRIB | CLOSE_WRITE | MOVED | CREATE | DELETE
 """The events of completed changes. Writes to a file that is still open are not included."""
@@ -90,9 +90,14 @@ class Watch:
         means that anything below the path may have changed too.
         """
         self.closed_by_readers: set[str] = set()
-        """The names that were open only for reading. The owner of the watcher clears this set."""
+        """The names that were closed after being open only for reading. inotify reports no read of
+        an empty file, so `folder.py` infers such reads from this set. The watcher's user clears it.
+        """
         self.opened_names: set[str] = set()
-        """The names that were opened after `follow_opens`. The owner clears this set too."""
+        """The names that were opened after `follow_opens`, or closed by a reader during a walk of
+        the peer. `touches.py` marks them as accessed, but they don't count as a task's reads. The
+        watcher's user clears this set.
+        """
         self.listings = Listings(root)
         self._markers: set[int | None] = set()
         """The watch descriptors of the files by which the peer announces a walk of the folder."""
@@ -105,8 +110,9 @@ class Watch:
     def follow(self, names: Iterable[str]) -> None:
         """Start to watch the folders with these names, relative to the root ("" is the root).
 
-        If an existing folder can't be watched, the watcher becomes inactive. It keeps its other
-        watches, whose events may be the only trace of an edit that has kept a file's time.
+        If an existing folder can't be watched, `active` becomes False, and every `take` reports
+        `RESCAN_ALL`. The other watches stay in place, because a scan can miss an edit that leaves
+        a file's size and modification time unchanged. An event still reveals that edit.
         """
         for name in names:
             path = os.path.join(self._root, name)
@@ -163,7 +169,11 @@ class Watch:
         return self._has_all_watches and not has_outside_changes and self._events.quiet()
 
     def may_have_opened(self) -> bool:
-        """Return False if it is certain that no file was opened since the previous call."""
+        """Return False if it is certain that no file was opened since the previous call.
+
+        `layers.py` can then skip its slow search for open files. The answer comes from
+        `OpenDetector`, and is independent of `opened_names`.
+        """
         return not self.active or self._open_detector.may_have_opened(self._folders)
 
     def take(self) -> dict[str, int]:
@@ -217,7 +227,8 @@ class Watch:
             self.listings.note_read(path, is_folder=bool(mask & IS_FOLDER))
         # During a walk, the peer may read a file that the task has written, in order to copy it.
         # That must not count as the task's read, so READ is dropped from the mask and the name is
-        # kept out of `closed_by_readers`. `READ_FIRST` is still reliable: the peer's read follows a write.
+        # kept out of `closed_by_readers`. `READ_FIRST` is still reliable: the peer's read follows a
+        # write.
         peer_is_walking = bool(self.listings.walks)
         is_listing = mask == READ | IS_FOLDER
         if mask & OPEN or (peer_is_walking and mask & CLOSE_UNWRITTEN):

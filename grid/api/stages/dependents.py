@@ -260,7 +260,8 @@ def _fill(call: _Call) -> Pickled:
     """
     future = call.future
     # Each value becomes a small segment, which replaces its future's placeholder in the arguments.
-    # For a large value, the segment only names a blob, and `argument_segment` adds that blob to `refs`.
+    # For a large value, the segment only names a blob, and `argument_segment` adds that blob to
+    # `refs`.
     refs: Refs = []
     segments = [
         dependency.kept.argument_segment(dependency.index, refs) for dependency in call.dependencies

@@ -6,8 +6,15 @@ stored object. The reader therefore only wraps the bytes in an `Outcome`. The th
 result calls `Outcome.load`.
 
 Results arrive in segments. A segment holds the pickled results of consecutive tasks. A dependent
-call has another call's future as an argument. It gets that result still pickled, so a future keeps
-its segment (`PickledSegment`) even after its value was read.
+call has another call's future as an argument. It gets that result still pickled, so a segment is
+needed even after its values were read. The classes divide the work as follows:
+
+- `Outcome` is the base class. By itself, it holds a value or an error that needs no unpickling.
+- `Failure` holds one task's pickled error.
+- `PickledSegment` holds a segment's bytes, in memory or in a file, and serves dependent calls.
+- `Values` unpickles a `PickledSegment` for the caller, and refers to it as `kept`.
+
+A future loads its value from a `Values`, and keeps `Values.kept` for later dependent calls.
 """
 
 from __future__ import annotations
@@ -42,12 +49,13 @@ memory instead.
 """
 _mapped: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
 LOADED_SEGMENTS_MAX = 32
-"""The number of segments that stay in memory beside their loaded values. Further ones are moved to
-files, so that a script that keeps many futures doesn't hold each result twice.
+"""The number of segments that stay in memory beside their loaded values. Further ones are spilled
+to files, so that a script that keeps many futures doesn't hold each result twice.
 """
 SPILL_BYTES_MIN = 8 << 10
 """A smaller segment always stays in memory, because a file would save little."""
 _unspilled: weakref.WeakSet[PickledSegment] = weakref.WeakSet()
+"""The segments that count towards `LOADED_SEGMENTS_MAX`."""
 Loaded: TypeAlias = tuple[Any, BaseException | None]
 """A call's value and its error. At least one of them is None."""
 Refs: TypeAlias = list[Ref[Any]]
@@ -81,7 +89,10 @@ class Outcome:
         return []
 
     def argument_segment(self, index: int, refs: Refs) -> bytes:
-        """Return a task's value for a dependent call, as `placeholders.filled` takes it.
+        """Return a one-item segment that unpickles as a task's value, for a dependent call.
+
+        The item is the value itself, or its location in a blob. `placeholders.filled` puts the
+        segment in place of the future among the call's arguments.
 
         A Ref for each blob that the call will need is added to `refs`. Raises GridError if the
         value can't be stored. Errors from pickling and unpickling propagate.
@@ -141,7 +152,11 @@ class PickledSegment(Outcome):
         weakref.finalize(self, session.flusher.soon, _Removal(session, path)).atexit = False
 
     def maybe_spill(self) -> None:
-        """Note that the caller has the segment's values, so that the segment is rarely needed."""
+        """Move the segment to a file, if it is large and too many others are in memory.
+
+        Call this once the values are unpickled, because the segment is rarely needed after that.
+        If the file can't be written, the segment stays in memory.
+        """
         if len(self._body) < SPILL_BYTES_MIN:
             return
         if len(_unspilled) < LOADED_SEGMENTS_MAX:
@@ -157,7 +172,9 @@ class PickledSegment(Outcome):
         """Return the segment, in memory that the caller may change. Raises OSError."""
         if self._path:
             return open_file(self._path)
-        # Only large buffers are loaded without a copy, and so could change the original.
+        # An unpickled array of at least `OUT_OF_BAND_BYTES` shares the memory that we return. The
+        # caller may write to it, but dependent calls must get the original value, so we return a
+        # copy. A smaller segment can't hold such an array.
         return self._body if self.size < OUT_OF_BAND_BYTES else bytearray(self._body)
 
     def _view(self) -> wire.Buffer:

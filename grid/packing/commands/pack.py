@@ -467,9 +467,9 @@ def _choose(
     """Return the shared files that go into the tarball, and those that are too large for it.
 
     The files of `specs`, the `code`, and the files that are arguments are sent whatever their size.
-    A file that a script merely mentions is sent only if it fits. `item_path_templates` are the command's
-    paths with placeholders, such as "in/{}.fq". A description of the automatically chosen files is
-    appended to `sent`. Raises PackError.
+    A file that a script merely mentions is sent only if it fits. `item_path_templates` are the
+    command's paths with placeholders, such as "in/{}.fq". A description of the automatically chosen
+    files is appended to `sent`. Raises PackError.
     """
     explicit_files = inputs.find(specs, collector.cwd, notes)
     sizes = inputs.placed(explicit_files)
@@ -488,7 +488,8 @@ def _choose(
     # A group is the files that one path or pattern matches. If it did not fit, there are three
     # cases. An argument goes into packs. A folder that the command lists would silently look empty,
     # which is an error unless the user has chosen files with `--file`. Anything else gets a
-    # warning, unless it equals one of `item_path_templates`, whose files reach their commands anyway.
+    # warning, unless it equals one of `item_path_templates`, whose files reach their commands
+    # anyway.
     for group in omitted:
         if Path(group.path) in collector.argument_paths:
             large |= dict.fromkeys(inputs.expand(group.path, collector.cwd, notes))

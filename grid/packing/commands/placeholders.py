@@ -59,7 +59,7 @@ class Template:
 
         For example, with the headings ("id", "file"), the command `tool --out=res/{file/.}` gives:
 
-            words       tool, --out=res/{2/.}
+            words                 tool, --out=res/{2/.}
             item_path_templates   {2}, --out=res/{2/.}, res/{2/.}
         """
         self._headings = headings
@@ -93,12 +93,16 @@ class Template:
         # Third, find the words in which `command` must guard against shell injection.
         self._scripts = shells.scripts(self.words)
         """Maps each word that a shell runs as code to an example of safe use for that shell."""
-        as_options = [f"--command={word}" if BRACES.match(word) else word for word in self.words]
-        self._dashed_scripts = self._scripts and self._scripts | shells.scripts(as_options)
-        """Replaces `_scripts` for an item that begins with a dash. In `fish -c SCRIPT {}`, such an
-        item is an option, and may bring a script of its own. `as_options` simulates that worst
-        case, by turning each word that starts with a placeholder into such an option.
-        """
+        self._dashed_scripts: dict[str, str] = {}
+        """Replaces `_scripts` for an item that begins with a dash."""
+        if self._scripts:
+            # In `fish -c SCRIPT {}`, such an item is an option, and may bring a script of its own.
+            # Simulate that worst case: turn each word that starts with a placeholder into such an
+            # option, and search for scripts again.
+            as_options = [
+                f"--command={word}" if BRACES.match(word) else word for word in self.words
+            ]
+            self._dashed_scripts = self._scripts | shells.scripts(as_options)
         # Last, list the texts that may name an item's files: each word with a placeholder, the
         # paths within it, and the plain value of each column that is used. The file in/a.txt is
         # thus sent even if the command only has `{.}`.
@@ -115,7 +119,9 @@ class Template:
         self.item_path_templates = [
             *dict.fromkeys([*unmodified_placeholders, *filter(self.varies, [*parts, *named])])
         ]
-        """The words, and parts of words, that may name a different file for each item."""
+        """The words, and parts of words, that may name a different file for each item. They still
+        have their placeholders. `paths` fills them in, to find the files to send with one item.
+        """
 
     def _name_to_number(self, match: re.Match[str]) -> str:
         """Replace a column's name by its number, which has no spaces that could split a path."""
@@ -171,10 +177,7 @@ class Template:
             # With columns, the escape `{{name}}` loses one pair of braces.
             return match[1] if self._headings and match[1].startswith("{") else match[0]
 
-        # `column` and `modifier` describe the placeholder at the start of the word, for the last
-        # line of this method. If there is none, they are those of `{#}`, which that line ignores.
         leading_match = BRACES.match(word)
-        column, modifier = self._meanings.get(leading_match[1] if leading_match else "#", (0, "#"))
         # A word that is only `{}`, `{.}` or the like is filled once for each column.
         if (
             leading_match
@@ -184,8 +187,12 @@ class Template:
         ):
             return [each for value in row for each in self._fill_word(word, (value,), number)]
         filled = BRACES.sub(replaced, word)
-        # `{/}` turns "in/-a" into "-a", which looks like an option. `as_path` makes that "./-a".
-        return [as_path(filled) if "/" in modifier and "/" in row[max(0, column - 1)] else filled]
+        if leading_match and leading_match[1] in self._meanings:
+            column, modifier = self._meanings[leading_match[1]]
+            # `{/}` turns "in/-a" into "-a", which looks like an option. `as_path` makes it "./-a".
+            if "/" in modifier and "/" in row[max(0, column - 1)]:
+                return [as_path(filled)]
+        return [filled]
 
     def _values(self, text: str, row: Row, number: int) -> list[str]:
         """Return the values of the placeholder `{text}`, one for each column that it selects."""
