@@ -73,7 +73,7 @@ _TEXT = re.compile(r"grid(\d)([a-z2-7]*)")
 _SHORT = "this invite is cut short", "copy the whole line"
 _MALFORMED = (
     "this is not an invite",
-    "copy the whole line that `grid invite` printed, which begins with grid1",
+    "copy the whole line that `grid invite` printed. The invite in it begins with grid1",
 )
 
 

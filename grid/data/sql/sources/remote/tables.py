@@ -245,7 +245,7 @@ def _add_series(files: Folder, template: str, start: int) -> bool:
             files[template.format(number)]
         raise SqlError(
             f"{files.url} has over {OBJECTS_MAX:,} versions. "
-            "Download the table, and name its folder"
+            "Download the table, and use the local folder's path in place of the URL"
         )
     return True
 
