@@ -127,6 +127,8 @@ WAKE_S: Final = 1.0
 """The time that a question waits for a woken job's leader. Elections take some milliseconds."""
 EARLY_KEEPS_MAX: Final = 64
 """The number of requests for copies that may wait until their sender is known as the leader."""
+EARLY_KEEP_S: Final = 10.0
+"""Once such a request has waited this long, its sender's further ones for that job are declined."""
 log = logging.getLogger(__name__)
 
 
@@ -147,10 +149,10 @@ class HostedJobs:
         default_factory=trio.lowlevel.ParkingLot, init=False
     )
     """Coroutines wait here for any run to begin or end."""
-    _early_keeps: deque[tuple[PeerId, Keep]] = field(
+    _early_keeps: deque[tuple[PeerId, Keep, float]] = field(
         default_factory=lambda: deque(maxlen=EARLY_KEEPS_MAX), init=False
     )
-    """Requests for copies, each with its sender, who is not known to be the job's leader yet."""
+    """Requests for copies, as (sender, message, time), whose sender is not known to lead yet."""
     _replacing: set[JobId] = field(default_factory=set, init=False)
     """The jobs for which `_compare_outcome` is running."""
     _leading: WeakValueDictionary[JobId, trio.Lock] = field(
@@ -594,9 +596,8 @@ class HostedJobs:
             replica.leader if replica is not None else None,
             entry.leader if entry is not None else None,
         ):
-            # The request may have overtaken the announcement, which travels from peer to peer.
             if isinstance(message, Keep) and len(message.blobs) <= KEEP_BLOBS_MAX:
-                self._early_keeps.append((peer, message))
+                self._defer_or_decline(peer, message)
             raise RefusedError("only a job's leader may ask a peer to keep or discard its blobs")
         if isinstance(message, Discard):
             self.copy_holder.discard(job, message.blobs)
@@ -604,6 +605,24 @@ class HostedJobs:
         # to release any new copies.
         elif not self.jobs.archived.was_removed(job):
             self.nursery.start_soon(self.copy_holder.answer_keep, peer, message)
+
+    def _defer_or_decline(self, peer: PeerId, message: Keep) -> None:
+        """Handle a request for copies from a peer that is not known to lead the job.
+
+        The request may have overtaken the announcement, which travels from peer to peer, so it
+        waits. But no announcement comes from a branch that ranks below a history which has died
+        since. That branch's leader needs an answer, because it waits for its copies before it ends
+        the job.
+        """
+        now_s = trio.current_time()
+        if any(
+            (sender, earlier.job) == (peer, message.job) and now_s - since_s > EARLY_KEEP_S
+            for sender, earlier, since_s in self._early_keeps
+        ):
+            refused = tuple(blob for blob, _ in message.blobs)
+            self.led.outgoing.post(peer, Have(message.job, (), refused))
+        else:
+            self._early_keeps.append((peer, message, now_s))
 
     def release(self, peer: PeerId, message: Release) -> None:
         """Release the blobs that a job no longer needs.
@@ -663,9 +682,9 @@ class HostedJobs:
         A leader finds and counts only the copies of connected peers. In a large grid, nothing else
         may connect it to a holder that is not a replica.
         """
-        for peer, message in list(self._early_keeps):
+        for peer, message, since_s in list(self._early_keeps):
             if (peer, message.job) == (leader, job):
-                self._early_keeps.remove((peer, message))
+                self._early_keeps.remove((peer, message, since_s))
                 self.keep(peer, message)
         if job not in self.jobs.hosted and job in self.copy_holder.jobs():
             # This message lists no blobs. It is sent only to open the connection.
