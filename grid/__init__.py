@@ -182,7 +182,7 @@ if not hasattr(sys, "is_grid_program"):
     if sys.version_info >= (3, 15):
         _mode = sys.get_lazy_imports()
         sys.set_lazy_imports("normal")
-    from grid.api.settings.modules import watch
+    from grid.api.settings.import_hook import watch
 
     watch(_imported)
     if sys.version_info >= (3, 15):

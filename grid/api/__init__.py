@@ -33,6 +33,7 @@ Internal parts:
 - `call_types.py` names the types of a call's function, arguments, results and deadline.
 - `awaiting.py` makes futures awaitable.
 - `bounded_buffer.py` stops a pickle that grows too large.
+- `cache_names.py` recognizes the user's caches by their names.
 - `extension.py` declares the internal names that `grid.data` may use besides the public API.
 - `client.py` keeps an old import path working.
 """

@@ -20,6 +20,8 @@ Deadline: TypeAlias = float | None
 """The time on the monotonic clock at which a wait ends, or None if it has no limit."""
 Reduced: TypeAlias = tuple[Any, ...]
 """The result of `__reduce__`."""
+SCALARS: frozenset[type] = frozenset({int, float, complex, str, bytes, bool, type(None)})
+"""The types whose values are immutable and whose pickles refer to no class."""
 
 
 class CallOnLoad:

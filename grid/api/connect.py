@@ -20,7 +20,7 @@ from grid.api.session import current, task_output
 from grid.api.session.callers import Callers
 from grid.api.session.launch import greet, origin
 from grid.api.session.session import Session
-from grid.api.settings import modules, process
+from grid.api.settings import import_hook, process
 from grid.ipc import release, wire
 from grid.ipc.channel import Channel
 from grid.ipc.control_client import Client, ControlError, home_folder
@@ -136,7 +136,7 @@ def connect(
         session.callers = Callers()
         task_output.shown_live = True
         folder.begin_in_user_folder(setup.workdir, setup.base_snapshot)
-        modules.MODULES.on_import = _pickle_by_value
+        import_hook.on_import = _pickle_by_value
         _connection = Connection(session, home, network)
         for note in notes:
             tell(note)

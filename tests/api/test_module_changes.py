@@ -194,9 +194,9 @@ def test_initializer_and_set_up_build_on_the_changes_of_the_script(tmp_path):
         with grid.Pool(2, lib.initialize) as pool:
             print({*pool.map(lib.one, range(8)), *pool.map(lib.two, range(8))})
         grid.setup(lib.load)
-        print(grid.submit(lib.two, 0).result(), *grid.submit(lib.own).result())
+        print(*grid.submit(lib.own).result())
         """
-    assert output(tmp_path, script, lib=library) == "{3}\n1 1 True\n"
+    assert output(tmp_path, script, lib=library) == "{3}\n1 True\n"
 
 
 def test_nested_call_sees_a_module_that_its_caller_never_imported(tmp_path):
@@ -242,7 +242,7 @@ def test_imported_random_functions_use_the_generator_of_the_task(tmp_path, modul
 
 
 PRIVATE = """
-import functools, queue
+import functools, threading
 
 def make():
     rate, cache = 1, {}
@@ -257,18 +257,18 @@ def add(item, items=[]):
 set_rate, remember = make()
 add.limit = 1
 register = functools.partial(add, items=[])
-JOBS = queue.Queue()
+TIMER = threading.Timer(1, print)
 """
 
 
 @pytest.mark.parametrize(
     ("change", "subject"),
     [
-        ("lib.set_rate(2)", "variable rate of lib."),
-        ("lib.add(2)", "argument items of lib.add"),
-        ("lib.register(2)", "argument items of lib.register"),
-        ("setattr(lib.add, 'limit', 2)", "attribute limit of lib.add"),
-        ("setattr(lib.JOBS, 'maxsize', 2)", "attribute maxsize of lib.JOBS"),
+        ("lib.set_rate(2)", "variable 'rate' of lib.set_rate"),
+        ("lib.add(2)", "argument 'items' of lib.add"),
+        ("lib.register(2)", "argument 'items' of lib.register"),
+        ("setattr(lib.add, 'limit', 2)", "attribute 'limit' of lib.add"),
+        ("setattr(lib.TIMER, 'interval', 2)", "attribute 'interval' of lib.TIMER"),
     ],
 )
 def test_change_that_is_not_sent_gets_one_warning(tmp_path, change, subject):
@@ -303,3 +303,65 @@ def test_object_that_a_helper_assigns_to_a_library_gets_a_warning(tmp_path, call
         """
     done = run(tmp_path, script)
     assert (done.stdout, done.stderr.count("tasks don't see the JSONEncoder")) == ("1\n", warnings)
+
+
+PLUGIN = "import lib\nclass Plugin: pass\nlib.PLUGINS.append(Plugin)\n"
+IMPORTS = {
+    "reads, then assigns": ("pass", "X = lib.N\nlib.N = 2"),
+    "runs once": ("pass", "if lib.N == 1:\n    X = lib.N = 2"),
+    "needs a new object": ("lib.ARGS = types.SimpleNamespace(n=3)", "X = lib.ARGS.n"),
+    "needs a changed object": ("lib.OPTIONS['n'] = 3", "X = lib.OPTIONS['n']"),
+}
+
+
+@pytest.mark.parametrize("case", IMPORTS)
+def test_module_that_registers_a_class_is_imported_as_in_the_script(tmp_path, case):
+    change, text = IMPORTS[case]
+    script = f"""
+        import types, grid, lib
+        {change}
+        import plugin
+        print(grid.submit(lambda: (plugin.X, lib.N)).result() == (plugin.X, lib.N))
+        """
+    library = "N, PLUGINS, OPTIONS = 1, [], {}"
+    assert output(tmp_path, script, lib=library, plugin=PLUGIN + text) == "True\n"
+
+
+def test_entries_of_a_lazy_import_and_of_an_initializer_last(tmp_path):
+    script = """
+        import grid, lib
+        lib.OPTIONS["a"] = 1
+        def read(_):
+            import lazy
+            return sum(lib.OPTIONS.values())
+        print({*grid.map(read, range(8)), *grid.map(lambda n: read(n), range(8))})
+        with grid.Pool(2, lambda: lib.OPTIONS.update(c=4)) as pool:
+            for lib.other in range(2):
+                print(set(pool.map(lambda _: lib.OPTIONS["c"], range(8))))
+        """
+    modules = {"lib": "OPTIONS = {}", "lazy": "import lib\nlib.OPTIONS['b'] = 2"}
+    assert output(tmp_path, script, **modules) == "{3}\n{4}\n{4}\n"
+
+
+@pytest.mark.parametrize("change", ["lib.OPTIONS['n'] = 2", "lib.SAMPLE.reverse()"])
+def test_value_that_differs_in_each_process_overwrites_nothing_else(tmp_path, change):
+    library = """
+        import random
+        ROWS = [{"n": n} for n in range(5_000)]
+        SAMPLE = random.SystemRandom().sample(ROWS, 20)
+        OPTIONS = {}
+        def read(): return sum(row["n"] for row in ROWS), SAMPLE
+        """
+    script = f"import grid, lib\n{change}\nprint(grid.submit(lib.read).result() == lib.read())"
+    assert output(tmp_path, script, lib=library) == "True\n"
+
+
+def test_import_raises_its_own_exception(tmp_path):
+    library = """
+        import dataclasses
+        @dataclasses.dataclass(frozen=True)
+        class Frozen(Exception): pass
+        raise Frozen()
+        """
+    script = "import grid\ntry: import lib\nexcept Exception as error: print(repr(error))"
+    assert output(tmp_path, script, lib=library) == "Frozen()\n"

@@ -23,9 +23,9 @@ from types import MethodWrapperType, SimpleNamespace
 from typing import Any, Final
 
 from grid.api.analysis.uses import is_own
+from grid.api.cache_names import is_cache_name
 from grid.api.errors import type_name
 from grid.api.pickling.definitions import SCALARS
-from grid.api.pickling.fingerprint import is_cache_name
 
 ITEMS_MAX: Final = 20
 """`parts_of` looks at this many items of each collection."""

@@ -69,11 +69,11 @@ from grid.api.analysis.ways import (
     WHOLE,
     Path,
 )
+from grid.api.cache_names import is_cache_name
 from grid.api.call_types import Args
 from grid.api.errors import tell
 from grid.api.pickling import own_variables
 from grid.api.pickling.definitions import SCALARS
-from grid.api.pickling.fingerprint import is_cache_name
 from grid.api.pickling.lazy_imports import LazyImport, describe, submodules
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.settings.modules import MODULES

@@ -33,10 +33,11 @@ from copyreg import dispatch_table
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.analysis.kinds import is_random_generator
+from grid.api.cache_names import is_cache_name
 from grid.api.folders import observer
 from grid.api.pickling import reducers
 from grid.api.pickling.definitions import CODE_TYPES
-from grid.api.pickling.fingerprint import Policy, by_address, dump, is_cache_name
+from grid.api.pickling.fingerprint import Policy, by_address, dump
 from grid.api.settings import threads
 
 PICKLE_BYTES_MAX: Final = 1 << 20

@@ -29,10 +29,10 @@ import cloudpickle
 from cloudpickle.cloudpickle import _extract_code_globals
 
 from grid.api.analysis.hidden_state import _writes_through
+from grid.api.cache_names import is_cache_name
 from grid.api.errors import type_name, warn
 from grid.api.pickling import fingerprint, paths, reducers
 from grid.api.pickling.definitions import mentioned
-from grid.api.pickling.fingerprint import is_cache_name
 from grid.api.pickling.lazy_imports import LazyImport, peek
 from grid.api.pickling.module_origin import is_user_code
 

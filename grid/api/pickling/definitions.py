@@ -29,6 +29,7 @@ from typing import Any
 from cloudpickle import cloudpickle
 
 from grid.api.bounded_buffer import BoundedBuffer
+from grid.api.call_types import SCALARS as SCALARS
 from grid.api.errors import warn
 from grid.api.pickling import main_module, paths
 from grid.api.pickling.lazy_imports import LazyImport
@@ -45,8 +46,6 @@ DEFINITIONS_BYTES_MAX = 1 << 20
 definition is measured separately. A definition is then left out if it exceeds an eighth of the
 limit.
 """
-SCALARS: frozenset[type] = frozenset({int, float, complex, str, bytes, bool, type(None)})
-"""The types whose values are immutable and whose pickles refer to no class."""
 CODE_TYPES = (type, types.ModuleType, types.FunctionType)
 """The types of the objects that hold code rather than data."""
 _ATTRIBUTES = ("__name__", "__package__", "__file__", "__doc__")

@@ -11,9 +11,7 @@ reused object. A fingerprint is a checksum of such a pickle.
 
 from __future__ import annotations
 
-import functools
 import pickle
-import re
 import types
 import zlib
 from collections.abc import Callable, Iterable, Mapping
@@ -70,12 +68,6 @@ def dump(
         # The memo is much faster than a persistent id, which costs a call for each scalar.
         pickler.memo = {id(part): (number, part) for number, part in enumerate(opaque)}
     pickler.dump(value)
-
-
-@functools.lru_cache(1024)
-def is_cache_name(name: str) -> bool:
-    """Return True if the name of a variable or attribute declares it to be a cache."""
-    return bool(re.search(r"cache|memo(?![a-z])|memoi[sz]", name, re.IGNORECASE))
 
 
 def by_address(obj: Any) -> Any:

@@ -130,7 +130,7 @@ class Functions:
         states = {**process_state.capture()}
         if aliases := MODULES.aliases(main_module.namespace(), uses.module_ids):
             states[ALIASES] = aliases
-        MODULES.report_unsent(reads_large=True)
+        MODULES.unsent.report(is_quick=False)
         attributes.note_run_by_workers(uses.codes)
         attributes.warn_about_unsent()
         # Workers normally watch for changes that the caller would miss. A standard pool's tasks are

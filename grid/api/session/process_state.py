@@ -72,8 +72,8 @@ def include_setups() -> None:
 def capture() -> States:
     """Return the current state of each aspect that differs from a fresh process, by name."""
     states = {aspect.name: state for aspect in ASPECTS if (state := aspect.capture()) is not None}
-    # The history is no aspect, which keeps it out of `identify`. It lists the imported modules, and
-    # a replay may import some of those at other times.
+    # The history is not an `Aspect`, which keeps it out of `identify`. It lists the imported
+    # modules, and a replay may import some of those at other times.
     if history := modules.MODULES.history:
         states[modules.HISTORY] = history
     return states

@@ -312,7 +312,7 @@ def _namespace(module: str) -> main_module.Namespace:
 
 def _record_variables(step: Step) -> None:
     """Tell `own_variables` which values the set-up has left in this process's globals."""
-    MODULES.keep_contents(step.variables)
+    MODULES.commit(step.variables)
     for module, name in step.variables:
         if name in (values := _namespace(module)):
             own_variables.add((module, name), values[name])

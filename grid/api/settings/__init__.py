@@ -15,6 +15,7 @@ therefore sent with each function, and a worker applies them before it runs the 
 - `threads.py` limits the thread pools of numerical libraries in a worker.
 - `attributes.py` covers the script's assignments to attributes of installed modules.
 - `modules.py` covers changes to the job's own modules. It works independently of `process.py`.
+- `import_hook.py` tells it when such a module is imported.
 - `module_snapshot.py` compares one of those modules with its state after the import.
 - `module_history.py` records which objects were changed in place, and before which imports.
 - `applied_changes.py` applies the changes in a worker, and `contents.py` updates one object.

@@ -24,10 +24,11 @@ from _thread import get_ident
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any
+from typing import Any, Final, NamedTuple
 
+from grid.api.cache_names import is_cache_name
 from grid.api.settings import contents
-from grid.api.settings.module_history import LATEST, Address, Imports, Origins
+from grid.api.settings.module_history import LATEST, Address, History
 from grid.api.settings.module_snapshot import (
     Changes,
     Snapshot,
@@ -37,40 +38,54 @@ from grid.api.settings.module_snapshot import (
     reference_to,
 )
 
+_UNSAVED: Final = object()
+
 
 class _Edit:
-    """One change that can be undone: to the value of a name, or to the contents of an object."""
+    """One change that can be undone: to the value of a name, or to the contents of an object.
 
-    def __init__(
-        self, target: Target, read: Callable[[], Any], write: Callable[[Any], None], old: Any
-    ) -> None:
+    `subject` is that name or object, and `access` has the functions `read` and `write` for it.
+    """
+
+    def __init__(self, target: Target, subject: Any, access: Any, old: Any) -> None:
         self.target = target
-        self.read = read
-        self.write = write
+        self.subject = subject
+        self.read = partial(access.read, subject)
+        self.write = partial(access.write, subject)
         self.old = old
-        self.new: Any = None
-        """During an import, the state to return to. A task may have changed the caller's."""
+        self.saved: Any = _UNSAVED
+        """During an import, the state to return to. It includes what tasks have changed."""
+
+
+class _Copy(NamedTuple):
+    """An unpickled object, and its entry in `History.origins`."""
+
+    value: Any
+    origin: Address
+    crc: int
+    is_changed: bool
 
 
 class AppliedChanges:
     """The changes of one caller. `snapshots` is the live table of the modules' snapshots."""
 
-    def __init__(self, snapshots: dict[str, Snapshot], origins: Origins, imports: Imports) -> None:
+    def __init__(self, snapshots: dict[str, Snapshot], history: History, is_pool: bool) -> None:
         self.changes: Changes = {}
-        self.origins = origins
-        self.imports = imports
+        self.history = history
+        self._is_pool = is_pool
         self.names: dict[Target, _Edit] = {}
         """The edits of the names in the modules that are imported so far."""
         self._objects: list[_Edit] = []
         self._snapshots = snapshots
-        self._copies: dict[Address, Any] = {}
+        self._copies: dict[Address, _Copy] = {}
         """The copies whose originals' modules are not imported yet, by their origins."""
         self._holders: dict[int, Any] = {}
         """The objects in `changes`, by id. Each may refer to a copy."""
         self._pinned_ids: set[int] = set()
-        self._kept: dict[int, tuple[Address, Any]] = {}
-        """The origin and the object of each copy that stays in use, by the copy's id."""
-        self._has_imported = False
+        self._in_use: dict[int, _Copy] = {}
+        """The copies that no original has replaced, by the ids of their values."""
+        self._may_have_spread = False
+        """True if a module was imported that may have taken a reference to one of those."""
         self._shown: Changes | None = None
         """The entry of `imports` that is in force during an import."""
         self._thread = get_ident()
@@ -82,14 +97,13 @@ class AppliedChanges:
         for target, value in changes.items():
             for path, part in contents.parts_of(value, is_constant).items():
                 self._holders[id(part)] = part
-                if (target, path) in self.origins:
-                    self._copies[self.origins[target, path]] = part
+                if entry := self.history.origins.get((target, path)):
+                    self._copies[entry[0]] = _Copy(part, *entry)
         self._apply(set(map(module_of, self._snapshots)))
-        self._has_imported = False
 
     def add(self, module: str) -> None:
         """Apply the changes to a module whose import has just ended."""
-        self._has_imported |= bool(self._kept)
+        self._may_have_spread |= bool(self._in_use)
         self._apply({module})
 
     def _apply(self, modules: set[str]) -> None:
@@ -98,47 +112,65 @@ class AppliedChanges:
 
         # A name that had another value only during an import needs an edit too.
         targets = dict(self.changes)
-        for earlier in {id(each): each for each in self.imports.values()}.values():
-            targets |= earlier
+        for earlier in {id(each): each for each in self.history.imports.values()}.values():
+            targets |= {target: None for target in earlier if earlier[target] is not LATEST}
         due_targets = list(filter(is_due, targets))
         due_origins = [origin for origin in self._copies if is_due(origin[0])]
         if due_targets or due_origins:
             with self._showing(None):
-                untouched_ids = self._update_originals(due_origins)
+                self._update_originals(list(map(self._copies.pop, due_origins)))
                 for target in due_targets:
-                    self._bind(target, untouched_ids)
+                    self._bind(target)
 
-    def _update_originals(self, origins: list[Address]) -> set[int]:
-        """Give the originals the contents of their copies, and put them in the copies' places.
+    def _references(self, copy: _Copy) -> list[Callable[[], Any]]:
+        """Return the references to the objects that this worker's import put at a copy's origin."""
+        (owner, name), path = copy.origin
+        return self._snapshots[owner].parts.get((name, path), [lambda: None])
 
-        Return the ids of the originals that needed no update.
+    def _is_same_object(self, copy: _Copy) -> bool:
+        """Return False if this worker may have an unrelated object at the copy's origin.
+
+        An import can give each process another value, as in `SAMPLE = random.sample(ROWS, 20)`.
+        Updating the items of that list would corrupt `ROWS`. If the values differ, we therefore
+        rely only on names and keys, and only if there is a change to deliver.
         """
-        # 1. Pair each copy with its original.
+        (owner, name), path = copy.origin
+        checksum = self._snapshots[owner].checksums.get(name)
+        if checksum is not None and checksum.crc == copy.crc:
+            return True
+        return copy.is_changed and int not in map(type, path)
+
+    def _needs_update(self, copy: _Copy, replacements: dict[int, Any]) -> bool:
+        """Return False if the original may keep what earlier tasks have stored in it.
+
+        A module's small values are sent together, whether changed or not. Resetting them all could
+        empty a table that a task has loaded once. A cache is reset, because it may be outdated.
+        """
+        if copy.is_changed or self._is_pool or is_cache_name(str(copy.origin)):
+            return True
+        members = contents.members(copy.value)
+        return not all(is_constant(member) or id(member) in replacements for member in members)
+
+    def _update_originals(self, copies: list[_Copy]) -> None:
+        """Give the originals the contents of their copies, and put them in the copies' places."""
+        # 1. Pair each copy with its originals.
         replacements: dict[int, Any] = {}
-        updates = []
-        untouched_ids = set()
-        for origin in origins:
-            (owner, name), path = origin
-            copy = self._copies.pop(origin)
-            snapshot = self._snapshots[owner]
-            # An object that is pickled by name, such as an enum's member, is its own copy.
+        pairs = []
+        for copy in copies:
+            # An object that is pickled by name is its own copy, and so is among the holders.
             originals = [
                 original
-                for reference in snapshot.parts.get((name, path), ())
-                if contents.fits(original := reference(), copy)
+                for reference in self._references(copy)
+                if contents.fits(original := reference(), copy.value)
                 and id(original) not in self._holders
+                and self._is_same_object(copy)
             ]
-            if not originals or id(copy) in self._pinned_ids:
-                self._kept[id(copy)] = origin, copy
+            if originals and id(copy.value) not in self._pinned_ids:
+                replacements[id(copy.value)] = originals[0]
             else:
-                replacements[id(copy)] = originals[0]
-                # A module's small values are sent together, whether changed or not. Resetting
-                # such a value could empty a table that an earlier task has loaded once.
-                is_flat = all(is_constant(child) for _, child in contents.children(copy))
-                if is_flat and not path and snapshot.matches(name, copy):
-                    untouched_ids.add(id(originals[0]))
-                    continue
-            updates += [(origin[0], original, copy) for original in originals]
+                self._in_use[id(copy.value)] = copy
+            pairs += [(copy, original) for original in originals]
+        pairs = [pair for pair in pairs if self._needs_update(pair[0], replacements)]
         # 2. Redirect all references to the copies.
         for holder in self._holders.values() if replacements else ():
             if contents.is_updatable(holder):
@@ -149,40 +181,39 @@ class AppliedChanges:
             if id(edit.read()) in replacements:
                 edit.write(replacements[id(edit.read())])
         # 3. Move the contents, and let the replaced copies be freed.
-        for target, original, copy in updates:
-            read = partial(contents.read, original)
-            self._objects.append(_Edit(target, read, partial(contents.write, original), read()))
-            contents.write(original, contents.read(copy))
+        for copy, original in pairs:
+            self._objects.append(_Edit(copy.origin[0], original, contents, contents.read(original)))
+            contents.write(original, contents.read(copy.value))
             self._holders[id(original)] = original
         for copy_id in replacements:
             del self._holders[copy_id]
-        return untouched_ids
 
-    def _bind(self, target: Target, untouched_ids: set[int]) -> None:
+    def _bind(self, target: Target) -> None:
         """Assign the caller's value to a name."""
         owner, name = target
         snapshot = self._snapshots[owner]
         old = snapshot.original(name)
         new = self.changes.get(target, snapshot.read(name))
-        if new is old and id(new) in untouched_ids:
-            return
         # The module has just imported a copy from another module. Undoing the changes must leave
         # both modules with the original.
-        if new is old and id(new) in self._kept:
-            (source, path), _ = self._kept[id(new)]
+        if new is old and id(new) in self._in_use:
+            source, path = self._in_use[id(new)].origin
             if not path and source in self.names:
                 old = snapshot.values[name] = self.names[source].old
-        write = partial(snapshot.write, name)
-        self.names[target] = _Edit(target, partial(snapshot.read, name), write, old)
-        write(new)
+        self.names[target] = _Edit(target, name, snapshot, old)
+        snapshot.write(name, new)
 
     def importing(self, module: str) -> contextlib.AbstractContextManager[None]:
         """Return a context in which the modules are as they were when the caller imported one."""
         # A task's reload must see the present. So must an import in one of a task's own threads,
         # because the other threads go on using the modules.
-        if module in self._snapshots or module not in self.imports or get_ident() != self._thread:
+        if (
+            module in self._snapshots
+            or module not in self.history.imports
+            or get_ident() != self._thread
+        ):
             return contextlib.nullcontext()
-        return self._showing(self.imports[module])
+        return self._showing(self.history.imports[module])
 
     @contextlib.contextmanager
     def _showing(self, earlier: Changes | None) -> Iterator[None]:
@@ -201,29 +232,44 @@ class AppliedChanges:
         """
         if earlier is self._shown:
             return
-        if self._shown is None:
-            for edit in (*self._objects, *self.names.values()):
-                edit.new = edit.read()
-        for edit in reversed(self._objects):
-            edit.write(edit.new if earlier is None or edit.target in earlier else edit.old)
-        for target, edit in self.names.items():
-            # A module that imports a name must get the copy, if that stays in use.
-            is_kept = id(edit.new) in self._kept and self._original_of(edit.new) is edit.old
-            value = LATEST if earlier is None or is_kept else earlier.get(target, edit.old)
-            edit.write(edit.new if value is LATEST else value)
         self._shown = earlier
+        edits = [*self._objects, *self.names.values()]
+        for edit in edits if earlier is not None else ():
+            # An array may be very large, so it is copied only if it must be undone.
+            is_spared = contents.is_array(edit.subject) and edit.target in (earlier or ())
+            if edit.saved is _UNSAVED and not is_spared:
+                edit.saved = edit.read()
+        for edit in reversed(edits):
+            if edit.saved is _UNSAVED:
+                continue
+            if earlier is None:
+                edit.write(edit.saved)
+                edit.saved = _UNSAVED
+            else:
+                edit.write(self._state_at(earlier, edit))
 
-    def _references(self, copy: Any) -> list[Callable[[], Any]]:
-        ((owner, name), path), _ = self._kept[id(copy)]
-        return self._snapshots[owner].parts.get((name, path), [lambda: None])
+    def _state_at(self, earlier: Changes, edit: _Edit) -> Any:
+        """Return the state that an edit's subject has if only the `earlier` changes are applied."""
+        if edit is not self.names.get(edit.target):
+            return edit.saved if edit.target in earlier else edit.old
+        # If a copy stays in use, a module that imports its name must get it, and not the original.
+        copy = self._in_use.get(id(edit.saved))
+        if copy is not None and self._references(copy)[0]() is edit.old:
+            return edit.saved
+        value = earlier.get(edit.target, edit.old)
+        return edit.saved if value is LATEST else value
 
-    def _original_of(self, copy: Any) -> Any:
-        return self._references(copy)[0]()
-
-    def keep_contents(self, targets: tuple[Target, ...]) -> None:
+    def commit(self, targets: tuple[Target, ...]) -> None:
         """Never undo the contents of these names' values, because a set-up has built on them."""
         self._objects = [edit for edit in self._objects if edit.target not in targets]
-        self._kept = {key: kept for key, kept in self._kept.items() if kept[0][0] not in targets}
+        self._in_use = {
+            key: copy for key, copy in self._in_use.items() if copy.origin[0] not in targets
+        }
+
+    def present_contents(self) -> list[tuple[Any, contents.Contents]]:
+        """Return the updated originals other than arrays, with all that tasks have added."""
+        edits = (edit for edit in self._objects if not contents.is_array(edit.subject))
+        return [(edit.subject, edit.read()) for edit in edits]
 
     def undo(self) -> None:
         """Restore the names and the originals."""
@@ -231,13 +277,15 @@ class AppliedChanges:
             edit.write(edit.old)
         self._objects = []
         self.names = {}
-        # A module that was imported meanwhile may hold a pinned copy, as a default for example.
-        # From now on, that copy is updated together with its original.
-        for _, copy in self._kept.values() if self._has_imported else ():
-            original = self._original_of(copy)
-            if original is not copy and contents.fits(copy, original):
-                contents.write(copy, contents.read(original))
-                self._references(copy).append(reference_to(copy))
+        # A module that was imported meanwhile may hold a copy, as a default for example. From now
+        # on, that copy is updated together with its original.
+        for copy in self._in_use.values() if self._may_have_spread else ():
+            references = self._references(copy)
+            original = references[0]()
+            if original is not copy.value and contents.fits(copy.value, original):
+                references.append(reference_to(copy.value))
+                if self._is_same_object(copy):
+                    contents.write(copy.value, contents.read(original))
 
 
 def _pinned_ids(changes: Changes) -> set[int]:

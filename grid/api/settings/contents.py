@@ -64,6 +64,8 @@ def _slots(kind: Any) -> list[Any]:
 
 @functools.lru_cache(1024)
 def _is_updatable_class(kind: Any) -> bool:
+    if any(base.__module__ == "enum" for base in kind.__mro__):
+        return False
     # The `__del__` of a discarded copy could close something that the updated object now holds. A
     # proxy's `__dict__` belongs to another object.
     return _native_base(kind) in _UPDATABLE and not any(
@@ -72,16 +74,16 @@ def _is_updatable_class(kind: Any) -> bool:
     )
 
 
-def _is_array(value: Any) -> bool:
+def is_array(value: Any) -> bool:
     return type(value) is getattr(sys.modules.get("numpy"), "ndarray", None)
 
 
 def is_updatable(value: Any) -> bool:
     """Return True if `read` and `write` cover the whole state of `value`."""
-    if not _is_array(value):
+    if not is_array(value):
         return _is_updatable_class(type(value))  # type: ignore[arg-type]
     # Memory that numpy doesn't own may be a mapped file, or be shared with another process.
-    owner = value.base if _is_array(value.base) else value
+    owner = value.base if is_array(value.base) else value
     return bool(owner.flags.owndata and value.flags.writeable)
 
 
@@ -89,7 +91,7 @@ def fits(original: Any, copy: Any) -> bool:
     """Return True if `original` can take the contents of `copy`."""
     if type(original) is not type(copy) or not is_updatable(original):
         return False
-    return not _is_array(copy) or (original.shape, original.dtype) == (copy.shape, copy.dtype)
+    return not is_array(copy) or (original.shape, original.dtype) == (copy.shape, copy.dtype)
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
@@ -129,7 +131,7 @@ def write(value: Any, contents: Contents) -> None:
         base.clear(value)
         base.extend(value, contents.items)
     elif contents.items is not None:
-        base.__setitem__(value, ... if _is_array(value) else slice(None), contents.items)
+        base.__setitem__(value, ... if is_array(value) else slice(None), contents.items)
     _write_mapping(dict, attributes_of(value), contents.attributes)
     for slot in _slot_values(value).keys() - contents.slots.keys():
         slot.__delete__(value)
@@ -143,6 +145,25 @@ def _write_mapping(base: Any, mapping: Any, items: dict[Any, Any]) -> None:
         base.clear(mapping)
     for key, item in items.items():
         base.__setitem__(mapping, key, item)
+
+
+def add_missing(value: Any, earlier: Contents) -> None:
+    """Add to an updatable object those of its `earlier` keys and attributes that it lacks."""
+    base = _native_base(type(value))  # type: ignore[arg-type]
+    for key, item in earlier.items.items() if base in _MAPPINGS else ():
+        if not base.__contains__(value, key):
+            base.__setitem__(value, key, item)
+    for name, part in earlier.attributes.items():
+        attributes_of(value).setdefault(name, part)
+
+
+def members(value: Any) -> list[Any]:
+    """Return all keys, items and attributes of an updatable object, but not those of an array."""
+    items, attributes, slots = read(value)
+    found = [*attributes.values(), *slots.values()]
+    if type(items) in (dict, list, set):
+        found += items
+    return [*found, *items.values()] if type(items) is dict else found
 
 
 def substitute(holder: Any, replacements: dict[int, Any]) -> None:

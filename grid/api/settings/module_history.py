@@ -18,16 +18,18 @@ The new values alone are ambiguous in two ways. Suppose that `model.py` has thes
 from __future__ import annotations
 
 import functools
+import pickle
 import sys
 import types
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
+from grid.api.bounded_buffer import BoundedBuffer
+from grid.api.call_types import SCALARS
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.settings import contents
 from grid.api.settings.module_snapshot import (
     MISSING,
     QUICK_BYTES_MAX,
-    SCALARS,
     Changes,
     Snapshot,
     Target,
@@ -36,44 +38,92 @@ from grid.api.settings.module_snapshot import (
 
 Address: TypeAlias = tuple[Target, contents.Path]
 """The place of an object: a name in a module or class, and a path within that name's value."""
-Origins: TypeAlias = dict[Address, Address]
-"""For the address of an object among the changes, the address that it had after an import."""
+Origins: TypeAlias = dict[Address, tuple[Address, int, bool]]
+"""For the address of an object among the changes, the address that it had after an import. That is
+followed by the CRC of that name's value at the import, and by whether the value has changed since.
+"""
 Imports: TypeAlias = dict[str, Changes]
 """For each module, the changes that had been made to the other modules when it was imported."""
 LATEST: Final = ...
 """A value in `Imports` that stands for the name's value at the time of the call."""
 
 
+READ_BYTES_MAX: Final = 16 << 20
+"""All of a process's imports together read this much of its modules' values, in about 0.1 s. A
+value that is not read counts as changed before the import.
+"""
+
+
+class History(NamedTuple):
+    """The record that goes with a caller's changes. It is sent as a plain tuple."""
+
+    origins: Origins
+    imports: Imports
+    early: Changes
+    """The small objects that the script changed before an import. Unpickling all changes may cause
+    that import, as when a module has registered a class, so a worker applies these first.
+    """
+
+
 class ImportLog:
     """Finds the `Imports` of this process.
 
-    Comparing all modules after each import would take quadratic time. So they are compared only
-    after an outermost import, and the result holds for all imports that were nested in it.
+    Comparing all modules at each import would take quadratic time. So they are compared only before
+    and after an outermost import, and all modules that it loads share one entry. We don't know when
+    such an import made its own changes, so those are `LATEST`, and a worker doesn't undo them.
     """
 
     def __init__(self) -> None:
         self._imports: Imports = {}
-        self._latest: Changes = {}
+        self._last_found: Changes = {}
+        """The result of the last comparison."""
+        self._entry: Changes = {}
+        """The same, but with `LATEST` for the changes that imports have made."""
+        self._by_script: set[Target] = set()
+        """The names that the script itself has changed before some import."""
+        self._bytes_left = READ_BYTES_MAX
 
-    def add(self, modules: list[str], snapshots: dict[str, Snapshot]) -> None:
-        """Record the present changes for the `modules` that an outermost import has loaded."""
-        changes: Changes = {}
+    def begin(self, snapshots: dict[str, Snapshot]) -> None:
+        """Record the script's changes, because an outermost import is about to begin."""
+        self._by_script.update(self._compare(snapshots, is_by_script=True))
+
+    def end(self, modules: list[str], snapshots: dict[str, Snapshot]) -> None:
+        """Record the `modules` that an outermost import has loaded."""
+        self._compare(snapshots, is_by_script=False)
+        self._imports |= dict.fromkeys(modules, self._entry)
+
+    def _compare(self, snapshots: dict[str, Snapshot], is_by_script: bool) -> list[Target]:
+        """Update `_entry`, and return the names that have changed since the last comparison."""
+        found: Changes = {}
         for owner, snapshot in snapshots.items():
-            rebound = snapshot.rebound()
-            for name, value in rebound.items():
-                changes[owner, name] = value if _is_plain(value) else LATEST
             for name in snapshot.checksums:
-                # A value that has changed may also have grown, so it is not read again.
-                if name not in rebound and (
-                    self._latest.get((owner, name)) is LATEST or snapshot.is_mutated(name)
-                ):
-                    changes[owner, name] = LATEST
-        # Equal results share one object, which is pickled only once. `==` would take 1 for True.
-        if _identities(changes) != _identities(self._latest):
-            self._latest = changes
-        self._imports |= dict.fromkeys(modules, self._latest)
+                if self._may_be_mutated(owner, name, snapshot):
+                    found[owner, name] = LATEST
+            for name, value in snapshot.rebound().items():
+                found[owner, name] = value if _is_plain(value) else LATEST
+        # `self` serves as a default that no name holds.
+        new = {
+            target: value if is_by_script else LATEST
+            for target, value in found.items()
+            if self._last_found.get(target, self) is not value
+        }
+        # Modules with equal entries share one object, which is pickled only once.
+        if new or len(found) != len(self._last_found):
+            self._entry = {target: self._entry.get(target) for target in found} | new
+        self._last_found = found
+        return list(new)
 
-    def to_send(self, changes: Changes, undated: Changes, own: Changes) -> Imports:
+    def _may_be_mutated(self, owner: str, name: str, snapshot: Snapshot) -> bool:
+        size = snapshot.checksums[name].size
+        # A value that has changed may also have grown, so it is not read again. Large values must
+        # leave some of the allowance for the small ones.
+        reserve = READ_BYTES_MAX // 2 if size > QUICK_BYTES_MAX else 0
+        if self._last_found.get((owner, name)) is LATEST or size + reserve > self._bytes_left:
+            return True
+        self._bytes_left -= size
+        return not snapshot.matches(name, snapshot.values[name])
+
+    def imports(self, changes: Changes, undated: Changes, own: Changes) -> Imports:
         """Return the `Imports` that go with the present `changes`.
 
         The `undated` changes count as made before all imports. `own` holds the values that
@@ -81,20 +131,34 @@ class ImportLog:
         """
         sent_by_id: dict[int, Changes] = {}
         imports = dict(self._imports)
-        for earlier in imports.values():
-            if id(earlier) in sent_by_id:
-                continue
-            sent = sent_by_id[id(earlier)] = undated | earlier
-            for target, value in sent.items():
+        for entry in {id(each): each for each in imports.values()}.values():
+            sent = sent_by_id[id(entry)] = {}
+            for target, value in (undated | entry).items():
                 # A container that is still in use must remain one object in the worker.
                 is_in_use = not is_constant(value) and changes.get(target) is value
-                if is_in_use or own.get(target, LATEST) is value or not _is_plain(value):
+                if _is_plain(value) and not is_in_use and own.get(target, LATEST) is not value:
+                    sent[target] = value
+                elif target in changes:
                     sent[target] = LATEST
-        return {module: sent_by_id[id(earlier)] for module, earlier in imports.items()}
+        return {module: sent_by_id[id(entry)] for module, entry in imports.items()}
+
+    def early(self, changes: Changes, own: Changes) -> Changes:
+        """Return the value of `History.early`."""
+        return {
+            target: value
+            for target, value in changes.items()
+            if target in self._by_script and target not in own and _is_small(value)
+        }
 
 
-def _identities(changes: Changes) -> dict[Target, int]:
-    return {target: id(value) for target, value in changes.items()}
+def _is_small(value: Any) -> bool:
+    """Return True if `value` can be pickled in `QUICK_BYTES_MAX`, without reading much more."""
+    try:
+        pickle.dump(value, BoundedBuffer(QUICK_BYTES_MAX), 5)
+    # The user's own pickling methods may raise anything.
+    except Exception:
+        return False
+    return True
 
 
 def _is_plain(value: Any, depth: int = 2) -> bool:
@@ -127,11 +191,15 @@ def origins_of(changes: Changes, snapshots: dict[str, Snapshot], spared_ids: set
     def is_skipped(part: Any) -> bool:
         return id(part) in skipped_ids or is_constant(part)
 
+    @functools.cache
+    def baseline(owner: str, name: str) -> tuple[int, bool]:
+        return snapshots[owner].checksums[name].crc, snapshots[owner].is_mutated(name)
+
     return {
-        (target, path): addresses[id(part)]
+        (target, path): (address, *baseline(*address[0]))
         for target, value in mutable.items()
         for path, part in contents.parts_of(value, is_skipped).items()
-        if id(part) in addresses
+        if (address := addresses.get(id(part)))
     }
 
 

@@ -3,7 +3,7 @@
 A name that was rebound is detected by comparing identities. Mutable data is pickled and compared
 with its earlier pickle, or with a checksum if it is large (see `tracked_values.py`).
 
-`import grid` loads this file, so its top-level imports must be fast.
+This file is loaded during the import of the user's modules, so its own imports must be light.
 """
 
 from __future__ import annotations
@@ -15,15 +15,13 @@ import types
 from _weakref import ref
 from collections.abc import Callable, Container
 from operator import is_
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from grid.api.call_types import SCALARS
 from grid.api.pickling.module_origin import is_library_function
+from grid.api.settings.contents import Path, parts_of
+from grid.api.settings.tracked_values import Checksum, TrackedValue, checksum_of
 
-if TYPE_CHECKING:
-    from grid.api.settings.contents import Path
-    from grid.api.settings.tracked_values import Checksum, TrackedValue
-
-# Every `import grid` loads this module, so it does without what older Pythons don't need.
 # A `LazyImport` is the placeholder that `lazy import` binds. `peek` returns the object behind it,
 # if that is already loaded.
 if sys.version_info >= (3, 15):
@@ -42,7 +40,6 @@ SENDING_BYTES_MAX = 4 << 20
 """Values of at most this size are always checked when a function is sent, as for a map. Repeated
 submits of one function normally send it only once. A check takes about 30 ms.
 """
-SCALARS: Final = frozenset({int, float, complex, str, bytes, bool, type(None)})
 _CONSTANT = SCALARS | {types.FunctionType, types.BuiltinFunctionType, LazyImport}
 _CONSTANTS_OF = frozenset(
     {"datetime", "decimal", "fractions", "functools", "logging", "pathlib", "re", "typing", "uuid"}
@@ -85,9 +82,6 @@ class Snapshot:
         for name, value in self.values.items():
             if name[:2] == "__" or is_constant(value):
                 continue
-            # `import grid` loads this module, and must stay light.
-            from grid.api.settings.tracked_values import TrackedValue
-
             tracked = all_tracked.get(id(value)) or TrackedValue(f"{holder.__name__}.{name}", value)
             checksum = tracked.checksum
             if checksum.is_complete and checksum.size <= QUICK_BYTES_MAX and dump(value):
@@ -102,8 +96,6 @@ class Snapshot:
 
     def find_parts(self) -> None:
         """Fill in `parts`. Only the snapshot of an import needs them."""
-        from grid.api.settings.contents import parts_of
-
         for name in self.checksums:
             for path, part in parts_of(self.values[name], is_constant).items():
                 self.parts[name, path] = [reference_to(part)]
@@ -127,15 +119,14 @@ class Snapshot:
 
     def matches(self, name: str, value: Any) -> bool:
         """Return True if `value` has the contents that a mutable attribute had at the snapshot."""
-        from grid.api.settings.tracked_values import checksum_of
-
         return checksum_of(value) == self.checksums.get(name)
 
     def is_mutated(self, name: str) -> bool:
-        """Return True if a value has changed in place. A very large one is not read for this."""
-        if self.checksums[name].size > SENDING_BYTES_MAX:
-            return id(self.values[name]) in mutated_ids(self.tracked)
-        return not self.matches(name, self.values[name])
+        """Return True if a value has changed in place. A tracked value is not read for this."""
+        value = self.values[name]
+        if any(tracked.value is value for tracked in self.tracked):
+            return id(value) in mutated_ids(self.tracked)
+        return not self.matches(name, value)
 
     def is_unchanged(self) -> bool:
         """Return True if the module or class still matches the snapshot."""

@@ -15,29 +15,25 @@ them. See `grid.api.session.process_state`. The rules are:
 
 For example, `config.py` says `rate = 1`, and the script assigns `config.rate = 3`:
 
-1. In each process, the import hook of `watch` calls `Modules.note`, which snapshots `config`.
+1. In each process, `import_hook.py` calls `Modules.note`, which snapshots `config`.
 2. In the script, `Modules.capture` compares, and pickles `{("config", "rate"): 3}`.
 3. In a worker, `Modules.enter` assigns the 3. To undo that, it takes the 1 from its own snapshot.
 
-`import grid` loads this file in order to observe imports, so every script loads whatever this file
-imports. Its top-level imports must therefore be fast and must have no side effects on the script.
+This file is loaded during the import of the user's modules, so its own imports must be light.
 """
 
 from __future__ import annotations
 
-import builtins
 import contextlib
-import functools
 import pickle
 import sys
 import types
 from collections.abc import Callable, Iterator
-from importlib.machinery import SourceFileLoader
 from typing import TYPE_CHECKING, Any, Final
 
-from grid.api import patches
-from grid.api.pickling.module_origin import is_own
 from grid.api.settings import compiled
+from grid.api.settings.contents import add_missing
+from grid.api.settings.module_history import History, ImportLog, origins_of
 from grid.api.settings.module_snapshot import (
     MISSING,
     QUICK_BYTES_MAX,
@@ -52,13 +48,12 @@ from grid.api.settings.module_snapshot import (
     peek,
 )
 from grid.api.settings.prototypes import PROTOTYPES
-from grid.api.settings.sources import SOURCES, is_outdated, on_cell_end
+from grid.api.settings.sources import SOURCES, is_outdated
+from grid.api.settings.tracked_values import TrackedValue
+from grid.api.settings.unsent_changes import UnsentChanges
 
 if TYPE_CHECKING:
     from grid.api.settings.applied_changes import AppliedChanges
-    from grid.api.settings.module_history import ImportLog
-    from grid.api.settings.tracked_values import TrackedValue
-    from grid.api.settings.unsent_changes import UnsentChanges
 
 ALIASES: Final = "module aliases"
 """The key of the entry in the process state that holds the result of `Modules.aliases`."""
@@ -74,8 +69,6 @@ class Modules:
     name = "modules"
 
     def __init__(self) -> None:
-        self.on_import: Any = None
-        """An optional callback, which is called with each module after its import or reload."""
         self.on_own_import: Any = None
         """An optional callback, which is called once one of the job's own modules is ready."""
         self.changes_compiled = False
@@ -92,6 +85,8 @@ class Modules:
         """The last result of `capture`, and snapshots of the modules at that time."""
         self.history: bytes | None = None
         """The entry `HISTORY` that goes with the last result of `capture`."""
+        self.unsent = UnsentChanges()
+        self._log = ImportLog()
         self._importing: list[str] = []
         """The job's own modules whose imports are under way."""
         self._unlogged: list[str] = []
@@ -99,48 +94,36 @@ class Modules:
         self._applied: AppliedChanges | None = None
         """The changes that a worker's current caller has made to its modules."""
         self._entered: object = None
-        """All that determined the last call of `enter`, if that was for a pool."""
+        """The state and the sources that `_applied` came from."""
+        self._pool: object = None
+        """The `pool` of the last call of `enter`."""
+        self._latest_pool: object = None
+        """The same, for the last call that had one."""
 
-    # The following two are loaded on demand, because many scripts have no modules of their own.
+    def begin_import(self, name: str) -> Callable[[], None]:
+        """Prepare the import of one of the job's own modules. Call the result after `note`.
 
-    @functools.cached_property
-    def unsent(self) -> UnsentChanges:
-        """The watcher of the modules' variables that are never sent."""
-        from grid.api.settings.unsent_changes import UnsentChanges
-
-        return UnsentChanges()
-
-    @functools.cached_property
-    def _log(self) -> ImportLog:
-        from grid.api.settings.module_history import ImportLog
-
-        return ImportLog()
-
-    @contextlib.contextmanager
-    def importing(self, name: str) -> Iterator[None]:
-        """Wrap the import of one of the job's own modules, including the call of `note`."""
-        with contextlib.ExitStack() as stack:
-            if self._applied is not None:
-                stack.enter_context(self._applied.importing(name))
-            if not self._importing:
-                stack.enter_context(self.unsent.repeated_by_workers())
-            self._importing.append(name)
-            stack.callback(self._importing.remove, name)
-            yield
+        This is no context manager, because `contextlib` would modify the import's exceptions.
+        """
+        stack = contextlib.ExitStack()
+        if self._applied is not None:
+            stack.enter_context(self._applied.importing(name))
+        if not self._importing:
+            self._log.begin(dict(self._imported))
+            stack.enter_context(self.unsent.repeated_by_workers())
+        self._importing.append(name)
+        stack.callback(self._importing.remove, name)
+        return stack.close
 
     def note(
         self, module: types.ModuleType, is_fresh: bool = True, source: bytes | None = None
     ) -> None:
-        """Take a snapshot of a module that was just imported or reloaded, if it is the job's own.
+        """Take a snapshot of one of the job's own modules that was just imported or reloaded.
 
         In a worker, also apply the current caller's changes to the module. `is_fresh` is False if
         the import ended some time ago. `source` is the code that ran in place of the module's file.
         """
         name = module.__name__
-        if self.on_import is not None:
-            self.on_import(module)
-        if source is None and not is_own(getattr(module, "__file__", None)):
-            return
         old_snapshot = self._imported.get(name)
         is_reloaded = old_snapshot is not None and old_snapshot.holder is module
         # Reloading doesn't reset a compiled module, so its first snapshot remains the baseline.
@@ -158,7 +141,7 @@ class Modules:
                 for owner, other in (list(self._imported.items()) if is_fresh else ())
                 if owner not in snapshots
             }
-            self._log.add(self._unlogged, others)
+            self._log.end(self._unlogged, others)
             self._unlogged = []
         self._imported.update(snapshots)
         self.unsent.add(name, list(snapshots.values()))
@@ -195,7 +178,7 @@ class Modules:
         """Drop all references to the script's objects, so that they can be freed when it ends."""
         self._imported, self._early, self._last = {}, set(), (None, [])
         self.tracked = {}
-        vars(self).pop("unsent", None)
+        self.unsent = UnsentChanges()
         SOURCES.release()
 
     def names(self) -> list[str]:
@@ -210,11 +193,6 @@ class Modules:
             tracked.check(cheap_bytes, used_names)
 
     # ---- the caller ----
-
-    def report_unsent(self, reads_large: bool) -> None:
-        """Warn about the changes that tasks won't see (see `unsent_changes.py`)."""
-        if self._imported:
-            self.unsent.report(reads_large)
 
     def aliases(self, script_globals: dict[str, Any], ids: set[int]) -> dict[str, Target]:
         """Return those of the script's globals that are also mutable globals of its modules, as
@@ -278,14 +256,13 @@ class Modules:
         """Return the entry `HISTORY` for `changes`, or None if a worker doesn't need it."""
         from grid.api.pickling import own_variables
         from grid.api.pickling.pickler import cloud_dumps
-        from grid.api.settings.module_history import origins_of
 
         own = {
             target: value
             for target, value in changes.items()
             if own_variables.is_own(*target, value)
         }
-        imports = self._log.to_send(changes, undated, own)
+        imports = self._log.imports(changes, undated, own)
         if not changes and not any(imports.values()):
             return None
         # A worker keeps the values of its set-ups. Where the caller has an object from before a
@@ -293,11 +270,11 @@ class Modules:
         spared_ids = set(map(id, (undated | own).values()))
         origins = origins_of(changes, dict(self._imported), spared_ids)
         if self._applied is not None:
-            imports |= self._applied.imports
-            for address, origin in self._applied.origins.items():
+            imports |= self._applied.history.imports
+            for address, origin in self._applied.history.origins.items():
                 if address[0][0] not in self._imported:
                     origins.setdefault(address, origin)
-        return cloud_dumps((origins, imports))
+        return cloud_dumps((origins, imports, self._log.early(changes, own)))
 
     def _assigned_early(self) -> Changes:
         """Return the constants that the script may have assigned before it imported `grid`.
@@ -348,7 +325,7 @@ class Modules:
         """
         last_state, snapshots = self._last
         if snapshots:
-            self.report_unsent(reads_large=False)
+            self.unsent.report(is_quick=True)
         # If `state` is the latest capture and no module was added since, its snapshots can prove
         # that nothing has changed. Otherwise we must capture again.
         if last_state == state and len(snapshots) == len(self._imported):
@@ -366,36 +343,48 @@ class Modules:
 
         `history` is the caller's entry `HISTORY`, and `pool` identifies its pool, if it has one.
         """
+        is_same_state = self._entered == (state, SOURCES.sent)
         # The functions of one pool must all see what its initializer did to the caller's values.
-        entered = (state, SOURCES.sent, pool) if pool else None
-        if entered and entered == self._entered:
+        if is_same_state and pool and pool == self._pool:
             return
+        # Code that runs only once, such as a lazy import, may have added entries to those values.
+        # They remain valid for as long as their pool, or else until the caller changes something.
+        is_continued = pool == self._latest_pool if pool else is_same_state
+        surviving = []
         if self._applied is not None:
+            if is_continued:
+                surviving = self._applied.present_contents()
             self._applied.undo()
         self._applied = self._entered = None
+        self._pool = pool
+        self._latest_pool = pool or self._latest_pool
         # Update the modules' code before unpickling, because the changes may refer to classes that
         # only the new code defines. If the caller has sent no sources separately, they are inside
         # `state`, and only the second `run` can apply them. Otherwise that call does nothing.
-        if SOURCES.sent:
+        if SOURCES.sent or state is None:
             SOURCES.run(SOURCES.sent)
         if state is None and history is None:
-            SOURCES.run(SOURCES.sent)
             return
         from grid.api.settings.applied_changes import AppliedChanges
 
+        record = History(*pickle.loads(history)) if history else History({}, {}, {})
         # Unpickling the changes may import modules, which must find the values of their time.
-        origins, imports = pickle.loads(history) if history else ({}, {})
-        self._applied = AppliedChanges(self._imported, origins, imports)
-        self._applied.begin({})
+        self._applied = AppliedChanges(self._imported, record, bool(pool))
+        self._applied.begin(record.early)
         changes, reloaded = pickle.loads(state) if state else ({}, {})
+        self._applied.undo()
+        self._applied = None
         SOURCES.run(SOURCES.sent or reloaded)
+        self._applied = AppliedChanges(self._imported, record, bool(pool))
         self._applied.begin(changes)
-        self._entered = entered
+        for value, earlier_contents in surviving:
+            add_missing(value, earlier_contents)
+        self._entered = state, SOURCES.sent
 
     def link(self, script_globals: dict[str, Any], aliases: dict[str, Target]) -> None:
         """Let a function that was just loaded share its globals with the modules, as in the caller.
 
-        `aliases` is the caller's result of that method. A function is pickled with copies of its
+        `aliases` comes from `Modules.aliases`. A function is pickled with copies of its
         globals, so a task's change to one would not reach the module's code. A copy is kept if
         the import gave this worker other contents, or if something else refers to the copy.
         """
@@ -407,10 +396,10 @@ class Modules:
             if self._is_applied((module, key)) or snapshot.matches(key, script_globals[name]):
                 script_globals[name] = snapshot.read(key)
 
-    def keep_contents(self, targets: tuple[Target, ...]) -> None:
+    def commit(self, targets: tuple[Target, ...]) -> None:
         """Keep the next `enter` from undoing what a set-up has stored in these names' values."""
         if self._applied is not None:
-            self._applied.keep_contents(targets)
+            self._applied.commit(targets)
 
     def _is_applied(self, target: Target) -> bool:
         applied = self._applied
@@ -460,83 +449,3 @@ def _left_behind(imported: dict[str, Snapshot]) -> Changes:
 
 MODULES = Modules()
 SOURCES.on_run = MODULES.note
-
-OWN_BUILTINS: Final = dict(vars(builtins))
-"""The builtins of the grid's own modules, which no patch and no script changes."""
-_USED: Final = ("hashlib", "json", "pickle", "platform", "subprocess", "time")
-"""The grid needs these modules, but scripts often replace functions in them. An example is
-`time.time = lambda: 0`.
-"""
-
-
-def watch(imported: Callable[[types.ModuleType], None]) -> None:
-    """Patch the import system to call `MODULES.note` and `imported` after each module's import.
-
-    Both are also called for the modules that are already loaded. The patch also copies the builtins
-    and the modules in `_USED`. The grid's own modules use these private copies, so a script's
-    monkeypatching doesn't affect the grid.
-    """
-    execute = SourceFileLoader.exec_module
-    copies: dict[str, types.ModuleType] = {}
-
-    def ended(module: types.ModuleType, is_fresh: bool = True, source: bytes | None = None) -> None:
-        if module.__name__ in _USED:
-            copy = copies[module.__name__] = types.ModuleType(module.__name__)
-            vars(copy).update(vars(module))
-        MODULES.note(module, is_fresh, source)
-        imported(module)
-
-    def exec_module(self: SourceFileLoader, module: types.ModuleType) -> None:
-        is_grid_module = module.__name__.startswith(
-            ("grid.api.", "grid.ipc.", "grid.platform.", "grid.worker.")
-        )
-        if is_grid_module:
-            vars(module)["__builtins__"] = OWN_BUILTINS
-        is_own_module = is_own(self.path)
-        with MODULES.importing(module.__name__) if is_own_module else contextlib.nullcontext():
-            if (source := SOURCES.source_for(module)) is None:
-                execute(self, module)
-            else:
-                SOURCES.execute(module, source)
-            if is_grid_module:
-                # Rebind a global such as `time` in the grid's module to the private copy.
-                vars(module).update(
-                    {name: copy for name, copy in copies.items() if name in vars(module)}
-                )
-            ended(module, source=source)
-
-    # Python omits the import system's frames from tracebacks. Giving our function the import
-    # system's file name hides its frame too.
-    exec_module.__code__ = exec_module.__code__.replace(
-        co_filename="<frozen importlib._bootstrap_external>"
-    )
-    patches.replace("importlib.machinery.SourceFileLoader.exec_module", lambda _: exec_module)
-    compiled.watch(ended)
-    for module in list(sys.modules.values()):
-        if isinstance(module, types.ModuleType) and module.__name__ != "__main__":
-            spec: Any = getattr(module, "__spec__", None)
-            if getattr(spec, "_initializing", False) and is_own(spec.origin):
-                _after_import(module, ended)
-            else:
-                ended(module, is_fresh=False)
-    on_cell_end(SOURCES.refresh)
-
-
-def _after_import(module: types.ModuleType, ended: Callable[[types.ModuleType], None]) -> None:
-    """Call `ended` at the end of an import that began too early for `watch` to see it.
-
-    This is the import of a module that itself imports `grid`. The import system marks its end only
-    by clearing `_initializing` on the module's spec. To intercept that assignment, the spec
-    temporarily becomes an instance of a subclass with its own `__setattr__`.
-    """
-    kind: Any = type(module.__spec__)
-
-    def set_attribute(spec: Any, name: str, value: Any) -> None:
-        kind.__setattr__(spec, name, value)
-        if name == "_initializing":
-            spec.__class__ = kind
-            # A module whose import has failed is no longer listed.
-            if spec.name in sys.modules:
-                ended(module)
-
-    module.__spec__.__class__ = type(kind.__name__, (kind,), {"__setattr__": set_attribute})

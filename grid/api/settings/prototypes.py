@@ -14,7 +14,7 @@ has imported the module, and undoes them before it serves another caller.
 Libraries that the script itself holds are pickled with its functions (see
 `grid.api.pickling.foreign`).
 
-`import grid` loads this file, so its top-level imports must be fast. It doesn't import ctypes.
+This file is loaded during the import of the user's modules, so it doesn't import ctypes.
 """
 
 from __future__ import annotations

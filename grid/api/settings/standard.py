@@ -109,7 +109,7 @@ def polled_values() -> tuple[Any, ...]:
 
 
 # In the grid's own modules, the name `time` refers to a private copy of that module (see
-# `modules.watch`). The copy is never updated, so the time zone is read from the real module.
+# `import_hook.py`). The copy is never updated, so the time zone is read from the real module.
 _TIME = vars(sys.modules["time"])
 _LOGGING, _WARNINGS = vars(logging), vars(warnings)
 _DIALECTS = vars(_csv)["_dialects"]

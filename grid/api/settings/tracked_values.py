@@ -50,6 +50,10 @@ class Checksum(NamedTuple):
     size: int
     is_complete: bool
     """False if a part of the value was left out, such as a lock."""
+    definitions: int = 0
+    """A hash of the addresses of its classes and functions. They are no part of `crc`, so that
+    another process with an equal value usually gets the same CRC.
+    """
 
 
 class TrackedValue:
@@ -111,7 +115,7 @@ def checksum_of(value: Any) -> Checksum:
     # The user's own pickling methods may raise anything.
     except Exception:
         return Checksum(0, out.size if out.size > VALUE_BYTES_MAX else 0, is_complete=False)
-    return Checksum(out.crc, out.size, pickler.is_complete)
+    return Checksum(out.crc, out.size, pickler.is_complete, pickler.definitions)
 
 
 class _CrcFile:
@@ -131,6 +135,7 @@ class _Pickler(pickle.Pickler):
 
     may_skip_parts = False
     is_complete = True
+    definitions = 0
 
     def reducer_override(self, part: Any) -> Any:
         kind = type(part)
@@ -141,7 +146,8 @@ class _Pickler(pickle.Pickler):
         if str(kind.__module__).startswith("pandas") and hasattr(kind, "_ndarray"):
             return id, (part._ndarray, part.dtype)
         if issubclass(kind, _DEFINITIONS):
-            return id, (id(part),)
+            self.definitions = hash((self.definitions, id(part)))
+            return id, ()
         if not self.may_skip_parts or kind in copyreg.dispatch_table:
             return NotImplemented
         try:
@@ -151,4 +157,4 @@ class _Pickler(pickle.Pickler):
 
     def _skip(self, kind: type) -> Any:
         self.is_complete = False
-        return id, (id(kind),)
+        return id, (kind,)

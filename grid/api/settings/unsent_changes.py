@@ -22,12 +22,13 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final, TypeAlias
 
+from grid.api.cache_names import is_cache_name
+from grid.api.call_types import SCALARS
 from grid.api.errors import tell
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.settings import contents
 from grid.api.settings.module_snapshot import (
     QUICK_BYTES_MAX,
-    SCALARS,
     SENDING_BYTES_MAX,
     Snapshot,
     dump,
@@ -36,6 +37,10 @@ from grid.api.settings.module_snapshot import (
 from grid.api.settings.sources import functions_in
 from grid.api.settings.tracked_values import checksum_of
 
+WARNINGS_MAX: Final = 3
+"""A process gives only this many warnings, because one decorator can cause many."""
+QUICK_CHECKS_MAX: Final = 4
+"""Each further submit of a function checks this many variables, which take turns."""
 _STORE_DEREF: Final = opcode.opmap["STORE_DEREF"]
 _Getter: TypeAlias = Callable[[], Any]
 _Variables: TypeAlias = Iterator[tuple[str, _Getter]]
@@ -69,6 +74,7 @@ class UnsentChanges:
         self._watched: list[_Variable] = []
         self._changed: list[_Variable] = []
         """The variables that the script has changed, and that have yet to be reported."""
+        self._warnings = 0
         self._covered_ids: set[int] = set()
         """The functions that are watched already, and the objects that workers update in place."""
 
@@ -86,10 +92,11 @@ class UnsentChanges:
                     values.append(value)
                     variables += [(name, *each) for each in self._variables_of(value)]
         for function in functions_in(values, module):
-            variables += [(function.__qualname__, *each) for each in self._variables_of(function)]
+            if not is_cache_name(function.__code__.co_qualname):
+                variables += [(function.__name__, *each) for each in self._variables_of(function)]
         for owner, name, get in variables:
             parts = contents.parts_of(_object_behind(get()), is_constant).values()
-            if self._covered_ids.isdisjoint(map(id, parts)):
+            if self._covered_ids.isdisjoint(map(id, parts)) and not is_cache_name(name):
                 self._watched.append(_Variable(name, f"{module}.{owner}", get))
 
     def _variables_of(self, value: Any) -> _Variables:
@@ -101,20 +108,20 @@ class UnsentChanges:
                 yield from _variables_of_function(value)
         elif type(value) is partial:
             yield from _mutable({**dict(enumerate(value.args)), **value.keywords})
-        elif not is_constant(value) and contents.is_updatable(value):
-            # A library's private attributes change in ordinary use.
-            attributes = contents.attributes_of(value)
+        elif _is_mutable(value) and contents.is_updatable(value):
+            # Private attributes change in ordinary use, and so do the counters of a queue.
+            attributes = {} if type(value).__module__ == "queue" else contents.attributes_of(value)
             for name, part in list(attributes.items()):
                 if name[:1] != "_" and (type(part) in SCALARS or type(part) in (dict, list, set)):
-                    yield f"attribute {name}", partial(attributes.get, name)
+                    yield f"attribute {name!r}", partial(attributes.get, name)
 
-    def _take_changed(self, reads_large: bool = True) -> list[_Variable]:
+    def _take_changed(self, is_quick: bool = False) -> list[_Variable]:
         """Return the variables that have changed, and stop watching them."""
-        changed = [
-            variable
-            for variable in self._watched
-            if (reads_large or not variable.is_large) and variable.has_changed()
-        ]
+        due = self._watched
+        if is_quick:
+            self._watched = due[QUICK_CHECKS_MAX:] + due[:QUICK_CHECKS_MAX]
+            due = [variable for variable in due[:QUICK_CHECKS_MAX] if not variable.is_large]
+        changed = [variable for variable in due if variable.has_changed()]
         if changed:
             self._watched = [variable for variable in self._watched if variable not in changed]
         return changed
@@ -129,18 +136,17 @@ class UnsentChanges:
             accepted = self._take_changed()
             self._watched += [_Variable(each.name, each.owner, each.get) for each in accepted]
 
-    def report(self, reads_large: bool) -> None:
-        """Warn once about each variable that the script has changed, unless it is a cache."""
-        self._changed += self._take_changed(reads_large)
-        while self._changed:
-            from grid.api.pickling.fingerprint import is_cache_name
-
+    def report(self, is_quick: bool) -> None:
+        """Warn about the changed variables. A quick report checks only a few small ones."""
+        if self._watched:
+            self._changed += self._take_changed(is_quick)
+        while self._changed and self._warnings < WARNINGS_MAX:
             variable = self._changed.pop(0)
-            if not is_cache_name(variable.name):
-                tell(
-                    f"warning: tasks don't see the script's change to the {variable.name} of "
-                    f"{variable.owner}. If they need it, make it in a function passed to grid.setup"
-                )
+            self._warnings += 1
+            tell(
+                f"warning: tasks don't see the script's change to the {variable.name} of "
+                f"{variable.owner}. If they need it, make it in a function passed to grid.setup"
+            )
 
 
 def _variables_of_function(function: types.FunctionType) -> _Variables:
@@ -152,17 +158,23 @@ def _variables_of_function(function: types.FunctionType) -> _Variables:
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         # A constant in a closure can change only through `nonlocal`. Each instruction has two
         # bytes, of which the first is the operation.
-        if not is_constant(_cell_value(cell)) or _STORE_DEREF in code.co_code[::2]:
-            yield f"variable {name}", partial(_cell_value, cell)
+        if _is_mutable(_cell_value(cell)) or _STORE_DEREF in code.co_code[::2]:
+            yield f"variable {name!r}", partial(_cell_value, cell)
     for name in vars(function):
         if name[:2] != "__":
-            yield f"attribute {name}", partial(vars(function).get, name)
+            yield f"attribute {name!r}", partial(vars(function).get, name)
+
+
+def _is_mutable(value: Any) -> bool:
+    if type(value) in (tuple, frozenset):
+        return not all(map(is_constant, value))
+    return not is_constant(value)
 
 
 def _mutable(arguments: dict[Any, Any]) -> _Variables:
     for name, value in arguments.items():
-        if not is_constant(value):
-            yield f"argument {name}", partial(arguments.get, name)
+        if _is_mutable(value):
+            yield f"argument {name!r}", partial(arguments.get, name)
 
 
 def _cell_value(cell: types.CellType) -> Any:

@@ -20,7 +20,7 @@ from types import ModuleType
 from typing import Any
 
 from grid.api.session.seeds import stage_seed, task_seed
-from grid.api.settings.modules import MODULES
+from grid.api.settings import import_hook
 
 MASKS = {"random": -1, "numpy.random": 0xFFFFFFFF, "torch": -1}
 """The bits of a seed that each generator accepts. numpy's legacy generator takes only 32."""
@@ -29,7 +29,7 @@ MASKS = {"random": -1, "numpy.random": 0xFFFFFFFF, "torch": -1}
 class Seeder:
     """Seeds the generators that this process has imported.
 
-    Create only one Seeder per process. It sets `MODULES.on_import`, so a second Seeder would
+    Create only one Seeder per process. It sets `import_hook.on_import`, so a second Seeder would
     replace the first one's import hook.
     """
 
@@ -49,7 +49,7 @@ class Seeder:
         for name in MASKS:
             if name in sys.modules:
                 self._imported(sys.modules[name])
-        MODULES.on_import = self._imported
+        import_hook.on_import = self._imported
 
     def watch(self, seed_of: Callable[[], int]) -> None:
         """Seed each generator that is imported later with the value of `seed_of()` at that time."""

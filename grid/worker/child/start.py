@@ -20,7 +20,7 @@ from grid.api.folders import folder, opens, outside_writes, unsent_hooks, watche
 from grid.api.folders.private import Journal, Private
 from grid.api.pickling import exceptions, paths
 from grid.api.settings import locales, process, standard
-from grid.api.settings.modules import OWN_BUILTINS
+from grid.api.settings.import_hook import OWN_BUILTINS
 from grid.ipc import umask, wire
 from grid.ipc.channel import Channel
 from grid.platform import proxies, signals
