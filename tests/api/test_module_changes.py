@@ -365,3 +365,34 @@ def test_import_raises_its_own_exception(tmp_path):
         """
     script = "import grid\ntry: import lib\nexcept Exception as error: print(repr(error))"
     assert output(tmp_path, script, lib=library) == "Frozen()\n"
+
+
+@pytest.mark.parametrize("mapper", ["grid", "grid.Pool(2)"])
+def test_sweep_forgets_the_keys_and_the_table_that_the_script_clears(tmp_path, mapper):
+    library = """
+        OPTIONS, _table = {}, {}
+        def read(_): return _table.setdefault(0, "".join(OPTIONS))
+        """
+    script = f"""
+        import os, grid, lib
+        os.environ["GRID_CHECK_CHANGES"] = "0"
+        mapper = {mapper}
+        for key in "abc":
+            lib.OPTIONS.clear()
+            lib._table.clear()
+            lib.OPTIONS[key] = 1
+            print(*set(mapper.map(lib.read, range(8))))
+        """
+    assert output(tmp_path, script, lib=library) == "a\nb\nc\n"
+
+
+def test_change_from_before_the_import_of_grid_is_not_undone(tmp_path):
+    script = """
+        import lib
+        lib.OPTIONS["a"] = 5
+        import grid, model
+        lib.OPTIONS["b"] = 1
+        print(grid.submit(lambda: model.A).result())
+        """
+    modules = {"lib": "OPTIONS = {'a': 1}", "model": "import lib\nA = lib.OPTIONS['a']"}
+    assert output(tmp_path, script, **modules) == "5\n"

@@ -25,14 +25,14 @@ from grid.api.analysis.uses import uses_of
 from grid.api.call_types import BlobNames, Function, Iterables, Reduced
 from grid.api.channel import requests
 from grid.api.errors import GridError, warn
-from grid.api.pickling import main_module, serialize
+from grid.api.pickling import serialize
 from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.pickling.functions import States, dump_function, unwrap, wrap
 from grid.api.pickling.main_module import Script, mentioned
 from grid.api.session import initializers, process_state
 from grid.api.settings import attributes
 from grid.api.settings.module_snapshot import SENDING_BYTES_MAX
-from grid.api.settings.modules import ALIASES, MODULES
+from grid.api.settings.modules import MODULES
 from grid.api.settings.process import PROCESS
 from grid.ipc import file_use, wire
 from grid.ipc.phrases import format_size
@@ -128,11 +128,9 @@ class Functions:
         if MODULES.tracked:
             MODULES.check_tracked(SENDING_BYTES_MAX, functools.partial(mentioned, uses.codes))
         states = {**process_state.capture()}
-        if aliases := MODULES.aliases(main_module.namespace(), uses.module_ids):
-            states[ALIASES] = aliases
-        MODULES.unsent.report(is_quick=False)
-        attributes.note_run_by_workers(uses.codes)
-        attributes.warn_about_unsent()
+        states |= MODULES.details(uses.module_ids)
+        if PROCESS.assigns_imported:
+            attributes.warn_about_unsent(uses.codes)
         # Workers normally watch for changes that the caller would miss. A standard pool's tasks are
         # expected to change only copies, and get the settings from the pool's creation. (That is a
         # pool of the standard library, whose calls `--as-is` has redirected to the grid.)

@@ -3,6 +3,9 @@
 A worker undoes a task's changes to its process, such as those to the environment, the working
 folder or `sys.stdout`. An initializer runs within a task, but its changes must hold for all of its
 executor's calls, and for no others. They are therefore made again before each of these calls.
+
+The script's changes to its modules may overwrite a value in which the initializer has stored
+something. The initializer then runs again.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from collections.abc import Callable
 from typing import Final
 
 from grid.api.call_types import Args
+from grid.api.settings.modules import MODULES
 from grid.api.settings.process import PROCESS
 
 POOL: Final = "pool"
@@ -33,7 +37,14 @@ def run(initializer: Callable[..., object], args: Args) -> Callable[[], None]:
     """Call `initializer`, and return a function that makes its changes to the settings again."""
     old_settings = PROCESS.read_all()
     streams = {name: vars(sys)[name] for name in ("stdout", "stderr")}
+    old_checksums = MODULES.small_checksums()
     initializer(*args)
+    # These are the values in the job's own modules that the initializer has changed.
+    overwrite_counts = {
+        target: MODULES.overwritten[target]
+        for target, checksum in MODULES.small_checksums().items()
+        if checksum != old_checksums.get(target, checksum)
+    }
     changed_settings = {
         name: value for name, value in PROCESS.read_all().items() if value != old_settings[name]
     }
@@ -46,5 +57,11 @@ def run(initializer: Callable[..., object], args: Args) -> Callable[[], None]:
             PROCESS.apply(changed_settings)
             vars(sys).update(streams)
             PROCESS.touched()
+        for target, count in overwrite_counts.items():
+            if MODULES.overwritten[target] != count:
+                run(initializer, args)
+                overwrite_counts.update(
+                    {each: MODULES.overwritten[each] for each in overwrite_counts}
+                )
 
     return repeat

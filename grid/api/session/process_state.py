@@ -71,12 +71,7 @@ def include_setups() -> None:
 
 def capture() -> States:
     """Return the current state of each aspect that differs from a fresh process, by name."""
-    states = {aspect.name: state for aspect in ASPECTS if (state := aspect.capture()) is not None}
-    # The history is not an `Aspect`, which keeps it out of `identify`. It lists the imported
-    # modules, and a replay may import some of those at other times.
-    if history := modules.MODULES.history:
-        states[modules.HISTORY] = history
-    return states
+    return {aspect.name: state for aspect in ASPECTS if (state := aspect.capture()) is not None}
 
 
 def features(states: States) -> list[str]:
@@ -110,8 +105,12 @@ def enter(states: States) -> None:
         include_setups()
     for aspect in ASPECTS:
         if aspect is modules.MODULES:
-            pool = states.get(initializers.FRESH)
-            modules.MODULES.enter(states.get(aspect.name), states.get(modules.HISTORY), pool)
+            modules.MODULES.enter(
+                states.get(aspect.name),
+                states.get(modules.HISTORY),
+                pool=states.get(initializers.FRESH),
+                has_initializer=initializers.POOL in states,
+            )
         else:
             aspect.enter(states.get(aspect.name))
 

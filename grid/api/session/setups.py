@@ -165,7 +165,7 @@ class Setups:
             )
         MODULES.check_tracked()
         states = {aspect.name: aspect.capture() for aspect in (DEFINITIONS, MODULES)}
-        states[HISTORY] = MODULES.history
+        states[HISTORY] = MODULES.history()
         return Step(key, name, module, wrap(pickled, states)), PROCESS.snapshot()
 
     def _register(self, step: Step, snapshot: Snapshot, code: types.CodeType | None) -> None:

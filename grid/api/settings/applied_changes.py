@@ -69,10 +69,11 @@ class _Copy(NamedTuple):
 class AppliedChanges:
     """The changes of one caller. `snapshots` is the live table of the modules' snapshots."""
 
-    def __init__(self, snapshots: dict[str, Snapshot], history: History, is_pool: bool) -> None:
+    def __init__(self, snapshots: dict[str, Snapshot], history: History, is_repeated: bool) -> None:
         self.changes: Changes = {}
         self.history = history
-        self._is_pool = is_pool
+        self._is_repeated = is_repeated
+        """True if the previous caller had the same changes, and no new pool has begun."""
         self.names: dict[Target, _Edit] = {}
         """The edits of the names in the modules that are imported so far."""
         self._objects: list[_Edit] = []
@@ -127,14 +128,17 @@ class AppliedChanges:
         (owner, name), path = copy.origin
         return self._snapshots[owner].parts.get((name, path), [lambda: None])
 
-    def _is_same_object(self, copy: _Copy) -> bool:
-        """Return False if this worker may have an unrelated object at the copy's origin.
+    def _may_pair(self, copy: _Copy) -> bool:
+        """Return False if updating the object at the copy's origin could do harm.
 
         An import can give each process another value, as in `SAMPLE = random.sample(ROWS, 20)`.
         Updating the items of that list would corrupt `ROWS`. If the values differ, we therefore
         rely only on names and keys, and only if there is a change to deliver.
         """
         (owner, name), path = copy.origin
+        # Such a copy may lack parts of its original, such as a lock.
+        if not copy.is_changed and type(copy.value).__getstate__ is not object.__getstate__:
+            return False
         checksum = self._snapshots[owner].checksums.get(name)
         if checksum is not None and checksum.crc == copy.crc:
             return True
@@ -143,10 +147,14 @@ class AppliedChanges:
     def _needs_update(self, copy: _Copy, replacements: dict[int, Any]) -> bool:
         """Return False if the original may keep what earlier tasks have stored in it.
 
-        A module's small values are sent together, whether changed or not. Resetting them all could
-        empty a table that a task has loaded once. A cache is reset, because it may be outdated.
+        A module's small values are sent together, whether changed or not. They are normally all
+        reset, because the script may have cleared a table that depends on its changes. But if a
+        task has assigned one of the module's names, that may be a flag which says that the table is
+        loaded, and nobody would load it again.
         """
-        if copy.is_changed or self._is_pool or is_cache_name(str(copy.origin)):
+        if copy.is_changed or is_cache_name(str(copy.origin)):
+            return True
+        if not (self._is_repeated or self._snapshots[copy.origin[0][0]].rebound()):
             return True
         members = contents.members(copy.value)
         return not all(is_constant(member) or id(member) in replacements for member in members)
@@ -163,7 +171,7 @@ class AppliedChanges:
                 for reference in self._references(copy)
                 if contents.fits(original := reference(), copy.value)
                 and id(original) not in self._holders
-                and self._is_same_object(copy)
+                and self._may_pair(copy)
             ]
             if originals and id(copy.value) not in self._pinned_ids:
                 replacements[id(copy.value)] = originals[0]
@@ -284,7 +292,7 @@ class AppliedChanges:
             original = references[0]()
             if original is not copy.value and contents.fits(copy.value, original):
                 references.append(reference_to(copy.value))
-                if self._is_same_object(copy):
+                if self._may_pair(copy):
                     contents.write(copy.value, contents.read(original))
 
 

@@ -199,15 +199,13 @@ def _expanded(owner: Any, rest: str) -> list[str]:
 
 def note_run_by_workers(codes: list[types.CodeType]) -> None:
     """Record that workers run these functions too, and so make their assignments themselves."""
-    if assigned():
-        _run_by_workers.update(part.co_name for code in codes for part in nested(code))
+    _run_by_workers.update(part.co_name for code in codes for part in nested(code))
 
 
-def warn_about_unsent() -> None:
-    """Warn about each object that the script assigns, and that tasks won't see."""
+def warn_about_unsent(task_codes: list[types.CodeType]) -> None:
+    """Warn about each object that the script assigns, and that tasks with this code won't see."""
+    note_run_by_workers(task_codes)
     targets = [target for target in assigned() if target.function not in _run_by_workers]
-    if not any(target.imported for target in targets):
-        return
     for path, value in _values(targets, {}).items():
         if not isinstance(value, SIMPLE):
             _tell_once(

@@ -21,6 +21,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 SEARCHED_MAX: Final = 1_000
 """The number of items and attributes that `parts_of` examines in one value."""
+PARTS_MAX: Final = 64
+"""The number of objects that it returns. Each costs about 50 µs whenever the value is sent."""
 _MAPPINGS: Final = (dict, OrderedDict, defaultdict)
 _SEQUENCES: Final = (list, deque)
 _UPDATABLE: Final = (*_MAPPINGS, *_SEQUENCES, set, bytearray, types.SimpleNamespace, object)
@@ -212,6 +214,8 @@ def parts_of(value: Any, is_skipped: Callable[[Any], bool]) -> dict[Path, Any]:
             continue
         seen_ids.add(id(part))
         parts[path] = part
+        if len(parts) == PARTS_MAX:
+            break
         if room := SEARCHED_MAX - len(pending):
             pending += [((*path, step), child) for step, child in children(part)[:room]]
     return parts

@@ -28,12 +28,13 @@ import contextlib
 import pickle
 import sys
 import types
+from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from grid.api.settings import compiled
 from grid.api.settings.contents import add_missing
-from grid.api.settings.module_history import History, ImportLog, origins_of
+from grid.api.settings.module_history import LATEST, History, ImportLog, origins_of
 from grid.api.settings.module_snapshot import (
     MISSING,
     QUICK_BYTES_MAX,
@@ -49,7 +50,7 @@ from grid.api.settings.module_snapshot import (
 )
 from grid.api.settings.prototypes import PROTOTYPES
 from grid.api.settings.sources import SOURCES, is_outdated
-from grid.api.settings.tracked_values import TrackedValue
+from grid.api.settings.tracked_values import TrackedValue, checksum_of
 from grid.api.settings.unsent_changes import UnsentChanges
 
 if TYPE_CHECKING:
@@ -83,8 +84,8 @@ class Modules:
         """The modules that were imported before `grid`. Their snapshots may include changes."""
         self._last: tuple[bytes | None, list[Snapshot]] = None, []
         """The last result of `capture`, and snapshots of the modules at that time."""
-        self.history: bytes | None = None
-        """The entry `HISTORY` that goes with the last result of `capture`."""
+        self._captured: tuple[Changes, Changes] = {}, {}
+        """All changes in the last result of `capture`, and those whose time is unknown."""
         self.unsent = UnsentChanges()
         self._log = ImportLog()
         self._importing: list[str] = []
@@ -93,6 +94,8 @@ class Modules:
         """The modules that the outermost import has loaded so far."""
         self._applied: AppliedChanges | None = None
         """The changes that a worker's current caller has made to its modules."""
+        self.overwritten: Counter[Target] = Counter()
+        """The number of times that `enter` has given each name a caller's value."""
         self._entered: object = None
         """The state and the sources that `_applied` came from."""
         self._pool: object = None
@@ -135,7 +138,7 @@ class Modules:
         snapshot = snapshots[name]
         self._unlogged.append(name)
         if self._importing in ([], [name]):
-            # Nothing is known about the time before `import grid`.
+            # The snapshots show no change from before `import grid`, so comparing them is useless.
             others = {
                 owner: other
                 for owner, other in (list(self._imported.items()) if is_fresh else ())
@@ -178,6 +181,7 @@ class Modules:
         """Drop all references to the script's objects, so that they can be freed when it ends."""
         self._imported, self._early, self._last = {}, set(), (None, [])
         self.tracked = {}
+        self._captured = {}, {}
         self.unsent = UnsentChanges()
         SOURCES.release()
 
@@ -194,12 +198,26 @@ class Modules:
 
     # ---- the caller ----
 
-    def aliases(self, script_globals: dict[str, Any], ids: set[int]) -> dict[str, Target]:
+    def details(self, used_ids: set[int]) -> dict[str, Any]:
+        """Return the entries that go with the last `capture`, and warn about unsent changes.
+
+        `used_ids` is passed to `aliases`. These entries are no part of a function's identity,
+        because a replay may import some modules at other times.
+        """
+        if not self._imported and self._applied is None:
+            return {}
+        self.unsent.report(is_quick=False)
+        entries = {HISTORY: self.history(), ALIASES: self.aliases(used_ids)}
+        return {key: entry for key, entry in entries.items() if entry}
+
+    def aliases(self, ids: set[int]) -> dict[str, Target]:
         """Return those of the script's globals that are also mutable globals of its modules, as
         after `from config import OPTIONS`. Only the objects with the given `ids` count.
         """
+        from grid.api.pickling.main_module import namespace
+
         aliases: dict[str, Target] = {}
-        for name, value in list(script_globals.items()) if ids else ():
+        for name, value in list(namespace().items()) if ids else ():
             if id(value) not in ids or is_constant(value):
                 continue
             for module in self.names():
@@ -248,12 +266,13 @@ class Modules:
         )
         # Workers of earlier releases look for the source code of reloaded modules here.
         state = self._pickle(changes, dict(SOURCES.reloaded))
-        self.history = self._history(changes, undated) if self._imported or changes else None
+        self._captured = changes, undated
         self._last = state, current_snapshots
         return state
 
-    def _history(self, changes: Changes, undated: Changes) -> bytes | None:
-        """Return the entry `HISTORY` for `changes`, or None if a worker doesn't need it."""
+    def history(self) -> bytes | None:
+        """Return the entry `HISTORY` for the last `capture`, or None if workers don't need it."""
+        changes, undated = self._captured
         from grid.api.pickling import own_variables
         from grid.api.pickling.pickler import cloud_dumps
 
@@ -262,7 +281,13 @@ class Modules:
             for target, value in changes.items()
             if own_variables.is_own(*target, value)
         }
-        imports = self._log.imports(changes, undated, own)
+        # The script may have changed such an object before `import grid`, where we can't see it.
+        unobserved = {
+            target: LATEST
+            for target, value in changes.items()
+            if module_of(target[0]) in self._early and not is_constant(value)
+        }
+        imports = self._log.imports(changes, unobserved | undated, own)
         if not changes and not any(imports.values()):
             return None
         # A worker keeps the values of its set-ups. Where the caller has an object from before a
@@ -295,7 +320,7 @@ class Modules:
         return constants
 
     def _pickle(self, changes: Changes, sources: dict[str, bytes]) -> bytes | None:
-        """Pickle the changes and the sources, leaving out with a warning what can't be pickled."""
+        """Pickle the changes and the sources, removing from `changes` what can't be pickled."""
         if not changes and not sources:
             return None
         from grid.api.pickling.own_variables import to_send
@@ -303,20 +328,18 @@ class Modules:
 
         # `to_send` replaces a value that `grid.setup` has made with a reference to its variable, so
         # that each worker keeps its own.
-        changes = {target: to_send(*target, value) for target, value in changes.items()}
+        to_pickle = {target: to_send(*target, value) for target, value in changes.items()}
         try:
-            return cloud_dumps((changes, sources))
+            return cloud_dumps((to_pickle, sources))
         except Exception:
             # `can_send` completes this sentence with "can't be sent" and the error.
             warning = (
                 "tasks see {}.{} as it was when its module was imported, because its new value"
             )
-            sendable = {
-                target: value
-                for target, value in changes.items()
-                if can_send(value, warning.format(*target).replace(":", "."))
-            }
-            return cloud_dumps((sendable, sources)) if sendable or sources else None
+            for target, value in list(to_pickle.items()):
+                if not can_send(value, warning.format(*target).replace(":", ".")):
+                    del changes[target], to_pickle[target]
+            return cloud_dumps((to_pickle, sources)) if to_pickle or sources else None
 
     def changed(self, state: bytes | None) -> bool:
         """Return True if the modules no longer match `state`, an earlier result of `capture`.
@@ -338,21 +361,27 @@ class Modules:
 
     # ---- the worker ----
 
-    def enter(self, state: bytes | None, history: bytes | None = None, pool: object = None) -> None:
+    def enter(
+        self,
+        state: bytes | None,
+        history: bytes | None = None,
+        pool: object = None,
+        has_initializer: bool = False,
+    ) -> None:
         """Undo the previous caller's changes, and apply those in `state`, a result of `capture`.
 
         `history` is the caller's entry `HISTORY`, and `pool` identifies its pool, if it has one.
         """
         is_same_state = self._entered == (state, SOURCES.sent)
-        # The functions of one pool must all see what its initializer did to the caller's values.
-        if is_same_state and pool and pool == self._pool:
+        # Resetting the values between a pool's functions would make its initializer run again.
+        if is_same_state and has_initializer and pool == self._pool:
             return
-        # Code that runs only once, such as a lazy import, may have added entries to those values.
-        # They remain valid for as long as their pool, or else until the caller changes something.
-        is_continued = pool == self._latest_pool if pool else is_same_state
+        # Tasks may have added keys or attributes to those values, in code that runs only once, such
+        # as a lazy import. These stay until the caller changes something, or starts a new pool.
+        is_repeated = is_same_state and pool in (None, self._latest_pool)
         surviving = []
         if self._applied is not None:
-            if is_continued:
+            if is_repeated:
                 surviving = self._applied.present_contents()
             self._applied.undo()
         self._applied = self._entered = None
@@ -369,17 +398,27 @@ class Modules:
 
         record = History(*pickle.loads(history)) if history else History({}, {}, {})
         # Unpickling the changes may import modules, which must find the values of their time.
-        self._applied = AppliedChanges(self._imported, record, bool(pool))
+        self._applied = AppliedChanges(self._imported, record, is_repeated)
         self._applied.begin(record.early)
         changes, reloaded = pickle.loads(state) if state else ({}, {})
         self._applied.undo()
         self._applied = None
         SOURCES.run(SOURCES.sent or reloaded)
-        self._applied = AppliedChanges(self._imported, record, bool(pool))
+        self._applied = AppliedChanges(self._imported, record, is_repeated)
         self._applied.begin(changes)
         for value, earlier_contents in surviving:
             add_missing(value, earlier_contents)
         self._entered = state, SOURCES.sent
+        self.overwritten.update(changes.keys())
+
+    def small_checksums(self) -> dict[Target, object]:
+        """Return the present checksums of the values that were small after their import."""
+        return {
+            (owner, name): checksum_of(snapshot.read(name))
+            for owner, snapshot in list(self._imported.items())
+            for name, checksum in snapshot.checksums.items()
+            if checksum.size <= QUICK_BYTES_MAX
+        }
 
     def link(self, script_globals: dict[str, Any], aliases: dict[str, Target]) -> None:
         """Let a function that was just loaded share its globals with the modules, as in the caller.

@@ -140,7 +140,7 @@ class Process:
         """The variable names in the script's attribute assignments, such as `a` in `a.b = 1`. No
         setter reports such an assignment, so the attributes are polled.
         """
-        self._assigns_imported = False
+        self.assigns_imported = False
         """True if the script imports one of the `_assigned` names, perhaps inside a function."""
         self._names = vars(sys.modules["__main__"]).keys()
         """A live view of the global names in `__main__`."""
@@ -223,7 +223,7 @@ class Process:
         self._sample()
         if (targets := assigned()) != self._targets:
             self._targets, self._assigned = targets, frozenset(target.name for target in targets)
-            self._assigns_imported = any(target.imported for target in targets)
+            self.assigns_imported = any(target.imported for target in targets)
         # Fetch the names again, because a worker replaces its `__main__` module after it has
         # started.
         self._names = vars(sys.modules["__main__"]).keys()
@@ -313,7 +313,7 @@ class Process:
 
         This is False if the script assigns only attributes of local variables, such as `self`.
         """
-        return self._assigns_imported or not self._names.isdisjoint(self._assigned)
+        return self.assigns_imported or not self._names.isdisjoint(self._assigned)
 
     def add(self, name: str, setting: Setting) -> None:
         """Track an additional setting in this process, with its current value as the baseline."""
