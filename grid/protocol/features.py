@@ -81,6 +81,11 @@ DORMANT: Final = "dormant"
 QUEUE: Final = "queue"
 """The peer answers `Reserve`, and obeys a job's `Placement`. See `grid.peer.queue`."""
 
+MODULE_OBJECTS: Final = "module-objects"
+"""The peer's workers update the objects in a job's modules in place. No job needs this feature, but
+one whose script changes such objects gets a warning about a helper without it.
+"""
+
 PYTHON_315: Final = "python-3.15"
 """The peer can run scripts and tasks on Python 3.15."""
 
@@ -157,6 +162,7 @@ SUPPORTED: Final = (
     PYTHON_315,
     *(COMMANDS, TABLES, MODELS, GPUS, ACTORS, FUTURES, OUTPUTS, HISTORY, RECORDS, LATE_INPUTS),
     NOTEBOOKS,
+    MODULE_OBJECTS,
     # The jobs and the peers of earlier releases still ask for these.
     *("after", "command-options", "compiled", "conda", "detach", "import-path", "in-place"),
     *("libraries", "reuse", "setup", "slurm-signal", "sql-guards", "warnings", "wheels"),

@@ -221,6 +221,8 @@ class JobRun:
         """The object that keeps copies of the job's blobs on other peers. The peer sets this
         attribute before it calls `run`.
         """
+        self.changes_modules = False
+        """True once the script has changed an object in one of its modules in place."""
         self.abandoned = False
         """True once another peer leads the job."""
         self.ended = trio.Event()
@@ -936,6 +938,15 @@ class JobRun:
         if self._recorder is not None:
             self._recorder.tell(
                 f"idle:{reason[:64]}", f"{self._services.name_of(peer)} can't help: {reason}"
+            )
+
+    def report_outdated(self, peer: PeerId) -> None:
+        """Warn, once for the job, that a helper lacks the feature `MODULE_OBJECTS`."""
+        if self._recorder is not None:
+            self._recorder.tell(
+                features.MODULE_OBJECTS,
+                f"warning: {self._services.name_of(peer)} runs a release before 0.12.0, whose "
+                "tasks may miss the script's changes to objects in its modules. Upgrade it",
             )
 
     async def _time_out(self, timeout_s: float, gone_s: float) -> None:

@@ -396,3 +396,58 @@ def test_change_from_before_the_import_of_grid_is_not_undone(tmp_path):
         """
     modules = {"lib": "OPTIONS = {'a': 1}", "model": "import lib\nA = lib.OPTIONS['a']"}
     assert output(tmp_path, script, **modules) == "5\n"
+
+
+@pytest.mark.parametrize("imports", ["grid, model", "model, grid"])
+def test_sweep_of_an_imported_object_can_return_to_its_default(tmp_path, imports):
+    script = f"""
+        import {imports}
+        from config import SETTINGS
+        for SETTINGS.n in (2, 3, 1, 2, 1):
+            print(*set(grid.map(model.read, range(8))), end="")
+        """
+    config = "class Settings: pass\nSETTINGS = Settings()\nSETTINGS.n = 1"
+    model = "from config import SETTINGS\ndef read(_): return SETTINGS.n"
+    assert output(tmp_path, script, config=config, model=model) == "23121"
+
+
+def test_sweep_can_reload_a_module_after_each_change(tmp_path):
+    script = """
+        import importlib, grid, config, model
+        for config.N in (2, 3, 4):
+            print(*set(grid.map(importlib.reload(model).read, range(8))), end="")
+        """
+    model = "from config import N\ndef read(_): return N"
+    assert output(tmp_path, script, config="N = 1", model=model) == "234"
+
+
+TRIALS = """
+OPTIONS, PLUGINS = {"rate": 1}, []
+def read(_, options=OPTIONS): return options["rate"]
+"""
+
+
+@pytest.mark.parametrize("change", ["pass", "lib.PLUGINS.append(trial)"])
+def test_default_in_the_script_is_the_object_of_the_module(tmp_path, change):
+    script = f"""
+        import grid, lib
+        def trial(rate, options=lib.OPTIONS):
+            options["rate"] = rate
+            return lib.read(0)
+        {change}
+        print(list(grid.map(trial, [3, 4])))
+        """
+    assert output(tmp_path, script, lib=TRIALS) == "[3, 4]\n"
+
+
+def test_setting_that_earlier_tasks_have_left_gets_a_warning(tmp_path):
+    (tmp_path / "lib.py").write_text(TRIALS)
+    script = """
+        import os
+        os.environ["GRID_SLOTS"] = "1"
+        import grid, lib
+        grid.submit(lambda: lib.OPTIONS.update(rate=2)).result()
+        lib.OPTIONS["rate"] = 1
+        grid.submit(lib.read, 0).result()
+        """
+    assert "read uses lib.OPTIONS, in which earlier tasks" in run(tmp_path, script).stderr

@@ -134,7 +134,7 @@ class _Search:
         if type(function).__module__ == "grid.api.executor":
             _add_unique(self.others, ARGUMENT, function._initargs)
             return self.unwrapped(function.func)
-        if is_library_function(function):
+        if type(function) is types.FunctionType or is_library_function(function):
             return function
         if isinstance(function, types.MethodType):
             _add_unique(self.others, OBJECT, function.__self__)

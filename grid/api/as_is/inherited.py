@@ -34,7 +34,7 @@ from grid.api.errors import type_name, warn
 from grid.api.pickling import fingerprint, paths, reducers
 from grid.api.pickling.definitions import mentioned
 from grid.api.pickling.lazy_imports import LazyImport, peek
-from grid.api.pickling.module_origin import is_user_code
+from grid.api.pickling.module_origin import is_library_function, is_user_code
 
 Checksums: TypeAlias = dict[tuple[str, str], bytes]
 """The checksums of variables, by their module and name."""
@@ -105,6 +105,8 @@ class Scan:
         if issubclass(kind, type | types.ModuleType):
             if isinstance(part, type) and _is_own(part):
                 self.code[id(part)] = part
+            return list, ([part.__name__.encode()],)
+        if is_library_function(part):
             return list, ([part.__name__.encode()],)
         if kind is types.MethodType:
             return list, (), None, iter([part.__func__, part.__self__])

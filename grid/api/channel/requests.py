@@ -89,6 +89,7 @@ class Requests:
 
         A feature is a capability that machines with an older release may lack. This request is for
         those of releases up to 0.10.0. Later ones are declared when a job is submitted.
+        The exception is "module-objects", whose absence causes only a warning.
 
         A leader of this release agrees at once. One of an earlier release first takes the machines
         that lack the feature out of its job. Raises GridError if the leader refuses.

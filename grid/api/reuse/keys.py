@@ -27,6 +27,7 @@ from grid.api.pickling.main_module import Rest
 from grid.api.reuse.outline import DIGEST_BYTES, Outline, digest
 from grid.api.session.initializers import FRESH
 from grid.api.session.setups import Step
+from grid.api.settings.modules import HISTORY
 from grid.ipc.wire import Buffer
 
 T = TypeVar("T")
@@ -43,7 +44,7 @@ Only a loop of short stages that capture megabytes reaches that limit.
 LOOKING_S: Final = 0.05
 LOOKING_SHARE: Final = 0.01
 """Looking for temporary files may take `LOOKING_S`, plus this share of the script's run time."""
-_OUTLINED: Final = ("setups", "modules", "process", "main", "folder")
+_OUTLINED: Final = ("setups", "modules", "process", "main", "folder", HISTORY)
 """The kinds of process state that `_describe` hashes specially, and not as plain pickles."""
 SAME_RESULTS_SINCE: Final = "0.8.0"
 """The first release of peergrid under which a call gives the same result as under this one. Set it
@@ -150,6 +151,8 @@ def _describe(data: bytes, states: States) -> Described:
     steps = [Step(*fields) for fields in states.get("setups", ())]
     # `unwrap` returns the pickles of the process's states and of the function itself.
     outlines = [_outline(unwrap(data)[1]), _outline(states.get("modules"))]
+    if HISTORY in states:
+        outlines.append(_outline(states[HISTORY][0]))
     packed_settings = [states.get("process")]
     for step in steps:
         outlines += _set_up(step.data, step.module)

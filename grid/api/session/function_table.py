@@ -128,7 +128,9 @@ class Functions:
         if MODULES.tracked:
             MODULES.check_tracked(SENDING_BYTES_MAX, functools.partial(mentioned, uses.codes))
         states = {**process_state.capture()}
-        states |= MODULES.details(uses.module_ids)
+        # A forked process shares all objects with its modules. Elsewhere we keep copies where we
+        # can, because a task's change to a module's object outlasts its function.
+        states |= MODULES.details(None if is_fixed else uses.module_ids)
         if PROCESS.assigns_imported:
             attributes.warn_about_unsent(uses.codes)
         # Workers normally watch for changes that the caller would miss. A standard pool's tasks are
@@ -164,6 +166,12 @@ class Functions:
         size = len(data)
         for feature in process_state.features(states):
             self._requests.need(feature)
+        if MODULES.changes_in_place:
+            try:
+                self._requests.need("module-objects")
+            # Earlier releases have run such scripts, and often rightly, so the job goes on.
+            except GridError as error:
+                warn(f"tasks may miss changes to your modules, as {error}", about="module-objects")
         if len(data) > CAPTURED_BYTES_WARN:
             warn(
                 f"{name} captures {format_size(len(data))}, which are sent to every worker: "

@@ -103,6 +103,7 @@ def enter(states: States) -> None:
     """Apply `states`, which were sent with a function, to this worker's process."""
     if SETUPS.name in states:
         include_setups()
+    modules.MODULES.leave_for(states.get(modules.MODULES.name))
     for aspect in ASPECTS:
         if aspect is modules.MODULES:
             modules.MODULES.enter(

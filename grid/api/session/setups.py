@@ -164,7 +164,9 @@ class Setups:
                 "all these calls: pass values that keep changing to the tasks as arguments"
             )
         MODULES.check_tracked()
-        states = {aspect.name: aspect.capture() for aspect in (DEFINITIONS, MODULES)}
+        states: dict[str, Any] = {
+            aspect.name: aspect.capture() for aspect in (DEFINITIONS, MODULES)
+        }
         states[HISTORY] = MODULES.history()
         return Step(key, name, module, wrap(pickled, states)), PROCESS.snapshot()
 

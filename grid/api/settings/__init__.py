@@ -19,6 +19,7 @@ therefore sent with each function, and a worker applies them before it runs the 
 - `module_snapshot.py` compares one of those modules with its state after the import.
 - `module_history.py` records which objects were changed in place, and before which imports.
 - `applied_changes.py` applies the changes in a worker, and `contents.py` updates one object.
+- `script_aliases.py` lets the script's functions share the objects that they import.
 - `unsent_changes.py` warns about changes to closures and other state that tasks don't get.
 - `tracked_values.py` detects changes to the large values of those modules.
 - `pristine.py` finds out whether tasks have left state in those modules.

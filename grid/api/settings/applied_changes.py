@@ -27,7 +27,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from grid.api.cache_names import is_cache_name
-from grid.api.settings import contents
+from grid.api.settings import contents, script_aliases
 from grid.api.settings.module_history import LATEST, Address, History
 from grid.api.settings.module_snapshot import (
     Changes,
@@ -62,18 +62,15 @@ class _Copy(NamedTuple):
 
     value: Any
     origin: Address
-    crc: int
     is_changed: bool
 
 
 class AppliedChanges:
     """The changes of one caller. `snapshots` is the live table of the modules' snapshots."""
 
-    def __init__(self, snapshots: dict[str, Snapshot], history: History, is_repeated: bool) -> None:
+    def __init__(self, snapshots: dict[str, Snapshot], history: History) -> None:
         self.changes: Changes = {}
         self.history = history
-        self._is_repeated = is_repeated
-        """True if the previous caller had the same changes, and no new pool has begun."""
         self.names: dict[Target, _Edit] = {}
         """The edits of the names in the modules that are imported so far."""
         self._objects: list[_Edit] = []
@@ -82,6 +79,10 @@ class AppliedChanges:
         """The copies whose originals' modules are not imported yet, by their origins."""
         self._holders: dict[int, Any] = {}
         """The objects in `changes`, by id. Each may refer to a copy."""
+        self._empty: dict[int, Address] = {}
+        """The origins of the originals that are empty and unchanged in the caller, by id."""
+        self._agreed: set[Target] = set()
+        """The names for which `_imports_agree`."""
         self._pinned_ids: set[int] = set()
         self._in_use: dict[int, _Copy] = {}
         """The copies that no original has replaced, by the ids of their values."""
@@ -128,6 +129,17 @@ class AppliedChanges:
         (owner, name), path = copy.origin
         return self._snapshots[owner].parts.get((name, path), [lambda: None])
 
+    def _imports_agree(self, copy: _Copy) -> bool:
+        """Return True if the import gave the caller and this worker equal values at an origin."""
+        (owner, name), path = copy.origin
+        snapshot = self._snapshots[owner]
+        if name not in snapshot.checksums:
+            return False
+        if snapshot.checksums[name].crc == self.history.crcs[owner, name]:
+            return True
+        # The CRCs differ if the value holds the job's folder, but the copy has this worker's path.
+        return not (path or copy.is_changed) and snapshot.matches(name, copy.value)
+
     def _may_pair(self, copy: _Copy) -> bool:
         """Return False if updating the object at the copy's origin could do harm.
 
@@ -135,35 +147,35 @@ class AppliedChanges:
         Updating the items of that list would corrupt `ROWS`. If the values differ, we therefore
         rely only on names and keys, and only if there is a change to deliver.
         """
-        (owner, name), path = copy.origin
+        target, path = copy.origin
         # Such a copy may lack parts of its original, such as a lock.
-        if not copy.is_changed and type(copy.value).__getstate__ is not object.__getstate__:
+        kind: Any = type(copy.value)
+        if not copy.is_changed and kind.__getstate__ is not object.__getstate__:
             return False
-        checksum = self._snapshots[owner].checksums.get(name)
-        if checksum is not None and checksum.crc == copy.crc:
+        if target in self._agreed:
             return True
         return copy.is_changed and int not in map(type, path)
 
-    def _needs_update(self, copy: _Copy, replacements: dict[int, Any]) -> bool:
-        """Return False if the original may keep what earlier tasks have stored in it.
+    def _is_spared(self, original: Any) -> bool:
+        """Return True if a table that the caller has left empty may keep what tasks have stored.
 
         A module's small values are sent together, whether changed or not. They are normally all
         reset, because the script may have cleared a table that depends on its changes. But if a
         task has assigned one of the module's names, that may be a flag which says that the table is
         loaded, and nobody would load it again.
         """
-        if copy.is_changed or is_cache_name(str(copy.origin)):
-            return True
-        if not (self._is_repeated or self._snapshots[copy.origin[0][0]].rebound()):
-            return True
-        members = contents.members(copy.value)
-        return not all(is_constant(member) or id(member) in replacements for member in members)
+        origin = self._empty.get(id(original))
+        if origin is None or is_cache_name(str(origin)):
+            return False
+        (owner, _), _ = origin
+        return bool(self._snapshots[owner].rebound())
 
     def _update_originals(self, copies: list[_Copy]) -> None:
         """Give the originals the contents of their copies, and put them in the copies' places."""
         # 1. Pair each copy with its originals.
         replacements: dict[int, Any] = {}
         pairs = []
+        self._agreed.update(copy.origin[0] for copy in copies if self._imports_agree(copy))
         for copy in copies:
             # An object that is pickled by name is its own copy, and so is among the holders.
             originals = [
@@ -178,11 +190,14 @@ class AppliedChanges:
             else:
                 self._in_use[id(copy.value)] = copy
             pairs += [(copy, original) for original in originals]
-        pairs = [pair for pair in pairs if self._needs_update(pair[0], replacements)]
+        for copy, original in pairs:
+            if not copy.is_changed and contents.is_empty(copy.value):
+                self._empty[id(original)] = copy.origin
         # 2. Redirect all references to the copies.
         for holder in self._holders.values() if replacements else ():
             if contents.is_updatable(holder):
                 contents.substitute(holder, replacements)
+        script_aliases.substitute(replacements)
         for target, value in self.changes.items():
             self.changes[target] = replacements.get(id(value), value)
         for edit in self.names.values():
@@ -190,6 +205,8 @@ class AppliedChanges:
                 edit.write(replacements[id(edit.read())])
         # 3. Move the contents, and let the replaced copies be freed.
         for copy, original in pairs:
+            if self._is_spared(original):
+                continue
             self._objects.append(_Edit(copy.origin[0], original, contents, contents.read(original)))
             contents.write(original, contents.read(copy.value))
             self._holders[id(original)] = original
@@ -244,8 +261,8 @@ class AppliedChanges:
         edits = [*self._objects, *self.names.values()]
         for edit in edits if earlier is not None else ():
             # An array may be very large, so it is copied only if it must be undone.
-            is_spared = contents.is_array(edit.subject) and edit.target in (earlier or ())
-            if edit.saved is _UNSAVED and not is_spared:
+            is_skipped = contents.is_array(edit.subject) and edit.target in (earlier or ())
+            if edit.saved is _UNSAVED and not is_skipped:
                 edit.saved = edit.read()
         for edit in reversed(edits):
             if edit.saved is _UNSAVED:
@@ -274,6 +291,10 @@ class AppliedChanges:
             key: copy for key, copy in self._in_use.items() if copy.origin[0] not in targets
         }
 
+    def updated_ids(self) -> set[int]:
+        """Return the ids of the objects whose contents have come from the caller."""
+        return set(self._holders)
+
     def present_contents(self) -> list[tuple[Any, contents.Contents]]:
         """Return the updated originals other than arrays, with all that tasks have added."""
         edits = (edit for edit in self._objects if not contents.is_array(edit.subject))
@@ -282,7 +303,8 @@ class AppliedChanges:
     def undo(self) -> None:
         """Restore the names and the originals."""
         for edit in reversed((*self._objects, *self.names.values())):
-            edit.write(edit.old)
+            if not self._is_spared(edit.subject):
+                edit.write(edit.old)
         self._objects = []
         self.names = {}
         # A module that was imported meanwhile may hold a copy, as a default for example. From now
@@ -299,8 +321,8 @@ class AppliedChanges:
 def _pinned_ids(changes: Changes) -> set[int]:
     """Return the ids of the objects in `changes` to which we can't redirect all references.
 
-    We count the references that `contents.substitute` would find, and compare that number with the
-    object's reference count. No variable may refer to the objects meanwhile.
+    We count the references that the two `substitute` functions find, and compare that number with
+    the object's reference count. No variable may refer to the objects meanwhile.
     """
     # Nothing refers to this list, so its count tells how many references the counting itself adds.
     parts: dict[int, Any] = {0: []}
@@ -310,6 +332,8 @@ def _pinned_ids(changes: Changes) -> set[int]:
         for part in contents.parts_of(value, is_constant).values()
     )
     known = Counter(map(id, changes.values()))
+    # One of the script's functions may be among the changes, as in a registry of plugins.
+    known.update(map(id, script_aliases.variables().values()))
     known.update(
         id(child)
         for holder in filter(contents.is_updatable, parts.values())

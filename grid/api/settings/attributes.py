@@ -35,6 +35,7 @@ from grid.api.errors import tell
 from grid.api.pickling.definitions import SCALARS, nested
 from grid.api.pickling.module_origin import is_installed
 from grid.api.pickling.pickler import can_send
+from grid.api.settings.modules import MODULES
 from grid.api.settings.standard import Setting
 
 Path = tuple[str, str]
@@ -176,7 +177,7 @@ def _module_of(name: str, value: Any) -> Path | None:
     module = type(value).__module__
     while module not in ("", "__main__", "builtins"):
         if vars(sys.modules.get(module, types)).get(name) is value:
-            return module, f"{name}."
+            return None if MODULES.covers(module, name) else (module, f"{name}.")
         module = module.rpartition(".")[0]
     return None
 

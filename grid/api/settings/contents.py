@@ -159,13 +159,9 @@ def add_missing(value: Any, earlier: Contents) -> None:
         attributes_of(value).setdefault(name, part)
 
 
-def members(value: Any) -> list[Any]:
-    """Return all keys, items and attributes of an updatable object, but not those of an array."""
-    items, attributes, slots = read(value)
-    found = [*attributes.values(), *slots.values()]
-    if type(items) in (dict, list, set):
-        found += items
-    return [*found, *items.values()] if type(items) is dict else found
+def is_empty(value: Any) -> bool:
+    """Return True for an updatable object without items or attributes."""
+    return not is_array(value) and not any(read(value)[:2])
 
 
 def substitute(holder: Any, replacements: dict[int, Any]) -> None:

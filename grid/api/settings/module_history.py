@@ -38,9 +38,9 @@ from grid.api.settings.module_snapshot import (
 
 Address: TypeAlias = tuple[Target, contents.Path]
 """The place of an object: a name in a module or class, and a path within that name's value."""
-Origins: TypeAlias = dict[Address, tuple[Address, int, bool]]
+Origins: TypeAlias = dict[Address, tuple[Address, bool]]
 """For the address of an object among the changes, the address that it had after an import. That is
-followed by the CRC of that name's value at the import, and by whether the value has changed since.
+followed by whether the value of the name in that address has changed since.
 """
 Imports: TypeAlias = dict[str, Changes]
 """For each module, the changes that had been made to the other modules when it was imported."""
@@ -55,7 +55,7 @@ value that is not read counts as changed before the import.
 
 
 class History(NamedTuple):
-    """The record that goes with a caller's changes. It is sent as a plain tuple."""
+    """The record that goes with a caller's changes."""
 
     origins: Origins
     imports: Imports
@@ -63,6 +63,14 @@ class History(NamedTuple):
     """The small objects that the script changed before an import. Unpickling all changes may cause
     that import, as when a module has registered a class, so a worker applies these first.
     """
+    crcs: dict[Target, int]
+    """The CRC that the value of each name among the origins had after its import."""
+
+
+SentHistory: TypeAlias = tuple[bytes, dict[Target, int]]
+"""A pickle of the first three fields of a `History`, and its `crcs`. Those may depend on the job's
+folder, so they are kept apart from the pickle, which enters the keys of `--reuse`.
+"""
 
 
 class ImportLog:
@@ -192,11 +200,11 @@ def origins_of(changes: Changes, snapshots: dict[str, Snapshot], spared_ids: set
         return id(part) in skipped_ids or is_constant(part)
 
     @functools.cache
-    def baseline(owner: str, name: str) -> tuple[int, bool]:
-        return snapshots[owner].checksums[name].crc, snapshots[owner].is_mutated(name)
+    def is_mutated(owner: str, name: str) -> bool:
+        return snapshots[owner].is_mutated(name)
 
     return {
-        (target, path): (address, *baseline(*address[0]))
+        (target, path): (address, is_mutated(*address[0]))
         for target, value in mutable.items()
         for path, part in contents.parts_of(value, is_skipped).items()
         if (address := addresses.get(id(part)))

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from grid.api.call_types import SCALARS
 from grid.api.pickling.module_origin import is_library_function
-from grid.api.settings.contents import Path, parts_of
+from grid.api.settings.contents import Path, children, parts_of
 from grid.api.settings.tracked_values import Checksum, TrackedValue, checksum_of
 
 # A `LazyImport` is the placeholder that `lazy import` binds. `peek` returns the object behind it,
@@ -56,7 +56,17 @@ MISSING: Final = type("_Missing", (), {"__module__": "grid.api.settings.modules"
 class Snapshot:
     """A snapshot of the attributes of a module or of one of its classes."""
 
-    __slots__ = ("bases", "checksums", "data", "holder", "parts", "pickled", "tracked", "values")
+    __slots__ = (
+        "bases",
+        "checksums",
+        "data",
+        "holder",
+        "parts",
+        "pickled",
+        "settings",
+        "tracked",
+        "values",
+    )
 
     def __init__(self, holder: Any, all_tracked: dict[int, TrackedValue]) -> None:
         """Take the snapshot, and add its large values to `all_tracked` (`Modules.tracked`)."""
@@ -79,6 +89,8 @@ class Snapshot:
         """After `find_parts`, a reference to each object in those values, by name and path. A
         worker may append further objects that stand for the same one (see `applied_changes.py`).
         """
+        self.settings: dict[str, dict[Any, Any]] = {}
+        """After `find_parts`, the result of `settings_in` for each of the small values."""
         for name, value in self.values.items():
             if name[:2] == "__" or is_constant(value):
                 continue
@@ -95,8 +107,10 @@ class Snapshot:
         self.pickled = dump(self.data)
 
     def find_parts(self) -> None:
-        """Fill in `parts`. Only the snapshot of an import needs them."""
-        for name in self.checksums:
+        """Fill in `parts` and `settings`. Only the snapshot of an import needs them."""
+        for name, checksum in self.checksums.items():
+            if checksum.size <= QUICK_BYTES_MAX:
+                self.settings[name] = settings_in(self.values[name])
             for path, part in parts_of(self.values[name], is_constant).items():
                 self.parts[name, path] = [reference_to(part)]
 
@@ -167,6 +181,14 @@ class Snapshot:
             ):
                 new_values[name] = value
         return new_values
+
+
+def settings_in(value: Any) -> dict[Any, Any]:
+    """Return the numbers and strings among a value's items and attributes, except for 0 and "".
+
+    Those two are how counters and lazily computed values usually begin.
+    """
+    return {key: part for key, part in children(value) if type(part) in (int, float, str) and part}
 
 
 def module_of(owner: str) -> str:

@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from grid.api.settings import compiled
 from grid.api.settings.contents import add_missing
-from grid.api.settings.module_history import LATEST, History, ImportLog, origins_of
+from grid.api.settings.module_history import LATEST, History, ImportLog, SentHistory, origins_of
 from grid.api.settings.module_snapshot import (
     MISSING,
     QUICK_BYTES_MAX,
@@ -47,6 +47,7 @@ from grid.api.settings.module_snapshot import (
     is_constant,
     module_of,
     peek,
+    settings_in,
 )
 from grid.api.settings.prototypes import PROTOTYPES
 from grid.api.settings.sources import SOURCES, is_outdated
@@ -57,7 +58,7 @@ if TYPE_CHECKING:
     from grid.api.settings.applied_changes import AppliedChanges
 
 ALIASES: Final = "module aliases"
-"""The key of the entry in the process state that holds the result of `Modules.aliases`."""
+"""The key of the entry in the process state that holds the result of `script_aliases.find`."""
 HISTORY: Final = "module history"
 """The key of the entry in the process state that `module_history.py` describes."""
 _Missing = MISSING
@@ -74,6 +75,8 @@ class Modules:
         """An optional callback, which is called once one of the job's own modules is ready."""
         self.changes_compiled = False
         """True once `capture` has found a change in a compiled module."""
+        self.changes_in_place = False
+        """True once `history` has found an object that workers must update in place."""
         self.tracked: dict[int, TrackedValue] = {}
         """The values that are compared by checksum, by id. All snapshots share these objects, so
         that taking a snapshot doesn't read a large value again.
@@ -198,33 +201,27 @@ class Modules:
 
     # ---- the caller ----
 
-    def details(self, used_ids: set[int]) -> dict[str, Any]:
+    def details(self, used_ids: set[int] | None) -> dict[str, Any]:
         """Return the entries that go with the last `capture`, and warn about unsent changes.
 
-        `used_ids` is passed to `aliases`. These entries are no part of a function's identity,
+        `used_ids` is for `script_aliases.find`. The entries are no part of a function's identity,
         because a replay may import some modules at other times.
         """
         if not self._imported and self._applied is None:
             return {}
+        from grid.api.settings import script_aliases
+
         self.unsent.report(is_quick=False)
-        entries = {HISTORY: self.history(), ALIASES: self.aliases(used_ids)}
+        modules = {name: self._imported[name] for name in self.names()}
+        entries = {HISTORY: self.history(), ALIASES: script_aliases.find(modules, used_ids)}
         return {key: entry for key, entry in entries.items() if entry}
 
-    def aliases(self, ids: set[int]) -> dict[str, Target]:
-        """Return those of the script's globals that are also mutable globals of its modules, as
-        after `from config import OPTIONS`. Only the objects with the given `ids` count.
-        """
-        from grid.api.pickling.main_module import namespace
-
-        aliases: dict[str, Target] = {}
-        for name, value in list(namespace().items()) if ids else ():
-            if id(value) not in ids or is_constant(value):
-                continue
-            for module in self.names():
-                for key, other in list(vars(self._imported[module].holder).items()):
-                    if other is value:
-                        aliases.setdefault(name, (module, key))
-        return aliases
+    def covers(self, module: str, name: str) -> bool:
+        """Return True if all of the script's changes to this value are found and can be sent."""
+        snapshot = self._imported.get(module)
+        if snapshot is None or module in self._early:
+            return False
+        return id(snapshot.read(name)) in map(id, snapshot.data)
 
     def capture(self) -> bytes | None:
         """Return a pickle of all changes to the job's modules, or None if there are no changes.
@@ -270,7 +267,7 @@ class Modules:
         self._last = state, current_snapshots
         return state
 
-    def history(self) -> bytes | None:
+    def history(self) -> SentHistory | None:
         """Return the entry `HISTORY` for the last `capture`, or None if workers don't need it."""
         changes, undated = self._captured
         from grid.api.pickling import own_variables
@@ -294,12 +291,18 @@ class Modules:
         # reload, the worker has the new one.
         spared_ids = set(map(id, (undated | own).values()))
         origins = origins_of(changes, dict(self._imported), spared_ids)
+        crcs = {
+            (owner, name): self._imported[owner].checksums[name].crc
+            for ((owner, name), _), _ in origins.values()
+        }
+        self.changes_in_place |= any(is_changed for _, is_changed in origins.values())
         if self._applied is not None:
+            crcs = self._applied.history.crcs | crcs
             imports |= self._applied.history.imports
             for address, origin in self._applied.history.origins.items():
                 if address[0][0] not in self._imported:
                     origins.setdefault(address, origin)
-        return cloud_dumps((origins, imports, self._log.early(changes, own)))
+        return cloud_dumps((origins, imports, self._log.early(changes, own))), crcs
 
     def _assigned_early(self) -> Changes:
         """Return the constants that the script may have assigned before it imported `grid`.
@@ -361,10 +364,19 @@ class Modules:
 
     # ---- the worker ----
 
+    def leave_for(self, state: bytes | None) -> None:
+        """Undo the previous caller's changes ahead of `enter`, unless `state` is the same.
+
+        `attributes.py` may assign to the same objects, and undoing afterwards would erase that.
+        """
+        if self._applied is not None and self._entered != (state, SOURCES.sent):
+            self._applied.undo()
+            self._applied = self._entered = None
+
     def enter(
         self,
         state: bytes | None,
-        history: bytes | None = None,
+        history: SentHistory | None = None,
         pool: object = None,
         has_initializer: bool = False,
     ) -> None:
@@ -396,15 +408,17 @@ class Modules:
             return
         from grid.api.settings.applied_changes import AppliedChanges
 
-        record = History(*pickle.loads(history)) if history else History({}, {}, {})
+        record = History({}, {}, {}, {})
+        if history is not None:
+            origins, imports, early = pickle.loads(history[0])
+            record = History(origins, imports, early, crcs=history[1])
         # Unpickling the changes may import modules, which must find the values of their time.
-        self._applied = AppliedChanges(self._imported, record, is_repeated)
+        self._applied = AppliedChanges(self._imported, record)
         self._applied.begin(record.early)
         changes, reloaded = pickle.loads(state) if state else ({}, {})
-        self._applied.undo()
-        self._applied = None
         SOURCES.run(SOURCES.sent or reloaded)
-        self._applied = AppliedChanges(self._imported, record, is_repeated)
+        self._applied.undo()
+        self._applied = AppliedChanges(self._imported, record)
         self._applied.begin(changes)
         for value, earlier_contents in surviving:
             add_missing(value, earlier_contents)
@@ -420,20 +434,15 @@ class Modules:
             if checksum.size <= QUICK_BYTES_MAX
         }
 
-    def link(self, script_globals: dict[str, Any], aliases: dict[str, Target]) -> None:
-        """Let a function that was just loaded share its globals with the modules, as in the caller.
+    def counterpart(self, target: Target, copy: Any) -> Any:
+        """Return this worker's value of a name, if it can stand for `copy`, the caller's value.
 
-        `aliases` comes from `Modules.aliases`. A function is pickled with copies of its
-        globals, so a task's change to one would not reach the module's code. A copy is kept if
-        the import gave this worker other contents, or if something else refers to the copy.
+        Return `MISSING` if the import gave this worker other contents, such as another timestamp.
         """
-        for name, (module, key) in aliases.items():
-            snapshot = self._imported.get(module)
-            # One reference is the global, and the other is the argument of `getrefcount`.
-            if snapshot is None or sys.getrefcount(script_globals.get(name)) > 2:
-                continue
-            if self._is_applied((module, key)) or snapshot.matches(key, script_globals[name]):
-                script_globals[name] = snapshot.read(key)
+        snapshot = self._imported.get(target[0])
+        if snapshot and (self._is_applied(target) or snapshot.matches(target[1], copy)):
+            return snapshot.read(target[1])
+        return MISSING
 
     def commit(self, targets: tuple[Target, ...]) -> None:
         """Keep the next `enter` from undoing what a set-up has stored in these names' values."""
@@ -443,6 +452,25 @@ class Modules:
     def _is_applied(self, target: Target) -> bool:
         applied = self._applied
         return applied is not None and target in applied.names and target in applied.changes
+
+    def left_by_tasks(self) -> dict[Target, Any]:
+        """Return the objects with a setting that comes from neither their import nor the caller."""
+        from grid.api.pickling import own_variables
+
+        explained_ids = set(map(id, own_variables.values.values()))
+        if self._applied is not None:
+            explained_ids |= self._applied.updated_ids()
+        left = {}
+        for owner, snapshot in list(self._imported.items()):
+            for name, settings in snapshot.settings.items():
+                value = snapshot.values[name]
+                if id(value) in explained_ids or value is not snapshot.read(name):
+                    continue
+                # Only the first module that holds an object has seen it as its import made it.
+                explained_ids.add(id(value))
+                if settings and not settings.items() <= settings_in(value).items():
+                    left[owner, name] = value
+        return left
 
     def review(self) -> Iterator[tuple[bool, list[Any]]]:
         """Yield for each module and class whether tasks have changed it, and those of its values

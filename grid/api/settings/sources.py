@@ -107,6 +107,7 @@ class _Version:
     def __init__(self, module: types.ModuleType, source: bytes) -> None:
         self.module = module
         self.source = source
+        self.is_reloaded = False
         self.path = str(module.__file__)
         self.stamp = _stamp(self.path)
         self.values = dict(vars(module))
@@ -180,7 +181,9 @@ class Sources:
         if old_version is not None and old_version.module is module and source is None:
             # A reload of the same text may have other effects, as when a variable of the
             # environment has changed. The comment makes workers run that text again too.
-            comment = b"\n# Reload %d\n" % next(self._reloads) if is_interactive() else b""
+            is_repeated = is_interactive() or old_version.is_reloaded
+            comment = b"\n# Reload %d\n" % next(self._reloads) if is_repeated else b""
+            self.versions[name].is_reloaded = True
             self.reloaded[name] = self.versions[name].source = text + comment
             # Find the globals of other modules that hold one of the old version's objects. The
             # reload has not updated them (see `modules._left_behind`).

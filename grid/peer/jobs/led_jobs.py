@@ -182,6 +182,7 @@ class LedJobs:
             may_lead=may_lead,
             is_barred=members.is_barred,
             lacks_feature=lambda peer: bool(self.access.missing(peer, run.spec)),
+            on_completed=partial(self._check_release, run),
             need=lambda *request: nursery.start_soon(self._note_use, run, *request),
             on_blocked=run.report_blocked,
             name_of=lambda peer: members.names([peer]),
@@ -199,12 +200,18 @@ class LedJobs:
             run.copies,
         )
 
+    def _check_release(self, run: JobRun, peer: PeerId) -> None:
+        """Warn if a helper's results come from a release that may have computed them wrongly."""
+        offered = self.access.features_of(peer) if run.changes_modules else None
+        if offered is not None and features.MODULE_OBJECTS not in offered:
+            run.report_outdated(peer)
+
     async def _note_use(self, run: JobRun, request: wire.Need, post: Post) -> None:
         """Allow or refuse a process's request to use an optional feature, such as actors or GPUs.
 
         The use of a feature in `RECORDED` is recorded, and the helpers are told. No helper has to
         leave the job, because every release from 0.10.0 on has the features that are requested
-        here.
+        here, except `MODULE_OBJECTS`.
         """
         feature = request.feature
         needs = self.jobs.board.needs
@@ -214,6 +221,8 @@ class LedJobs:
             error = f"{leader} leads the job and lacks {in_words([feature])}: update peergrid there"
         elif feature == features.OUTPUTS and run.replica is None:
             error = "a job without a log can't compute a lost file again"
+        elif feature == features.MODULE_OBJECTS:
+            run.changes_modules = True
         elif feature == features.GPUS:
             await run.find_gpus()
         elif feature in RECORDED and feature not in run.needs and run.scheduler is not None:

@@ -120,6 +120,8 @@ class HelperPolicy:
     lacks_feature: PeerPredicate = lambda peer: False
     """Returns True if a peer lacks a feature that the job needs. Such a peer must not hold tasks.
     """
+    on_completed: Callable[[PeerId], None] = lambda peer: None
+    """Called with each peer that sends results."""
     need: NeedHandler = allow_feature
     on_blocked: Callable[[PeerId, str], None] = lambda peer, reason: None
     """Called with a peer that can't run the job's tasks, and with the reason."""
@@ -475,6 +477,7 @@ class Helpers:
             case Completed(signed=signed):
                 if not self._policy.may_lead():
                     raise FencedError("this peer has stopped leading the job")
+                self._policy.on_completed(peer)
                 self._completions.take(peer, signed, message.exposure)
             case Printed(lines=lines, dropped_bytes=dropped):
                 # Each line is (stage, task, fd, data).

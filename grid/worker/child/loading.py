@@ -26,12 +26,13 @@ from weakref import WeakValueDictionary
 from grid.api import refs
 from grid.api.analysis import lost_updates
 from grid.api.analysis.guard import Guard
-from grid.api.folders import touches
+from grid.api.analysis.uses import uses_of
+from grid.api.folders import outside_writes, touches
 from grid.api.pickling import main_module, serialize
 from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.pickling.functions import States, load_function, load_states, unwrap
 from grid.api.session import function_table, initializers, process_state
-from grid.api.settings import pristine, threads
+from grid.api.settings import pristine, script_aliases, threads
 from grid.api.settings.modules import ALIASES, MODULES
 from grid.ipc import file_use, wire
 from grid.worker.child import kept_caches
@@ -40,6 +41,8 @@ SEGMENTS_KEPT: Final = 2
 """The number of partly used segments to cache. The next bundle often needs the remaining arguments
 of such a segment.
 """
+NAMES_KEPT: Final = 64
+"""The number of recently loaded functions whose names are remembered."""
 _USED: Final = object()
 """Takes the place of an argument in a cached segment once a task has been given that argument."""
 
@@ -85,6 +88,7 @@ class Loader:
         """The `__main__` of each pool with an initializer."""
         self._applied_states: States | None = {}
         """The settings that are applied to this process, or None if applying them has failed."""
+        self._function_names: deque[str] = deque(maxlen=NAMES_KEPT)
         self._threads = 0
         self._pool: object = None
         """The latest pool whose tasks have run here. It is None before any task, and () if only
@@ -126,10 +130,34 @@ class Loader:
         with main_module.after_initializer():
             function, caches = self._caches.load(partial(load_function, pickled), states)
         if ALIASES in states:
-            MODULES.link(main_module.namespace(), states[ALIASES])
+            script_aliases.link(states[ALIASES], MODULES.counterpart)
+        if initializers.FRESH not in states:
+            self._warn_of_leftovers(function)
         loaded = self._functions[run.fn] = LoadedFunction(function, states, caches)
         del self.pickled[run.fn]
         return loaded
+
+    def _warn_of_leftovers(self, function: Callable[..., Any]) -> None:
+        """Warn if a new function uses a module's object in which tasks have changed a setting.
+
+        The script may have assigned the old value again since, which looks like no change there.
+        We can't simply undo the tasks' change, because it may belong to something loaded only once.
+        """
+        name = function_table.function_name(function)
+        is_new = name not in self._function_names
+        self._function_names.append(name)
+        if (
+            not is_new
+            or len(self._function_names) == 1
+            or os.environ.get(lost_updates.SETTING) == "0"
+        ):
+            return
+        for (owner, key), value in MODULES.left_by_tasks().items():
+            if id(value) in uses_of(function).module_ids:
+                outside_writes.current.warn(
+                    f"{name} uses {owner}.{key}, in which earlier tasks have left their changes, "
+                    "so its results may depend on the worker. Have those tasks change a copy"
+                )
 
     def _check_pool(self, states: States) -> None:
         """Record the pool of the next tasks, or raise OutdatedWorkerError if they can't run here.

@@ -221,8 +221,9 @@ class TaskLoop:
         # expects to see that change.
         if loaded.guard is not None:
             call = loaded.guard.around(loaded.guard.seeding(call, self._seed_of), len(items))
-            if self._files is None:
-                call = partial(self._with_warnings, call)
+        may_warn = loaded.guard is not None or outside_writes.current.new is not None
+        if may_warn and self._files is None:
+            call = partial(self._with_warnings, call)
         if self._cleanup_reasons or len(sys.modules) != self._module_count or self.prints.noted:
             self._module_count = len(sys.modules)
             # Discard any text that set-ups and newly imported modules have printed. The script has

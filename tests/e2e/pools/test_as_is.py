@@ -300,3 +300,22 @@ if __name__ == "__main__":
     done, first = three[0]("submit", "--as-is", name), random.Random(1).random()
     assert (done.status, done.out) == (0, f"{first} 200\n{first}\n"), done.err
     assert "stays local" not in done.err
+
+
+def test_call_shares_imported_objects_and_generators_with_the_modules(three):
+    three[0].script("OPTIONS = {'n': 1}\ndef read(given=OPTIONS): return given['n']", "trials.py")
+    name = three[0].script("""
+from multiprocessing import Pool
+from random import randint, seed
+from trials import OPTIONS, read
+def trial(n):
+    seed(n)
+    OPTIONS["n"] = randint(0, 999)
+    return read()
+if __name__ == "__main__":
+    with Pool(2) as pool:
+        print(pool.map(trial, range(3)))
+""")
+    done = three[0]("submit", "--as-is", name)
+    assert done.out == f"{[random.Random(n).randint(0, 999) for n in range(3)]}\n", done.err
+    assert "stays local" not in done.err

@@ -340,3 +340,16 @@ def test_reuse_survives_the_loss_of_the_earlier_leader_and_of_its_own(
     done = own[1]("logs", "-f", job)
     assert (done.out.split(), summary(done)) == (failed.out.split()[::-1], "2 of 2")
     assert own[1].show(job)["epoch"] > 1
+
+
+def test_sweep_of_a_module_that_holds_its_own_path_is_reused(grid: Grid) -> None:
+    home = grid.found()
+    home.script("OPTIONS = {'file': __file__}\ndef read(): return OPTIONS['n']", "config.py")
+    script = """
+import grid, config
+for config.OPTIONS["n"] in (2, 3):
+    print(grid.submit(config.read).result())
+"""
+    home.job(script)
+    done = home.job(script, *AGAIN)
+    assert (done.out, summary(done)) == ("2\n3\n", "2 of 2")

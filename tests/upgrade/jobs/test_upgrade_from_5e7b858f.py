@@ -65,3 +65,22 @@ def test_dormant_queue_finishes_in_a_mixed_grid(grid, old, gate, upgraded):
     see_each_other(machines)
     gate.open()
     check_results(machines[upgraded], jobs)
+
+
+def test_job_warns_of_a_helper_that_may_miss_changes_to_modules(grid, old):
+    machines = start(grid, old, old, same_owner=True)
+    can_come_back(machines)
+    upgrade(machines[0])
+    see_each_other(machines)
+    machines[0].script("OPTIONS = {}", "config.py")
+    script = """
+import time, grid, config
+config.OPTIONS["n"] = 7
+def read(_):
+    time.sleep(0.1)
+    return grid.__version__, config.OPTIONS["n"]
+while ("0.11.0", 7) not in list(grid.map(read, range(20))):
+    pass
+"""
+    done = machines[0].job(script)
+    assert (done.status, done.err.count("runs a release before 0.12.0")) == (0, 1), done.err

@@ -1,0 +1,93 @@
+"""Keeps one object from becoming two if both the script and one of its modules hold it.
+
+After `from config import OPTIONS`, a function of the script is pickled with a copy of `OPTIONS`. If
+a task then sets `OPTIONS["rate"]`, the code in the modules would go on reading the old rate. The
+caller therefore says which of the script's variables are such aliases, and the worker replaces
+their copies with the modules' own objects.
+
+The variables are the script's globals, and the defaults of its global functions.
+"""
+
+from __future__ import annotations
+
+import sys
+import types
+from collections import Counter
+from collections.abc import Callable, Container
+from typing import Any, TypeAlias
+
+from grid.api.pickling.main_module import namespace
+from grid.api.settings.module_snapshot import MISSING, Snapshot, Target, is_constant
+
+Variable: TypeAlias = tuple[str, int | str | None]
+"""The name of a global, and None. For a default, its position or keyword takes the None's place."""
+Aliases: TypeAlias = dict[Variable, Target]
+
+
+def _functions() -> dict[types.FunctionType, str]:
+    """Return the script's global functions, each with its name."""
+    script_globals = namespace()
+    return {
+        value: name
+        for name, value in list(script_globals.items())
+        if type(value) is types.FunctionType and value.__globals__ is script_globals
+    }
+
+
+def variables() -> dict[Variable, Any]:
+    """Return the value of each of the script's variables."""
+    values: dict[Variable, Any] = {(name, None): value for name, value in list(namespace().items())}
+    for function, name in _functions().items():
+        defaults: list[tuple[Any, Any]] = [
+            *enumerate(function.__defaults__ or ()),
+            *(function.__kwdefaults__ or {}).items(),
+        ]
+        values.update(((name, key), value) for key, value in defaults)
+    return values
+
+
+def substitute(replacements: dict[int, Any]) -> None:
+    """Replace the values of the script's variables whose ids are in `replacements`."""
+    tables = [namespace()]
+    for function in _functions():
+        tables.append(function.__kwdefaults__ or {})
+        if defaults := function.__defaults__:
+            function.__defaults__ = tuple(replacements.get(id(each), each) for each in defaults)
+    for table in tables:
+        for name, value in list(table.items()):
+            if id(value) in replacements:
+                table[name] = replacements[id(value)]
+
+
+def find(modules: dict[str, Snapshot], used_ids: Container[int] | None) -> Aliases:
+    """In the caller, return the aliases of the objects with these ids, or for None of all."""
+    candidates = {
+        variable: id(value)
+        for variable, value in variables().items()
+        if (used_ids is None or id(value) in used_ids)
+        and not (variable[0].startswith("__") or is_constant(value))
+    }
+    targets: dict[int, Target] = {}
+    for module, snapshot in modules.items() if candidates else ():
+        for name, value in list(vars(snapshot.holder).items()):
+            targets.setdefault(id(value), (module, name))
+    return {variable: targets[key] for variable, key in candidates.items() if key in targets}
+
+
+def link(aliases: Aliases, counterpart: Callable[[Target, Any], Any]) -> None:
+    """In a worker, replace the copies that came with a function.
+
+    `counterpart` returns the module's object for a copy, or `MISSING` if that must not be used. A
+    copy also stays if anything else refers to it, such as one of the script's lists.
+    """
+    values = variables()
+    counts = Counter(map(id, values.values()))
+    replacements = {}
+    for variable in aliases.keys() & values.keys():
+        copy_id = id(values[variable])
+        # Each variable refers to the copy, and so do its entry in `values` and the argument here.
+        if sys.getrefcount(values[variable]) <= 2 * counts[copy_id] + 1:
+            original = counterpart(aliases[variable], values[variable])
+            if original is not MISSING:
+                replacements[copy_id] = original
+    substitute(replacements)
