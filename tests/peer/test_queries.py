@@ -22,7 +22,7 @@ from grid.ipc.answers.jobs import Cancelled, Conflict, Description, Reason, Stag
 from grid.ipc.control_client import ControlError
 from grid.peer.job_registry import JobRegistry
 from grid.peer.jobs.queries import GIVE_UP_S, RETRY_S, JobQueries
-from grid.protocol import limits
+from grid.protocol import features, limits
 from grid.protocol.answers import Poll, write
 from grid.protocol.branches import Branch, LeaderProof
 from grid.protocol.gossip.job_board import JobBoard
@@ -161,6 +161,9 @@ class Mesh:
 
     def __init__(self, world: World, me: PeerId) -> None:
         self._world, self._me = world, me
+
+    def hello(self, peer):
+        return SimpleNamespace(features=features.SUPPORTED)
 
     def connected(self) -> list[PeerId]:
         return [
@@ -544,6 +547,23 @@ async def test_outcome_is_to_be_had_at_each_replica(
         assert (
             (await asker.ask("cancel"))[0] == Cancelled(FINISHED) if asker is not peers[3] else True
         )
+
+
+async def test_replica_that_has_missed_the_end_does_not_supply_the_list_of_files(
+    autojump_clock: Clock, world: World, peers: list[Peer]
+) -> None:
+    lead = peers[0].lead(1)
+    lead.output.finish(DONE)
+    peers[1].follow()
+    peers[2].follow()
+    archive(peers[2], lead.describe())
+    world.tell(peers[0], 1, 2, FINISHED)
+    world.kill(peers[0])
+    for asker in (peers[1], peers[3]):
+        assert (await asker.ask("files", index=0, has_ended=True))[1] == b"end"
+    world.kill(peers[2])
+    with pytest.raises(ControlError, match="can be reached"):
+        await peers[3].ask("files", index=0, has_ended=True)
 
 
 async def test_outcome_is_found_by_a_peer_that_never_heard_of_the_job(

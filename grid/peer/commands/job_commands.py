@@ -48,6 +48,7 @@ from grid.peer.commands.downloads import Download, Holders
 from grid.peer.commands.output_stream import OutputStream
 from grid.peer.control import Call, job_in
 from grid.peer.jobs import snapshots
+from grid.peer.jobs.queries import HAS_ENDED
 from grid.peer.jobs.submission import script_on
 from grid.peer.kept.reach import add_reach
 from grid.peer.params import bad_request
@@ -296,7 +297,7 @@ class Commands:
         ending = await OutputStream(
             call, self.queries, job, stdout=0 if call.params.get("stdout") else -1
         ).to_end()
-        files = await self._files(job)
+        files = await self._files(job, has_ended=True)
         self.owner_requests.result_sent(job, files)
         # The command is about to empty its staging folder, so nothing more may be put there.
         for download, download_job in self._early.items():
@@ -308,17 +309,18 @@ class Commands:
         """Return the list of a job's output files. Unlike `result`, this neither waits for the job,
         nor lets it count as fetched, which would make it an early candidate for removal.
         """
-        return await self._files(job_in(call.params))
+        return await self._files(job_in(call.params), has_ended=False)
 
     async def snapshots(self, call: Call) -> None:
         """Send lists of the files that a running job has written so far."""
         await snapshots.send_all(call, self.queries, job_in(call.params))
 
-    async def _files(self, job: JobId) -> list[File]:
+    async def _files(self, job: JobId, has_ended: bool) -> list[File]:
         """Return the list of the job's output files, which may arrive in several parts."""
         files: list[File] = []
         for _ in range(FILE_PARTS_MAX):
-            part, state = await self.queries.ask(job, "files", {"index": len(files)})
+            params = {"index": len(files), HAS_ENDED: has_ended or bool(files)}
+            part, state = await self.queries.ask(job, "files", params)
             # `state` is b"more" or b"end". An older release sends the whole list, with b"".
             files = files + part if state else part
             if state != b"more":
@@ -341,7 +343,7 @@ class Commands:
             files = (
                 [msgspec.convert(call.params, File)]
                 if "blob" in call.params
-                else await self._files(job)
+                else await self._files(job, has_ended=True)
             )
         except msgspec.ValidationError as error:
             raise bad_request(str(error)) from None

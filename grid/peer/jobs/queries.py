@@ -49,7 +49,7 @@ from grid.peer.jobs.job_answers import (
     Reply,
     removed_error,
 )
-from grid.protocol import answers, codec, limits
+from grid.protocol import answers, codec, features, limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.gossip import announcements
 from grid.protocol.gossip.job_board import Entry
@@ -80,6 +80,8 @@ moves to the new leader once there is one.
 """
 STARTED_S: Final = 5.0
 """The time that a newly started peer needs to learn of the other peers' jobs."""
+HAS_ENDED: Final = "has_ended"
+"""A parameter that says that the asker has seen the job's end. The answering peer ignores it."""
 TRY_ELSEWHERE: Final = frozenset(
     {
         "not-leader",
@@ -406,7 +408,7 @@ class _Search:
         if self._job not in self._jobs.hosted:
             return None
         answer = await self._answer_here(self._current_params(RETRY_S))
-        return answer if answer is not None and self._is_useful(answer) else None
+        return answer if answer is not None and self._is_useful(answer, self._jobs.me) else None
 
     async def _ask_replicas(self) -> Reply | None:
         return await self._ask_concurrently(self._queries.replicas(self._job)[:HOLDERS_ASKED])
@@ -457,7 +459,7 @@ class _Search:
                         )
                         return
                     else:
-                        if not self._is_useful(answer):
+                        if not self._is_useful(answer, peer):
                             return
                         replies.append(answer)
                     nursery.cancel_scope.cancel()
@@ -544,11 +546,16 @@ class _Search:
             params |= {"replica": True, "wait_s": min(params.get("wait_s", 0.0), replica_wait_s)}
         return params
 
-    def _is_useful(self, answer: Reply) -> bool:
+    def _is_useful(self, answer: Reply, peer: PeerId) -> bool:
         """Return whether a replica's answer should be passed to the caller.
 
         An empty answer to a poll is passed on only if the job has ended or the poll's time is up.
         """
+        # A replica that has missed the job's end lists no files. A real list has a body, except
+        # from the earliest releases.
+        if self._method == "files" and self._params.get(HAS_ENDED) and answer == ([], b""):
+            hello = self._queries.mesh.hello(peer)
+            return hello is not None and features.MINIMUM_VERSION not in hello.features
         if self._method != "poll":
             return True
         entry = self._entry
