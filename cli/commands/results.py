@@ -204,7 +204,7 @@ def result(
     overwrite: bool = OVERWRITE,
     json: bool = JSON,
 ) -> None:
-    """Print a job's output, and download its files if -o is given."""
+    """Print a job's stdout, and download its files if -o is given."""
     from cli.selection import select
 
     if now and output is None:
@@ -268,6 +268,8 @@ def _result(selection: Selection, output: Path | None, now: bool, json: bool, fu
     else:
         if status or outcome.error:
             report_end(client, full, outcome)
+            if not selection.is_many:
+                _point_to_stderr(full, outcome)
         if files and output is None:
             file_list = FileList(client, full, files)
             console.say_line(
@@ -314,6 +316,12 @@ def _offer_rerun(home: Home, client: Client, job: str, outcome: Ending) -> None:
         offer(home, client, job)
 
 
+def _point_to_stderr(job: str, outcome: Ending) -> None:
+    """Name the command that shows a failed script's traceback, which `grid result` leaves out."""
+    if outcome.state == "failed" and not outcome.error:
+        console.say(f"  see its errors:  grid logs {short(job)}")
+
+
 def see_files(client: Client, job: str) -> None:
     """Let the user's next command see the files of an ended job that has worked in place on NFS.
 
@@ -355,6 +363,7 @@ def report_end(
     if advice := in_place_hint.hint(client, description):
         console.alert(advice)
     if output:
+        _point_to_stderr(job, outcome)
         files = f" -o .  ({plural(description.files, 'file')})" if description.files else ""
         console.say(
             f"  get its output{' and files' if files else ''}:  grid result {short(job)}{files}"

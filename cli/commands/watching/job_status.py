@@ -131,7 +131,11 @@ def _next_commands(job: Description, rows: list[TaskRun]) -> Iterator[tuple[str,
         yield "list failed tasks", f"grid tasks {id_} --failed"
     if job.state in LIVE_STATES:
         yield "follow it", f"grid logs -f {id_}"
-    elif job.files:
+        return
+    # A traceback is on the job's stderr, which `grid result` doesn't print.
+    if job.state == "failed":
+        yield "see its errors", f"grid logs {id_}"
+    if job.files:
         yield f"get {plural(job.files, 'file')}", f"grid result {id_} -o ."
-    else:
+    elif job.state != "failed":
         yield "get its output", f"grid result {id_}"

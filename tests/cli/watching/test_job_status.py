@@ -131,6 +131,12 @@ def test_ended_job_says_what_failed_and_how_to_get_its_files(status: Status):
     assert "grid stack" not in text
 
 
+def test_failed_job_leads_to_its_traceback(status: Status):
+    text = status(mixed().trace(state="failed", exit_code=1))
+    assert text.endswith("grid logs abababab\n")
+    assert "grid result" not in text
+
+
 def test_peer_without_traces(status: Status):
     reasons = [Reason("no-tag", "1 task needs a machine with the tag big", 1)]
     text = status(with_running(60).trace(), reasons=reasons, traced=False)
