@@ -75,8 +75,8 @@ LAST_JOBS = argument(**JOBS.settings, show_default="last")
 ALL = option("--all", help="Select all of your jobs, or all of yours with these names.")
 STATE = option(
     metavar="STATE",
-    help="Like --all, but only pending, running, finished, failed, cancelled or removed jobs. "
-    "Repeatable.",
+    help="Like --all, but only pending (queued), running, finished (done), failed, cancelled or "
+    "removed jobs. Repeatable.",
 )
 
 

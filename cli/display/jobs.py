@@ -205,13 +205,12 @@ def drop_common_arguments(jobs: Sequence[JobRow]) -> list[JobRow]:
 
 
 def job_state(job: JobRow) -> str:
-    """Return a job's state as text.
+    """Return a job's `state_word` for `plain_jobs`.
 
-    The state is "silent" if the machine that coordinates the job has not been heard from for a
-    while. "two outcomes" is appended if the job continued on both sides of a network split and
-    ended on both.
+    "two outcomes" is appended if the job continued on both sides of a network split and ended on
+    both.
     """
-    state = job.state if job.reachable else "silent"
+    state = state_word(job)
     return f"{state}, two outcomes" if job.conflict else state
 
 
@@ -221,7 +220,12 @@ def owner_of(row: Description | JobRow | Machine | OwnerUsage) -> str:
 
 
 def state_word(job: JobRow) -> str:
-    """Return the word for a job's state in a terminal's tables."""
+    """Return the word for a job's state in all tables of jobs.
+
+    The words say more than `job.state`, which JSON keeps. A "pending" job is "waiting" for other
+    jobs, "queued" or "starting", and a "finished" one is "done". A "stuck" job needs somebody to
+    act. A job is "silent" if its leader has not been heard from for a while.
+    """
     if not job.reachable:
         return "silent"
     if job.state not in LIVE_STATES:

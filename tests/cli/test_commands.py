@@ -265,7 +265,7 @@ def test_jobs_tell_of_two_outcomes(monkeypatch: pytest.MonkeyPatch, peer: Grid) 
         Stream, "result", property(lambda self: [row], lambda self, value: None), raising=False
     )
     _, line = peer("jobs").stdout.splitlines()
-    assert "finished, two outcomes" in line
+    assert "done, two outcomes" in line
     assert "ended twice: grid show 00eeeeee" in line
 
 
@@ -408,7 +408,11 @@ def test_logs_of_a_job_that_failed_say_so(peer: Grid) -> None:
     done = peer("logs")
     assert (done.stdout, done.returncode) == ("out\n", 0)
     assert "job.py failed with exit status 3" in done.stderr
-    assert done.stderr == peer("logs", "-f").stderr == peer("result").stderr
+    assert done.stderr == peer("logs", "-f").stderr
+    hint = "  see its errors:  grid logs 00eeeeee\n"
+    first, hinted, last = peer("result").stderr.splitlines(keepends=True)
+    assert (first + last, hinted) == (done.stderr, hint)
+    assert hint in peer("wait").stderr
     peer("submit", peer.script(["stdout", "out\n"], FINISHED))
     assert peer("logs").stderr == ""
 
