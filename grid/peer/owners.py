@@ -39,9 +39,10 @@ class Owners:
         """
         name = account.partition("@")[0][:USER_CHARS_MAX]
         saved_name = self.users.get(owner)
-        # Only the owner's first machine may replace a saved name. A full id has 40 hex digits.
-        may_save = machine == owner if saved_name else len(self.users) < OWNERS_MAX
-        if name and name != saved_name and may_save and len(owner) == 40:
+        # Only the owner's first machine may replace a saved name. Any may supply a missing one.
+        may_save = (machine == owner) if saved_name else (len(self.users) < OWNERS_MAX)
+        is_full_id = len(owner) == 40
+        if name and name != saved_name and may_save and is_full_id:
             self.users[owner] = name
             # The file is only a cache, so it isn't worth a wait for the disk.
             with suppress(OSError):

@@ -158,6 +158,8 @@ class Peer:
         self, nursery: trio.Nursery, local: Local, bootstrap: list[Address]
     ) -> Connections:
         """Open the port, and build the parts that use it. Incoming messages wait in the router."""
+        # The lambdas refer to `net`, which is built below. The router calls them only once `_start`
+        # has set its event `ready`.
         self.router = MessageRouter(
             local.store,
             local.wiring,
@@ -206,8 +208,9 @@ class Peer:
         the next peer itself. Files in grid:// stay here, because the machine is back in seconds.
         Raises ControlError if a job would be lost, unless the parameter "force" is set.
         """
-        # The second list from `stranded` has the `grid.connect()` jobs, which can't be resumed.
-        if (connected_runs := self.jobs.stranded()[1]) and not call.params.get("force"):
+        # A `grid.connect()` job has no log, so it can't be resumed after the restart.
+        _, connected_runs = self.jobs.stranded()
+        if connected_runs and not call.params.get("force"):
             names = ", ".join(run.spec.name for run in connected_runs)
             text = f"a restart would end {names}, whose script runs here with grid.connect()"
             raise ControlError("jobs-here", text, "try again when it has ended, or add --force")

@@ -287,9 +287,9 @@ def wins(a: Standing, b: Standing) -> bool:
     branch_a, *order_a, final_a = a
     branch_b, *order_b, final_b = b
     # `order_a` is [epoch, version]. Rule 1 applies if exactly one side is a minority failure.
-    if final_a == MINORITY_FAILURE != final_b:
+    if final_a == MINORITY_FAILURE and final_b != MINORITY_FAILURE:
         return not outlives(b, branch_a)
-    if final_b == MINORITY_FAILURE != final_a:
+    if final_b == MINORITY_FAILURE and final_a != MINORITY_FAILURE:
         return outlives(a, branch_b)
     if final_a != final_b:
         return bool(final_a)
@@ -308,10 +308,10 @@ def outlives(other: Standing, failed: Branch) -> bool:
     A rival or a descendant of `failed` always wins. An ancestor wins only if it has ended or gone
     on since the fork, because its announcement may be merely the last one before its machines died.
     """
-    name = other[0].name
-    if name in failed.ancestors:
+    branch, *_ = other
+    if branch.name in failed.ancestors:
         return _parent_wins(other, failed)
-    return name != failed.name
+    return branch.name != failed.name
 
 
 def _parent_wins(parent: Standing, child: Branch) -> bool:

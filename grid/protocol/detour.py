@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from typing import Final
+from typing import Final, NamedTuple
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -37,6 +37,14 @@ UNACKNOWLEDGED_BYTES_MAX: Final = LETTER_BYTES_MAX - 256
 """The total size of the messages that may be on a detour. The rest of a letter is its header."""
 EARLY_MAX: Final = 256
 """The most messages that wait for their predecessors. The sender repeats any further ones."""
+
+
+class _InFlight(NamedTuple):
+    """A message that has gone to a hub, and is not acknowledged yet."""
+
+    message: Ordered
+    size: int
+    sent_s: float
 
 
 class Detour:
@@ -55,21 +63,21 @@ class Detour:
         self.owes_receipt = False
         """True if messages have arrived that this end has not acknowledged yet."""
         self._cipher = AESGCM(key)
-        self._unacknowledged: deque[tuple[Ordered, int, float]] = deque()
-        """The latest messages, each with its size and the time at which it went to a hub."""
+        self._unacknowledged: deque[_InFlight] = deque()
+        """The messages on a detour. Their numbers are consecutive, and the last is `sent`."""
         self._early: dict[int, Ordered] = {}
         """The received messages that wait for their predecessors, by number."""
 
     def waited_s(self, now_s: float) -> float:
         """Return how long the oldest unacknowledged message has been on its way."""
-        return now_s - self._unacknowledged[0][2] if self._unacknowledged else 0.0
+        return now_s - self._unacknowledged[0].sent_s if self._unacknowledged else 0.0
 
     def admits(self, size: int) -> bool:
         """Return True if a message of this size may go through a hub.
 
         The first one may not, because it could overtake messages from before the detour.
         """
-        unacknowledged_bytes = sum(each[1] for each in self._unacknowledged)
+        unacknowledged_bytes = sum(each.size for each in self._unacknowledged)
         return self.sent > 0 and unacknowledged_bytes + size <= UNACKNOWLEDGED_BYTES_MAX
 
     def by_hub(self, messages: list[Ordered], size: int, hub: bytes, now_s: float) -> Numbered:
@@ -77,12 +85,12 @@ class Detour:
 
         Return what to send through `hub`. Without a message, that is a mere acknowledgement.
         """
-        self._unacknowledged.extend((message, size, now_s) for message in messages)
+        self._unacknowledged.extend(_InFlight(message, size, now_s) for message in messages)
         return self._number(messages, hub)
 
     def directly(self, messages: list[Ordered], size: int, hub: bytes) -> list[Numbered]:
         """Return what to send directly: the unacknowledged messages, and then `messages`."""
-        repeated = [each[0] for each in self._unacknowledged]
+        repeated = [each.message for each in self._unacknowledged]
         self._unacknowledged.clear()
         # Rewind the counter, so that the second copies get their original numbers.
         self.sent -= len(repeated)
@@ -103,8 +111,7 @@ class Detour:
         They are numbered from `numbered.before + 1`. `numbered.received` acknowledges this end's
         messages up to that number.
         """
-        # Drop what is acknowledged. The queue holds consecutive messages, ending with number
-        # `sent`.
+        # Drop what is acknowledged. The oldest message has the number `sent - len(queue) + 1`.
         while self._unacknowledged and self.sent - len(self._unacknowledged) < numbered.received:
             self._unacknowledged.popleft()
         if self.is_leader:

@@ -106,22 +106,20 @@ def check_evidence(
     signers, receipts = zip(
         *(open_signed(each, RECEIPT_DOMAIN, Receipt) for each in verdict.receipts), strict=True
     )
-    # The judge must have signed the second receipt and own the certificate, and the three
-    # receipts must come from different peers.
-    if not judge == signers[1] == peer_id(certificate.key) or len({*signers}) < len(signers):
+    accused, second_signer, _witness = signers
+    is_judges_own = judge == second_signer and judge == peer_id(certificate.key)
+    if not is_judges_own or len(set(signers)) < len(signers):
         raise RefusedError(
             "the verdict lacks its judge's own result, or a result from a separate witness"
         )
     if len({(each.job, each.stage, each.function, each.segment) for each in receipts}) > 1:
         raise RefusedError("the verdict compares the results of different calls")
     accused_hash, judge_hash, witness_hash = (_hash_of(each, verdict.task) for each in receipts)
-    if not accused_hash != judge_hash == witness_hash:
+    if accused_hash == judge_hash or witness_hash != judge_hash:
         raise RefusedError(
             "the verdict's receipts don't show that the accused peer's result is wrong"
         )
-    return Finding(
-        signers[0], bytes(certificate.owner), receipts[0].job, verdict.at_s + QUARANTINE_S
-    )
+    return Finding(accused, bytes(certificate.owner), receipts[0].job, verdict.at_s + QUARANTINE_S)
 
 
 def _hash_of(receipt: Receipt, task: int) -> bytes:

@@ -6,6 +6,9 @@ used, so that both survive a change of leader.
 
 The record is a note (a key and a value in the log), which earlier releases store without reading
 it.
+
+For example, a job with `--timeout 60s` is queued for an hour, and then waits 20 s without any
+machine that fits it. Only the second wait counts, so 40 s remain when the job is admitted.
 """
 
 from __future__ import annotations
@@ -80,7 +83,10 @@ def rank_of(spec: JobSpec) -> tuple[int, float]:
 
 
 def places(queued: Iterable[tuple[tuple[int, float], AnyStr, AnyStr]]) -> dict[AnyStr, int]:
-    """Number each owner's jobs from 1. `queued` has the rank, the owner and the id of each job."""
+    """Return each job's place among the queued jobs of its owner, counted from 1.
+
+    Each item of `queued` is (`rank_of(spec)`, owner, job id). The ids may be bytes or hex.
+    """
     counts: Counter[AnyStr] = Counter()
     place_by_job = {}
     for _, owner, job in sorted(queued):

@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
@@ -53,6 +53,13 @@ calls.
 """
 
 
+class _Pair(NamedTuple):
+    """A job that is led here and has exactly two voters."""
+
+    run: ReplicatedRun
+    other_voter: PeerId
+
+
 @dataclass
 class Detaching:
     """Takes the steps after which a job no longer needs this machine."""
@@ -70,8 +77,9 @@ class Detaching:
             pass
 
         if pair := self._pair(job):
+            run, _ = pair
             # The user has gone, and so could not be warned about the new leader.
-            stays = pair[0].spec.options.distrusts_leaders
+            stays = run.spec.options.distrusts_leaders
             self.hosted.nursery.start_soon(partial(self.detach, job, ignore, stays=stays))
 
     async def detach(
@@ -83,10 +91,10 @@ class Detaching:
         With `stays`, the job is not handed over.
         """
         pair = self._pair(job)
-        # `pair` is (run, other voter). A script that is about to move is kept from starting here,
-        # because it would start again on the new leader.
-        moves = pair is not None and not stays and not is_placed_script(pair[0].spec)
-        delay = pair[0].delayed_start() if pair and moves else nullcontext()
+        # A script that is about to move is kept from starting here, because it would start again on
+        # the new leader. A *placed* script is one whose machine the queue chooses instead.
+        moves = pair is not None and not stays and not is_placed_script(pair.run.spec)
+        delay = pair.run.delayed_start() if pair and moves else nullcontext()
         with self.queue.detaching(job), delay:
             if warning := await until_durable(self.candidates.jobs, job, report):
                 return warning, []
@@ -101,16 +109,16 @@ class Detaching:
                     idle_reasons,
                 )
             if pair := self._pair(job):
-                await self._hand_over(*pair, stays=stays)
+                await self._hand_over(pair.run, pair.other_voter, stays=stays)
             return "", []
 
-    def _pair(self, job: JobId) -> tuple[ReplicatedRun, PeerId] | None:
+    def _pair(self, job: JobId) -> _Pair | None:
         """Return the job's run here and its only other voter, if that can continue alone."""
         run = self.candidates.jobs.running(job)
         if not isinstance(run, ReplicatedRun) or run.spec.options.strict:
             return None
         others = self.hosted.copies(job)
-        return (run, others[0]) if len(others) == 1 else None
+        return _Pair(run, others[0]) if len(others) == 1 else None
 
     async def _why_all_idle(self, spec: JobSpec) -> list[str]:
         """Return why the other machines run no tasks, or [] if one of them does or may do so."""

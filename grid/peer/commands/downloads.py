@@ -116,11 +116,17 @@ class Download:
         self._active: dict[str, int] = {}
         """The size of each blob that is being downloaded."""
         self._done_bytes = 0
+        """The total size of the blobs whose downloads are over, whether or not they succeeded."""
         self._lost: list[str] = []
         self._is_full = False
+        """True once a download has failed for lack of disk space."""
 
     async def early(self) -> None:
-        """Download the files that the job finishes, until it ends."""
+        """Download the files that the job finishes, until `listing` is cancelled.
+
+        The leader keeps a growing list of finished files. The inner loop reads that list from
+        `index` to its end, and the outer one comes back for more every `ASK_S`.
+        """
         queries = self._holders.queries
         job = self._holders.job
         list_author = ""

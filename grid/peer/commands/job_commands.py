@@ -207,7 +207,9 @@ class Commands:
     def _leader_warning(self, job: JobId, spec: JobSpec) -> list[str]:
         """Return a warning if the job has gone to another owner's machine."""
         entry = self.hosted.jobs.board.get(job)
-        leader = PeerId(spec.placement.on) if spec.placement else entry and entry.leader
+        announced_leader = entry.leader if entry else None
+        # A job with a placement will move to the machine that this names, if it names one.
+        leader = PeerId(spec.placement.on) if spec.placement else announced_leader
         if not leader or self.queries.mesh.owner_of(leader) == spec.owner:
             return []
         text = (
@@ -455,7 +457,8 @@ class Commands:
         for peer in machines_in(description):
             name = self.presence.name(peer)
             id_ = peer.hex()
-            description.names[id_] = remote_names.get(id_, name) if name == id_[:8] else name
+            is_unnamed_here = name == id_[:8]
+            description.names[id_] = remote_names.get(id_, name) if is_unnamed_here else name
         return description
 
     async def resolve(self, call: Call) -> Resolved:

@@ -171,9 +171,8 @@ class Notifications:
 def summary_of(name: str, ending: Ending, shown: Description) -> str:
     """Return one printable line that says how a job ended."""
     verbs = {"finished": "finished", "cancelled": "was cancelled", "unknown": "is gone"}
-    text = (
-        f"{name} {verbs.get(ending.state, f'failed with exit status {status_of_outcome(ending)}')}"
-    )
+    verb = verbs.get(ending.state, f"failed with exit status {status_of_outcome(ending)}")
+    text = f"{name} {verb}"
     if shown.ended_s:
         text += f" after {format_duration(shown.ended_s - shown.submitted_s)}"
     if details := ending.error.message if ending.error else shown.progress:

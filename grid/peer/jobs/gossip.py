@@ -175,10 +175,8 @@ class Gossip:
         """
         current = entry.announcement
         # The neighbour knows the right leader of a running job, and will get its next announcement.
-        if entry.live and (announcement.branch.name, announcement.epoch) == (
-            current.branch.name,
-            current.epoch,
-        ):
+        is_same_branch = announcement.branch.name == current.branch.name
+        if entry.live and is_same_branch and announcement.epoch == current.epoch:
             return
         now_s = trio.current_time()
         if now_s - self._corrected_at_s.get((by, job), -limits.ANNOUNCE_S) < limits.ANNOUNCE_S:
@@ -232,16 +230,11 @@ class Gossip:
     def _choose(self, peers: set[PeerId]) -> None:
         """Choose the neighbours among `peers`: half by XOR distance of ids, and half at random."""
         own_number = int.from_bytes(self.me, "big")
-        nearest_peers = sorted(peers, key=lambda peer: int.from_bytes(peer, "big") ^ own_number)[
-            : limits.NEIGHBOURS // 2
-        ]
+        by_distance = sorted(peers, key=lambda peer: int.from_bytes(peer, "big") ^ own_number)
+        nearest_peers = by_distance[: limits.NEIGHBOURS // 2]
         other_peers = sorted(peers - set(nearest_peers))
-        neighbours = {
-            *nearest_peers,
-            *self.rng.sample(
-                other_peers, min(len(other_peers), limits.NEIGHBOURS - len(nearest_peers))
-            ),
-        }
+        random_count = min(len(other_peers), limits.NEIGHBOURS - len(nearest_peers))
+        neighbours = {*nearest_peers, *self.rng.sample(other_peers, random_count)}
         for peer in sorted(self._neighbours - neighbours):
             self.mesh.unkeep(peer)
         for peer in sorted((neighbours - self._neighbours).intersection(self.mesh.connected())):

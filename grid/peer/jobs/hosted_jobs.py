@@ -592,10 +592,9 @@ class HostedJobs:
         job = JobId(message.job)
         replica = self.replicas.get(job)
         entry = self.jobs.board.get(job)
-        if peer not in (
-            replica.leader if replica is not None else None,
-            entry.leader if entry is not None else None,
-        ):
+        raft_leader = replica.leader if replica is not None else None
+        announced_leader = entry.leader if entry is not None else None
+        if peer not in (raft_leader, announced_leader):
             if isinstance(message, Keep) and len(message.blobs) <= KEEP_BLOBS_MAX:
                 self._defer_or_decline(peer, message)
             raise RefusedError("only a job's leader may ask a peer to keep or discard its blobs")
@@ -714,11 +713,9 @@ class HostedJobs:
                 alone_in = archived_job.outcome.alone_in
                 # Our outcome stands if it is from the announced branch, if it is a regular end of
                 # the original history (named ""), or if the announced branch is unconfirmed.
-                if (
-                    branch.name.hex() == archived_branch
-                    or not (archived_branch or alone_in)
-                    or not branch.is_shown
-                ):
+                is_same_branch = branch.name.hex() == archived_branch
+                is_regular_root_outcome = not archived_branch and alone_in is None
+                if is_same_branch or is_regular_root_outcome or not branch.is_shown:
                     return
                 if entry.live:
                     # A branch that is still running can overrule only a minority failure.

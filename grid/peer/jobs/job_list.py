@@ -104,6 +104,7 @@ class JobList:
         await self.add_reasons(local_rows)
         for row in local_rows.values():
             local_report = _Report(row, self.jobs.me.hex())
+            # This peer's own row wins a tie, and is also taken if no other peer has sent one.
             if local_report.rank() >= reports.get(row.id, local_report).rank():
                 reports[row.id] = local_report
         departed_peers = {peer.hex() for peer in self.presence.gone()}

@@ -109,9 +109,9 @@ class Witnesses:
         entry = self.board.get(job)
         if entry is None:
             return b"", initial_voters
-        return entry.announcement.branch.name, set(
-            entry.announcement.proof.voters
-        ) or initial_voters
+        # The first leader was not elected, so its announcements list no voters.
+        voters = set(entry.announcement.proof.voters) or initial_voters
+        return entry.announcement.branch.name, voters
 
     def _needs_witnesses(self, job: JobId, spec: JobSpec, claim: Announcement) -> bool:
         """Return True if the claim names a new leadership that no majority of voters has signed."""
@@ -137,7 +137,8 @@ class Witnesses:
         try:
             for _ in range(ROUNDS_MAX):
                 if await self._is_confirmed(job, spec, claim):
-                    accept(self._waiting[key][1])
+                    _, newest_claim = self._waiting[key]
+                    accept(newest_claim)
                     return
                 await trio.sleep(AGAIN_S)
             log.debug(
@@ -171,6 +172,7 @@ class Witnesses:
                 objectors.add(peer)
 
         await for_each(ask, map(PeerId, sorted({self.me, *voters} - signers)))
+        # A claim without objections is accepted even if no known voter has signed it.
         return self.me not in objectors and len(objectors) < max(1, len(signers))
 
 

@@ -385,10 +385,8 @@ class _Search:
             return None
         leader = entry.leader
         leadership = _leadership(entry)
-        if (
-            trio.current_time() - self._failed_at_s.get(leadership, -RETRY_LEADER_S)
-            < RETRY_LEADER_S
-        ):
+        last_failure_s = self._failed_at_s.get(leadership, -RETRY_LEADER_S)
+        if trio.current_time() - last_failure_s < RETRY_LEADER_S:
             return None
         old_status = self._status()
         answer = await self._attempt(
@@ -551,8 +549,9 @@ class _Search:
 
         An empty answer to a poll is passed on only if the job has ended or the poll's time is up.
         """
-        # A replica that has missed the job's end lists no files. A real list has a body, except
-        # from the earliest releases.
+        # A replica that has missed the job's end answers with no files and an empty body. A real
+        # list has the body b"end" or b"more", except from the earliest releases, whose empty answer
+        # must therefore be believed.
         if self._method == "files" and self._params.get(HAS_ENDED) and answer == ([], b""):
             hello = self._queries.mesh.hello(peer)
             return hello is not None and features.MINIMUM_VERSION not in hello.features

@@ -101,6 +101,10 @@ class RowReasons:
                 reasons = explain(run, own_name, names, machines)
         for reason in reasons:
             if reason.code in STUCK:
+                # A row has room only for the first sentence.
                 return reason.text.partition(". ")[0], True
+        # The job also works while only its script runs ("driver"), or tasks are on their way to a
+        # machine ("moving").
         is_working = any(reason.code in (*RUNNING, "driver", "moving") for reason in reasons)
-        return "" if is_working or not reasons else reasons[0].text, False
+        text = "" if is_working or not reasons else reasons[0].text
+        return text, False

@@ -16,7 +16,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import trio
 
@@ -142,6 +142,13 @@ RULES: Final[dict[type[messages.Message], Who]] = {
 }
 
 
+class _Rights(NamedTuple):
+    """The two things that determine what a peer may do."""
+
+    certificate: Certificate
+    policy: Policy
+
+
 @dataclass
 class Access:
     """The roles and policies of this peer and of the connected peers."""
@@ -151,7 +158,7 @@ class Access:
     mesh: Mesh
     outgoing: OutgoingQueue
     jobs: JobRegistry
-    _peers: dict[PeerId, tuple[Certificate, Policy]] = field(default_factory=dict, init=False)
+    _peers: dict[PeerId, _Rights] = field(default_factory=dict, init=False)
     """The certificate and policy of each connected peer. `mesh`, which manages the connections,
     forgets a connection as soon as it closes. An entry in this table stays until the connection's
     last message has been handled.
@@ -178,12 +185,12 @@ class Access:
 
     def changed(self, peer: PeerId, message: messages.PolicyChanged) -> None:
         """Record the new policy of a connected peer."""
-        self._peers[peer] = self._peers[peer][0], message.policy
+        self._peers[peer] = _Rights(self._peers[peer].certificate, message.policy)
 
-    def _of(self, peer: PeerId) -> tuple[Certificate, Policy] | None:
-        """Return (certificate, policy) of this peer or a connected one, or None for any other."""
+    def _of(self, peer: PeerId) -> _Rights | None:
+        """Return the rights of this peer or a connected one, or None for any other."""
         if peer == self.jobs.me:
-            return self.membership.certificate, self.trust.policy
+            return _Rights(self.membership.certificate, self.trust.policy)
         return self._peers.get(peer) or (
             _certificate_and_policy(hello) if (hello := self.mesh.hello(peer)) else None
         )
@@ -260,7 +267,7 @@ class Access:
                 (missing := self.missing(peer, spec))
                 and features.MINIMUM_VERSION not in missing
                 and (cert_and_policy := self._of(peer))
-                and policy.has_role(cert_and_policy[0], spec)
+                and policy.has_role(cert_and_policy.certificate, spec)
             ):
                 peers_by_missing.setdefault(missing, []).append(peer)
         reasons = []
@@ -285,14 +292,14 @@ class Access:
             raise RefusedError(f"{type(message).__name__} is not expected from this sender")
         if (
             allowed is Who.MEMBER
-            or (allowed is Who.WORKER and policy.has_role(cert_and_policy[0], None))
+            or (allowed is Who.WORKER and policy.has_role(cert_and_policy.certificate, None))
             or _is_storage(message)
         ):
             return
         # The remaining cases depend on the job: its submitter needs no work role, and a runner's
         # policy must accept it.
         spec = self._spec_of(message)
-        if not policy.has_role(cert_and_policy[0], spec) or (
+        if not policy.has_role(cert_and_policy.certificate, spec) or (
             allowed is Who.RUNNER and spec is not None and not self.runs(peer, spec)
         ):
             raise RefusedError(f"only {allowed.value} may send {type(message).__name__}")
@@ -313,7 +320,7 @@ class Access:
     def may_submit(self, peer: PeerId) -> bool:
         """Return whether `peer` may submit jobs. A peer that isn't connected gets False."""
         cert_and_policy = self._of(peer)
-        return cert_and_policy is not None and bool(cert_and_policy[0].roles & Role.SUBMIT)
+        return cert_and_policy is not None and bool(cert_and_policy.certificate.roles & Role.SUBMIT)
 
     def works_for(self, peer: PeerId, job: bytes, grants: Sequence[Signed]) -> bool:
         """Return whether a peer works on a running job.
@@ -357,15 +364,14 @@ class Access:
             raise ControlError(
                 "refused", "the peer that asked to cancel the job is not connected", "try again"
             )
-        if not cert_and_policy[0].roles & Role.SUBMIT:
+        if not cert_and_policy.certificate.roles & Role.SUBMIT:
             raise ControlError(
                 "role",
                 "this machine's membership doesn't let it cancel jobs",
                 "cancel the job on the machine that submitted it",
             )
-        if cert_and_policy[0].owner != run.spec.owner and not (
-            force and cert_and_policy[0].roles & Role.ADMIN
-        ):
+        is_forced_by_admin = force and cert_and_policy.certificate.roles & Role.ADMIN
+        if cert_and_policy.certificate.owner != run.spec.owner and not is_forced_by_admin:
             owner = self.jobs.owners.label(run.spec.owner.hex(), run.spec.owner_name)
             same_owner_hint = (
                 "if the machines are all yours, join them with an invite from: grid invite "
@@ -383,8 +389,8 @@ class Access:
             )
 
 
-def _certificate_and_policy(hello: Hello) -> tuple[Certificate, Policy]:
-    return hello.chain[-1], placement.policy(hello.info)
+def _certificate_and_policy(hello: Hello) -> _Rights:
+    return _Rights(hello.chain[-1], placement.policy(hello.info))
 
 
 def _is_storage(message: messages.Message) -> bool:

@@ -77,8 +77,8 @@ class Quarantine:
 
     def bars(self, owner: bytes, peer: PeerId) -> bool:
         """Return whether the peer is barred from this owner's jobs."""
-        kept = self._kept.get((owner, peer))
-        return kept is not None and self._wall_s() < kept[0].until_s
+        finding, _ = self._kept.get((owner, peer), (None, None))
+        return finding is not None and self._wall_s() < finding.until_s
 
     def findings(self) -> list[Finding]:
         """Return the findings that have not expired."""
@@ -119,7 +119,8 @@ class Quarantine:
     def _up(self, peer: PeerId, hello: Hello) -> None:
         """Send all current evidence to a peer that has just connected and may have missed it."""
         for finding in self.findings():
-            self._post(peer, self._kept[finding.owner, finding.peer][1])
+            _, evidence = self._kept[finding.owner, finding.peer]
+            self._post(peer, evidence)
 
     def _keep(self, evidence: Evidence) -> bool:
         """Verify evidence and store its finding. Return False for a duplicate or if out of room."""

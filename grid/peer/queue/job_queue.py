@@ -104,9 +104,13 @@ class JobQueue:
         """A cache of the machines that fit each job."""
         self._unswept: list[JobId] = []
         """The dormant jobs that have yet to be looked at, with the first of the queue last."""
-        # These are the times of the sweep's next step, of the last sorting of `_unswept`, of the
-        # last search for more machines, and of the last plan for the whole queue.
-        self._next_sweep_s = self._sorted_s = self._widened_s = self._planned_s = -math.inf
+        self._next_sweep_s = -math.inf
+        self._sorted_s = -math.inf
+        """The time at which `_unswept` was last filled and sorted."""
+        self._widened_s = -math.inf
+        """The time at which this peer last connected to more machines, in search of room."""
+        self._planned_s = -math.inf
+        """The time of the last round that planned for the whole queue, and not only for `_near`."""
         self._changed = trio.Event()
 
     def declare(self, wiring: Wiring) -> None:

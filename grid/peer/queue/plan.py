@@ -77,9 +77,8 @@ def make_plan(queue: Iterable[Entry], offers: Mapping[PeerId, Offer], starts_max
             planner.keep(entry)
             continue
         kind = entry.owner, entry.needs.cpus, entry.needs.gpus, frozenset(entry.machines)
-        if entry.needs.memory_bytes < rejected_memory.get(kind, math.inf) and not planner.request(
-            entry
-        ):
+        has_chance = entry.needs.memory_bytes < rejected_memory.get(kind, math.inf)
+        if has_chance and not planner.request(entry):
             rejected_memory[kind] = entry.needs.memory_bytes
     return planner.plan
 

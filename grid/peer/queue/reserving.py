@@ -45,7 +45,11 @@ class _Request:
     answer: Offer | None = None
 
     def is_urgent(self, offer: Offer) -> bool:
-        """Return True if the sender has no answer yet, or may be able to act on this one."""
+        """Return True if `offer` can't wait for the next heartbeat.
+
+        That is so if the sender has had no offer yet, if it has waiting jobs and slots have become
+        free, or if one of its reservations has been granted or has ceased to be.
+        """
         old = self.answer
         if old is None or (self.jobs and offer.free_slots > old.free_slots):
             return True

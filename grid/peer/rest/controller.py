@@ -62,9 +62,11 @@ class RestController:
         self._machine = machine
         self._supervisor = supervisor
         self._reason = Reason()
+        """The reason that is in effect. `_reasons` computes the next one, and `apply` sets it."""
         self._changed = trio.lowlevel.ParkingLot()
         until_s = profile.options.until_s
         self._departure = Departure(profile.started_s, until_s, machine.wall_s) if until_s else None
+        """The schedule by which a borrowed machine leaves, or None for any other machine."""
 
     async def start(self, leave_files: Leave, leave_jobs: Leave, stop: Callable[[], None]) -> None:
         """Start the background work. Call this before the peer takes any task.
@@ -109,6 +111,8 @@ class RestController:
 
     def apply(self) -> None:
         """Start or stop resting as needed, and tell the connected peers and the jobs led here."""
+        # `closes_s` is the time at which a borrowed machine ends its tasks. The slots need it on
+        # trio's clock, which stops during a suspend, so it is converted again on each call.
         if self._departure is not None:
             left_s = self._departure.closes_s - self._machine.wall_s()
             self._slots.closes_s = trio.current_time() + left_s
@@ -119,6 +123,8 @@ class RestController:
         rests = bool(reason.text) or (self._slots.was_resized and not self._slots.total)
         self._profile.is_draining = bool(self._reasons.departure.text)
         self.neighbours.announce(Resting(rests, self._profile.is_draining))
+        # Each job that is led here replaces its copies on departing machines, and learns who rests.
+        # If this machine rests, it also tries to pass the job's script on.
         for run in self._jobs.led.values():
             run.copies.set_departing(self.neighbours.departing)
             if isinstance(run, ReplicatedRun):

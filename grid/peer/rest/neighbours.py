@@ -28,7 +28,9 @@ if TYPE_CHECKING:
 
 WORKING: Final = Resting(rests=False)
 RESTS, DEPARTS = max(Tenure) + 1, max(Tenure) + 2
-"""The reluctance of a machine that rests, and of one that is about to leave."""
+"""The reluctance of a machine that rests, and of one that is about to leave. They continue the
+scale of `Tenure`, whose values rank ordinary machines, workstations and borrowed ones.
+"""
 
 
 @dataclass

@@ -81,16 +81,16 @@ class Scripts:
     async def _pass_on(self, run: ReplicatedRun, while_resting: bool = False) -> None:
         """Ask the better voters to prepare the job, and resign in favour of the best that is ready.
 
-        Return when the run is over, or no better voter can start the job.
+        Return when the run is over, or no better voter can start the job. With `while_resting`,
+        also return once this machine works again.
         """
         neighbours = self.neighbours
         candidates = replace(run.candidates, may_run=partial(self._is_better, run))
         search = Search(candidates, run.replica)
         while not (run.abandoned or run.is_ending or run.output.outcome):
             await search.ask()
-            if search.is_exhausted or (
-                while_resting and not neighbours.profile.slots.rests_because
-            ):
+            works_again = while_resting and not neighbours.profile.slots.rests_because
+            if search.is_exhausted or works_again:
                 return
             ready = {peer: neighbours.reluctance(peer, run.spec) for peer in search.ready_voters}
             if ready and not run.is_ending:

@@ -12,9 +12,20 @@ from __future__ import annotations
 import posixpath
 import tarfile
 from pathlib import Path
+from typing import NamedTuple
 
 from grid.protocol.job import JobSpec
 from grid.storage.blobs.manifest import Manifest
+
+
+class _Member(NamedTuple):
+    """The parts of a tarball's entry that are compared."""
+
+    is_executable: bool
+    mtime: float
+    """The time of the last change, or 0 if it doesn't count."""
+    content: bytes | None
+    """None for a folder, a link or a sparse file."""
 
 
 def in_tarballs(
@@ -33,33 +44,39 @@ def in_tarballs(
     """
     old_files = _files(old, old_spec)
     new_files = _files(new, new_spec)
-    scripts = _name(old_spec.script, old_spec), _name(new_spec.script, new_spec)
-    # `scripts` is (old name, new name). A renamed script is compared under its new name.
-    if scripts[0] not in new_files and scripts[1] not in old_files and scripts[0] in old_files:
-        old_files[scripts[1]] = old_files.pop(scripts[0])
+    old_script = _name(old_spec.script, old_spec)
+    new_script = _name(new_spec.script, new_spec)
+    # A renamed script is compared under its new name.
+    if old_script not in new_files and new_script not in old_files and old_script in old_files:
+        old_files[new_script] = old_files.pop(old_script)
     differing = [
         name for name in old_files | new_files if old_files.get(name) != new_files.get(name)
     ]
     sources = {
-        name: old_files[name][1] if name in old_files else None
+        name: old_files[name].content if name in old_files else None
         for name in differing
-        if name.endswith(".py") or name == scripts[1]
+        if name.endswith(".py") or name == new_script
     }
     non_sources = [name for name in differing if name not in sources]
     # An empty folder has an entry of its own only until it has files.
-    is_edited = any(name in old_files and old_files[name][1] is not None for name in non_sources)
+    is_edited = any(
+        name in old_files and old_files[name].content is not None for name in non_sources
+    )
     return is_edited, sources, bool(non_sources) or old_files.keys() != new_files.keys()
 
 
-def _files(tarball: Path, spec: JobSpec) -> dict[str, tuple[object, bytes | None]]:
-    """Return the attributes and the content of each entry. A folder's content is None."""
-    entries: dict[str, tuple[object, bytes | None]] = {}
+def _files(tarball: Path, spec: JobSpec) -> dict[str, _Member]:
+    """Return the entries of a job's tarball, by their paths from the job's working folder."""
+    entries: dict[str, _Member] = {}
     with tarfile.open(tarball, "r:") as tar:
         for member in tar:
             file = tar.extractfile(member) if member.isreg() and not member.issparse() else None
             has_time = spec.after and file and not member.name.startswith(".grid/")
-            attributes = member.mode & 0o100, member.mtime if has_time else 0
-            entries[_name(member.name, spec)] = attributes, file.read() if file else None
+            entries[_name(member.name, spec)] = _Member(
+                is_executable=bool(member.mode & 0o100),
+                mtime=member.mtime if has_time else 0,
+                content=file.read() if file else None,
+            )
     return entries
 
 
@@ -76,7 +93,9 @@ def in_manifests(old: Path | None, new: Path | None, with_times: bool = False) -
     """
     old_files = _attributes(old, with_times)
     new_files = _attributes(new, with_times)
-    return not old_files.items() <= new_files.items(), not new_files.keys() <= old_files.keys()
+    is_edited_or_removed = not old_files.items() <= new_files.items()
+    is_added = not new_files.keys() <= old_files.keys()
+    return is_edited_or_removed, is_added
 
 
 def _attributes(manifest: Path | None, with_times: bool) -> dict[str, object]:
@@ -89,6 +108,9 @@ def _attributes(manifest: Path | None, with_times: bool) -> dict[str, object]:
 
 
 def in_locks(old: Path | None, new: Path | None) -> bool:
-    """Return whether a package has another version or was removed. Raises OSError."""
+    """Compare two locks, the lists of the jobs' pinned packages.
+
+    Return whether a package has another version or was removed. Raises OSError.
+    """
     before, after = (set(path.read_bytes().splitlines() if path else ()) for path in (old, new))
     return not before <= after

@@ -53,7 +53,10 @@ T = TypeVar("T")
 
 
 class _Answer(NamedTuple):
-    """A replica's answer to the question "reusable"."""
+    """A replica's answer to the question "reusable". `Kept` describes its fields.
+
+    `signed` is the job's spec, and `earlier` the blob with its encoded stages and results.
+    """
 
     signed: SignedSpec
     earlier: BlobRef
@@ -234,7 +237,7 @@ class ReuseRequests:
                 if peer == self.jobs.me:
                     body = await self.answer(job, peer)
                 else:
-                    body = (await self.queries.request(peer, job, "reusable", {}))[1]
+                    _, body = await self.queries.request(peer, job, "reusable", {})
                 signed, ref, digest, key = codec.decode(body, _Answer)
                 # A job's id is the hash of its spec, so this proves the spec to be genuine. The key
                 # is a 32-byte BLAKE3 key, or empty if the job had no `--env` variables.

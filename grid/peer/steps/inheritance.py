@@ -98,10 +98,13 @@ class Inheritance:
         self._links: dict[str, str] = {}
         """The target of each symbolic link, by the link's path."""
         self._folders: dict[str, None] = {}
+        """The folders that the dependencies list in their output, as an ordered set."""
         self._removed: set[str] = set()
+        """The paths that the dependencies have removed."""
         self._writers: dict[str, str] = {}
         """The id of the dependency that has last written each path. Any other file was sent."""
         self._names_by_warning: dict[str, dict[str, None]] = {}
+        """The files that each warning is about, by its template, such as `EDITED`."""
 
     def add(self, ended: Ended) -> None:
         """Apply the removals and the files of the next dependency."""
@@ -143,6 +146,7 @@ class Inheritance:
         """Return True, and tell the user, if the sent file at `path` is newer than a dependency."""
         if path in self._writers or path not in self._files or ended.shown.ended_s is None:
             return False
+        # A time after the submission can't be that of a real edit, so it doesn't count.
         if is_edited := ended.shown.ended_s < self._files[path].changed_s < self._spec.created_s:
             self._add_warning(EDITED, path)
             # A name gives the file a row in the manifest. Its copy from the tarball would be lost

@@ -75,7 +75,12 @@ AGAIN_S: Final = 2.0
 LOST_FILES: Final = "the job waits for a machine that has the earlier jobs' files: switch those on"
 
 
-_EndedDependency = tuple[Step, Description, Outcome]
+class _EndedDependency(NamedTuple):
+    """A dependency that has ended, with its final description and its outcome."""
+
+    dependency: Step
+    description: Description
+    outcome: Outcome
 
 
 class DependencyFailed(PeerError):
@@ -148,6 +153,7 @@ class _Wait:
         self._holdings = dependencies.holdings
         self._job_list = dependencies.job_list
         self._has_missed_files = False
+        """True once some file of a dependency could not be found on any machine."""
 
     async def run(self) -> None:
         """Wait for the dependencies and log the result, unless an earlier leader has done so.
@@ -218,7 +224,9 @@ class _Wait:
             held.waits_for.remove(dependency)
 
         await for_each(watch, run.spec.after)
-        return [(dependency, *outcomes[dependency]) for dependency in run.spec.after]
+        return [
+            _EndedDependency(dependency, *outcomes[dependency]) for dependency in run.spec.after
+        ]
 
     async def _outcome(self, dependency: Step) -> tuple[Description, Outcome]:
         """Wait for one dependency's final outcome. Raises DependencyFailed."""
@@ -314,7 +322,8 @@ class _Wait:
         warnings = []
         dependency_ids = {description.id for _, description, _ in dependencies}
         # Of several dependencies with the same name, only the last is considered.
-        for dependency, description, _ in {each[0].name: each for each in dependencies}.values():
+        last_by_name = {each.dependency.name: each for each in dependencies}
+        for dependency, description, _ in last_by_name.values():
             earlier_runs = [
                 row
                 for row in await self._job_list.matching(dependency.name)

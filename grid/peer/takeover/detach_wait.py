@@ -79,6 +79,8 @@ async def until_durable(jobs: JobRegistry, job: JobId, report_missing: Report) -
             with trio.CancelScope(shield=True):
                 await report_missing(missing)
 
+    # The wait ends with the first of these: `_copy` returns, the job ends, the leadership is lost,
+    # or the deadline that `keep_reporting` sets passes. Only the first sets `fewest_copies`.
     fewest_copies = None
     async with trio.open_nursery() as nursery:
         nursery.start_soon(until_over)
@@ -103,6 +105,8 @@ async def until_durable(jobs: JobRegistry, job: JobId, report_missing: Report) -
 
 async def _copy(replica: Replica, copies: CopyManager, me: PeerId) -> int:
     """Wait for the copies of the job's files, and return the fewest that any of them has."""
+    # `copies.inputs` are the large inputs, which are spread over any machines. The other blobs,
+    # such as the job's code, go to each replica that has not refused them.
     await copies.has_all_inputs.wait()
     blobs = {blob: size for blob, size in replica.info.blobs if blob not in copies.inputs}
     # The replicas are looked up again and again, because one may leave or refuse during the wait.

@@ -75,7 +75,8 @@ async def await_other_leaders(marker: Marker, me: bytes = b"") -> None:
     while leaders := [
         lease.name for lease in await marker.holders() if lease.leads and lease.peer != me
     ]:
-        # `read` returns a file's content and its time.
+        # `read` returns a file's content and its time. Times are compared only with their earlier
+        # values, because the file server's clock may differ from this machine's.
         new_times = {name: (await marker.read(name))[1] for name in leaders}
         if new_times != lease_times:
             lease_times = new_times

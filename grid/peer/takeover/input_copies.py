@@ -4,6 +4,9 @@ Every replica keeps the blobs that the job's spec names, such as its code, lock 
 also keeps the packs, which are the blobs with the input files, if they are small. Larger inputs are
 spread over the machines (see `grid.storage.copy_plan`), and a leader fetches only those that its
 script opens.
+
+The *spec* is the job's signed description, the *lock* lists its pinned packages, and the *manifest*
+lists its input files with their packs.
 """
 
 from __future__ import annotations
@@ -52,7 +55,7 @@ async def keep_inputs(
     copies: CopyManager,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Give the job's blobs to `copies`.
+    """Register the job's blobs with `copies`, which keeps enough copies of each on other machines.
 
     The task counts as started once the listed blobs are tracked.
     """
@@ -65,6 +68,7 @@ async def keep_inputs(
         else:
             copies.add(blob, size, vital=True)
     task_status.started()
+    # A job with more than `LISTED_MAX` blobs lists no packs, so they are read from its manifest.
     if not packs and replica.spec.inputs is not None:
         for blob, size in await _packs_in(replica.spec.inputs, copies):
             copies.spread_input(blob, size)
@@ -76,6 +80,7 @@ async def _packs_in(manifest: BlobRef, copies: CopyManager) -> list[SizedBlob]:
     store = copies.store
     while True:
         try:
+            # Asking for one byte at offset 0 downloads the whole blob, if any peer has it.
             await copies.fetch(Stored(manifest.id, manifest.size, 0, 1))
             if path := await store.path(BlobId(manifest.id)):
                 packs = (await store.disk.run(Manifest.read, path)).packs

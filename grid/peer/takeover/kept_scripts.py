@@ -40,6 +40,7 @@ class LastStart(NamedTuple):
     """The evidence in a log of the script's latest start."""
 
     note: bytes
+    """The value of `NOTE`, which is a key-value record in the log, or b"" if there is none."""
     others: frozenset[Leadership]
     """The other peers that have run the script. Those of earlier releases write no note."""
 
@@ -47,8 +48,7 @@ class LastStart(NamedTuple):
     def of(cls, replica: Replica) -> LastStart:
         """Read the committed part of a log."""
         leaders = recorded_leaders(replica, first_leader(replica.spec))
-        # Each item is (peer, epoch).
-        others = frozenset(each for each in leaders if each[0] != replica.node.peer)
+        others = frozenset((peer, epoch) for peer, epoch in leaders if peer != replica.node.peer)
         return cls(replica.job_state.notes.get(NOTE, b""), others)
 
 
@@ -111,7 +111,11 @@ class KeptScripts:
         entry = jobs.board.get(job)
         if not kept.script.tenancy.is_open or jobs.has_ended(job):
             return True
-        if run is not None or entry is None:
-            return run is not None and run.is_ending
-        other_leaders = {each for each in entry.announcement.leaders if each[0] != jobs.me}
+        if run is not None:
+            return run.is_ending
+        if entry is None:
+            return False
+        # A leader that was not on record when the script was kept has started it again.
+        leaders = entry.announcement.leaders
+        other_leaders = {(peer, epoch) for peer, epoch in leaders if peer != jobs.me}
         return not other_leaders <= kept.start.others

@@ -26,7 +26,9 @@ if TYPE_CHECKING:
     from grid.scheduler.tasks.claims import ClaimTable
 
 LONG_US: Final = 1_000_000
-"""A stage of pure tasks is not worth the wait if its first result took less than this."""
+"""A stage of *pure* tasks, which have no side effects, is not worth the wait if its first result
+took less than this.
+"""
 
 
 async def await_claims(
@@ -43,7 +45,7 @@ async def await_claims(
 
 def _is_worth_waiting(stage: StageRecord) -> bool:
     """Return True if a stage has unfinished tasks that may be long or have side effects."""
-    # Nested calls end with their parents' workers.
+    # A stage with a parent has the calls that a task has made. They end with that task's worker.
     if stage.parent is not None or not _unfinished(stage):
         return False
     first = next(iter(stage.results.all()), None)

@@ -565,7 +565,9 @@ class ReplicatedRun(JobRun):
     async def _wait(self) -> Outcome | None:
         """Return None once this machine can start the job, or a failed outcome if no machine can.
 
-        If another machine takes over, the run is abandoned, which cancels this call.
+        If another machine takes over, the run is abandoned, which cancels this call. Each round
+        checks this machine and asks the others. It then prefers, in this order: to start here, to
+        hand over to a ready voter, and to try a voter that can't be asked.
         """
         replica = self.replica
         search = self.search = Search(self.candidates, replica)
@@ -604,7 +606,18 @@ class ReplicatedRun(JobRun):
 
     @property
     def _should_fail(self) -> bool:
-        """True if the job should fail rather than wait, given that no machine can start it now."""
+        """True if the job should fail rather than wait, given that no machine can start it now.
+
+        The first case that applies decides:
+
+        1. The file server of `--in-place` doesn't answer: wait.
+        2. A queued job has never started, and its absent submitter may have the only copy of its
+           files: wait.
+        3. No machine has ever started the job, or its marker is gone: fail, unless this is a
+           minority partition.
+        4. The job has run before: fail only if this machine has given it up, and no replica is
+           absent.
+        """
         me = self._services.me
         mesh = self.candidates.mesh
         answers = [self._own_readiness, *(self.search.answers.values() if self.search else ())]
@@ -624,7 +637,6 @@ class ReplicatedRun(JobRun):
             # The machines that are missing may be the only ones with the job's files. They may also
             # have finished the job, which removes its marker.
             return not minority.unmet(self.replica, self.replica.voters)
-        # The job has run before. It fails only if no absent replica could still take it over.
         return self.readiness.has_given_up(self.job) and all(
             peer == me or mesh.hello(peer) for peer in self.replica.members
         )
@@ -661,6 +673,7 @@ class ReplicatedRun(JobRun):
         If all machines gave the same reason, the message states it only once. A full disk is
         always named with its machine.
         """
+        # `_error_code` is set only after a failure of the disk.
         if (
             self._own_readiness is not None
             and not self._error_code

@@ -96,6 +96,7 @@ class Search:
         self._began_s = trio.current_time()
         self._widened_s = -math.inf
         self._asked_s: dict[PeerId, float] = {}
+        """The time of the last question to each peer. `answers` and `_heard_s` have its keys."""
         self._heard_s: dict[PeerId, float] = {}
         """The time of each peer's last answer, or else of the first question to it."""
 
@@ -128,13 +129,13 @@ class Search:
             del self._asked_s[peer], self._heard_s[peer], self.answers[peer]
         voters = [peer for peer in eligible if peer in self._replica.voters]
         outsiders = [peer for peer in eligible if peer not in voters]
-        if self._age_s < VOTERS_FIRST_S and any(
-            self.answers.get(peer, PREPARING) == PREPARING for peer in voters
-        ):
+        is_voter_preparing = any(self.answers.get(peer, PREPARING) == PREPARING for peer in voters)
+        if self._age_s < VOTERS_FIRST_S and is_voter_preparing:
             outsiders = []
         outsiders.sort(key=self._outsider_order)
         await for_each(self._ask, [*voters, *outsiders[:OUTSIDERS_MAX]])
         if self._replica.leads() and (ready := self._ready()) and not self.ready_voters:
+            # The replica adds `recruit` to its group. The ready peers take turns, `RECRUIT_S` each.
             self._replica.recruit = ready[int(self._age_s / RECRUIT_S) % len(ready)]
 
     async def pause(self) -> None:

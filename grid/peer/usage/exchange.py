@@ -156,12 +156,14 @@ class LedgerExchange:
         period_s = min(call.params["period_s"], usage.AGE_S_MAX, now_s)
         since_s = usage.period_start(now_s - period_s, now_s)
         answers, outdated = await self._ask_all(since_s)
+
         # A machine's own ledger sorts after all copies of it, and so replaces them.
-        by_preference = sorted(
-            ((each.machine == peer, each) for peer, answer in answers.items() for each in answer),
-            key=lambda pair: (pair[0], pair[1].at_s),
-        )
-        ledgers = {PeerId(each.machine): each for _, each in by_preference}
+        def preference(sent: tuple[PeerId, Ledger]) -> tuple[bool, float]:
+            sender, ledger = sent
+            return ledger.machine == sender, ledger.at_s
+
+        received = [(peer, each) for peer, answer in answers.items() for each in answer]
+        ledgers = {PeerId(each.machine): each for _, each in sorted(received, key=preference)}
         # An answer is due from each current member, and from any machine with work in the period.
         names = {
             peer_id(key): each.name
@@ -170,7 +172,7 @@ class LedgerExchange:
         }
         names |= {peer: each.name for peer, each in ledgers.items() if each.entries}
         uncounted = []
-        for peer, name in sorted(names.items(), key=lambda pair: pair[::-1]):
+        for name, peer in sorted((name, peer) for peer, name in names.items()):
             if peer not in answers:
                 why = "outdated" if peer in outdated else "silent"
                 at_s = ledgers[peer].at_s if peer in ledgers else None

@@ -54,7 +54,8 @@ class LedgerStore:
         saved = aside.read(
             self._home.path, path, lambda data: codec.decode(data, tuple[bytes, list[Ledger]])
         )
-        return saved[1] if saved and saved[0] == self._grid else []
+        grid, ledgers = saved or (None, [])
+        return ledgers if grid == self._grid else []
 
     def enter(
         self,
@@ -62,9 +63,15 @@ class LedgerStore:
         now_s: float,
         name_of: Callable[[Party], str],
     ) -> None:
-        """Add core-seconds and GPU-seconds to the own ledger. `name_of` names a job's owner."""
+        """Add work to this machine's ledger.
+
+        `used` has the core-seconds and GPU-seconds of each `Party`, which is a job with its owner.
+        `name_of` returns that owner's name, or "".
+        """
         new = [Entry(now_s, party.owner, *amounts) for party, amounts in used.items()]
         entries = usage.merged([*self.own.entries, *new], now_s)
+        # Add the names of the new work's owners, drop those that have no entry left, and keep that
+        # of this machine's owner in any case.
         names = dict(self.own.names)
         names |= {party.owner: name[:NAME_CHARS_MAX] for party in used if (name := name_of(party))}
         names = {each.owner: names[each.owner] for each in entries if each.owner in names}

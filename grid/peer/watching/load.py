@@ -46,16 +46,16 @@ class LoadMeter:
         seconds = max(now_s - then_s, INTERVAL_S)
         cpu_s = counters.cpu_s - old_counters.cpu_s
         busy_share = _share(cpu_s - (counters.idle_s - old_counters.idle_s), cpu_s)
+        grid_share = min(busy_share, _share(counters.own_s - old_counters.own_s, cpu_s))
+        received_bytes = traffic.received_bytes - old_traffic.received_bytes
         load = Load(
-            busy_share,
-            counters.memory_used,
-            counters.memory_total,
-            round((traffic.sent_bytes - old_traffic.sent_bytes) / seconds),
-            round((traffic.received_bytes - old_traffic.received_bytes) / seconds),
-            min(busy_share, _share(counters.own_s - old_counters.own_s, cpu_s))
-            if counters.own_s
-            else None,
-            counters.disk_free,
+            cpu=busy_share,
+            memory_used=counters.memory_used,
+            memory_total=counters.memory_total,
+            sent_bytes_per_s=round((traffic.sent_bytes - old_traffic.sent_bytes) / seconds),
+            received_bytes_per_s=round(received_bytes / seconds),
+            grid_cpu=grid_share if counters.own_s else None,
+            disk_free=counters.disk_free,
         )
         self._load = load if seconds <= STALE_S else None
         return self._load

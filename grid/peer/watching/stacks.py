@@ -91,13 +91,12 @@ class Stacks:
         ]
         # Only the leader has `claims`, its record of the tasks that each helper holds.
         claims = run.scheduler.claims if run is not None and run.scheduler is not None else None
+        helpers = [] if claims is None else [peer for peer in claims.peers() if claims.total(peer)]
         return MachineStacks(
-            fitting,
-            len(stacks) - len(fitting),
-            [helper for helper in claims.peers() if claims.total(helper)]
-            if claims is not None
-            else [],
-            run is not None and run.caller is not None,
+            stacks=fitting,
+            omitted=len(stacks) - len(fitting),
+            helpers=helpers,
+            is_attached=run is not None and run.caller is not None,
         )
 
     async def command(self, call: Call) -> Stacked:

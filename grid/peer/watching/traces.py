@@ -132,6 +132,7 @@ class Traces:
         self._nursery: Nursery = services.nursery
         self._wall_s: Clock = services.wall_s
         self._loaded: dict[JobId, _Loaded] = {}
+        """The traces in memory, with the least recently used one first."""
         self._ending: dict[JobId, int] = {}
         """The ended jobs whose traces are not final yet, each with its remaining attempts."""
         jobs.on_archived.append(lambda job: self._ending.setdefault(job, LAST_PULLS_MAX))
@@ -235,6 +236,7 @@ class Traces:
                 await self._pull(job, loaded, peer, peer in sources.replicas, fresh=False)
             )
 
+        # A machine that has sent a lane before is asked even if the job doesn't name it any more.
         writers = (PeerId(peer) for peer, _ in loaded.trace.lanes)
         machines = sorted({*sources.replicas, *sources.helpers, *writers})
         await for_each(pull, filter(self._can_ask, machines))
@@ -294,7 +296,7 @@ class Traces:
             inactive_jobs = [
                 other_job for other_job in self._loaded if not self._is_active(other_job)
             ]
-            # `_loaded` is in order of last use. Keep the newest `LOADED_MAX - 1`, besides this one.
+            # Keep the `LOADED_MAX - 1` most recently used ones, besides this one.
             for other_job in inactive_jobs[: 1 - LOADED_MAX]:
                 del self._loaded[other_job]
         self._loaded[job] = loaded

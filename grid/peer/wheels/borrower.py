@@ -175,7 +175,8 @@ class Borrower:
                 if not search.missing:
                     raise
                 detail = str(error).removeprefix(CANT_BUILD)
-                # The last of uv's chain of causes says why, such as "Connection refused".
+                # The last of uv's chain of causes says why, such as "Connection refused". uv gives
+                # only text, and it serves here only to word the error.
                 cause = detail.rpartition("cause: ")[2] if error.is_unreachable else detail
                 raise EnvironmentFailed(
                     f"{self._explain(search, detail)}\nThe index was tried: {cause}"

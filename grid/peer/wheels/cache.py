@@ -138,7 +138,9 @@ class WheelCache:
             and self._store.has(BlobId(record.wheel.blob.id))
             and (wheel_rank := wanted.rank(record.wheel.name, ranks)) is not None
         ]
-        return min(ranked_wheels, key=lambda each: each[0])[1] if ranked_wheels else None
+        # Among wheels of the same rank, the one that was added last wins.
+        _, best_wheel = min(ranked_wheels, key=lambda each: each[0], default=(None, None))
+        return best_wheel
 
     def add(self, record: StoredWheel) -> None:
         """Remember a wheel whose hash has been computed on this machine."""

@@ -66,6 +66,7 @@ class Index:
 
     def __init__(self) -> None:
         self._failed_s = -math.inf
+        """The time at which the index was last unreachable, unless it has answered since."""
 
     @property
     def is_suspect(self) -> bool:
@@ -133,7 +134,8 @@ def _best_wheel(wheels: list[Any], wanted: Wanted, ranks: Ranks) -> tuple[str, s
             fitting.append((wheel_rank, name, url))
     if not fitting:
         raise IndexFailed(f"none of its {len(wheels)} wheels fits", is_unreachable=False)
-    return min(fitting)[1:]
+    _, name, url = min(fitting)
+    return name, url
 
 
 def _save(url: str, found: uv_settings.Settings, target: Path) -> None:

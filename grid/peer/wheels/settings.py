@@ -20,12 +20,18 @@ import tomllib
 import urllib.request
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 from grid.worker.processes import indexes, tools, uv_settings
 
 _TRUE: Final = ("1", "true", "yes", "on")
+
+
+class _Origin(NamedTuple):
+    scheme: str
+    host: str
+    port: int
 
 
 class Settings:
@@ -39,7 +45,7 @@ class Settings:
             # uv itself reports a file that it can't parse.
             with suppress(OSError, ValueError):
                 self._files.append(tomllib.loads(path.read_text("utf-8")))
-        self._known: dict[tuple[str, str, int], str] = {}
+        self._known: dict[_Origin, str] = {}
         """The cached "Authorization" header of each origin."""
 
     @property
@@ -51,7 +57,8 @@ class Settings:
 
     def proxies(self, url: str) -> dict[str, str]:
         """Return the proxies for downloading a URL, by scheme. urllib itself obeys NO_PROXY."""
-        host = f".{_origin(url)[1]}"
+        # With the leading dots, "example.org" matches itself and its subdomains, and nothing else.
+        host = f".{_origin(url).host}"
         if any(
             host.endswith("." + each.lstrip(".")) for each in self._file_setting("no-proxy") or ()
         ):
@@ -107,9 +114,9 @@ class Settings:
         with suppress(OSError, netrc.NetrcParseError):
             hosts = netrc.netrc(self.env.get("NETRC") or os.path.expanduser("~/.netrc")).hosts
             is_index = origin in map(_origin, self._index_urls)
-            if entry := hosts.get(origin[1]) or (hosts.get("default") if is_index else None):
-                # An entry is (login, account, password).
-                yield entry[0], entry[2] or ""
+            if entry := hosts.get(origin.host) or (hosts.get("default") if is_index else None):
+                login, _account, netrc_password = entry
+                yield login, netrc_password or ""
         # Some indexes take a token as the user name.
         yield from ((unquote(parts.username), "") for parts in same_origin_urls if parts.username)
 
@@ -140,8 +147,7 @@ class Settings:
         return next((file[key] for file in self._files if key in file), None)
 
 
-def _origin(url: str) -> tuple[str, str, int]:
-    """Return a URL's scheme, host and port."""
+def _origin(url: str) -> _Origin:
     parts = urlsplit(url)
     usual_port = 443 if parts.scheme == "https" else 80
-    return parts.scheme, parts.hostname or "", parts.port or usual_port
+    return _Origin(parts.scheme, parts.hostname or "", parts.port or usual_port)

@@ -73,6 +73,7 @@ class _Order:
     code: str = ""
     """The reason for its failure, as in `Wheels.lacking`."""
     failed_s: float = math.inf
+    """The time of the failure. Until then it is infinite, so that the order doesn't expire."""
 
 
 class Supplier:
@@ -190,7 +191,7 @@ class Supplier:
 
     async def _fill_order(self, key: tuple[Wanted, int], python: str, ranks: Ranks) -> None:
         """Put a fitting wheel in the cache, or record why that has failed."""
-        wanted = key[0]
+        wanted, _tags_hash = key
         order = self._orders[key]
         package_mutex = self._package_mutexes.setdefault(wanted.name, trio.Lock())
         try:

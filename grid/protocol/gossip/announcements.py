@@ -110,10 +110,12 @@ def check_announcement(
     if not announcement.key or peer_id(announcement.key) != announcement.leader:
         raise RefusedError("the announcement is not signed with its leader's key")
     verify(announcement.key, ANNOUNCEMENT_DOMAIN, _signed(announcement), announcement.signature)
-    if believed is None or (leadership(believed), believed.proof) != (
-        leadership(announcement),
-        announcement.proof,
-    ):
+    is_proof_known = (
+        believed is not None
+        and leadership(believed) == leadership(announcement)
+        and believed.proof == announcement.proof
+    )
+    if not is_proof_known:
         _check_leader_proof(announcement, spec, known)
 
 

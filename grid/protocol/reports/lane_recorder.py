@@ -8,6 +8,9 @@ Each span is kept as it comes until the lane has `SPANS_MAX` of them. The lane t
 *resolution*, and merges neighbouring spans of a track for as long as the merged span is no longer
 than that. The resolution doubles whenever the lane is full again. A long job thus gets a coarser
 picture, but a task that is longer than the resolution keeps a span of its own.
+
+For example, a worker runs tasks during 0-1, 2-3 and 4-20 ms. At a resolution of 4 ms, the first two
+become one span 0-3 with `count` 2 and 2 ms of `busy_us`, and the third stays as it is.
 """
 
 from __future__ import annotations
@@ -65,8 +68,10 @@ class LaneRecorder:
         """The finished spans, by their kind and track."""
         self._span_count = 0
         self._resolution_us = 0
-        # Each unfinished span has its start, and the number of activities that keep it open.
         self._open: dict[tuple[str, int], tuple[int, int]] = {}
+        """The unfinished spans, by their kind and track. Each has its start and its *depth*, which
+        is the number of activities that have begun on that track and not ended.
+        """
         self._blobs: set[bytes] = set()
         """The blobs for which a `during` block is open."""
         self._peers = {b"": 0}
@@ -165,7 +170,8 @@ class LaneRecorder:
         # A merged span can name only one task. For memory, that is the one with the higher peak.
         # Otherwise the new span's task is named if it ran longer and is of another stage.
         is_longer = span.busy_us > last.busy_us and span.stage != last.stage
-        if span.size > last.size if span.kind == trace.MEMORY else is_longer:
+        takes_over_name = span.size > last.size if span.kind == trace.MEMORY else is_longer
+        if takes_over_name:
             last.function, last.stage, last.first = span.function, span.stage, span.first
         last.end_us = span.end_us
         last.busy_us += span.busy_us

@@ -58,8 +58,12 @@ class Ledger(codec.Struct, frozen=True):
 
 
 def period_start(time_s: float, now_s: float) -> float:
-    """Return the start of the period that contains `time_s`, in a ledger at the time `now_s`."""
+    """Return the start of the period that contains `time_s`, in a ledger at the time `now_s`.
+
+    The period is an hour for the last 3 days, a day for the last 62, and a week before that.
+    """
     for age_s, length_s in PERIODS:
+        # The limit is rounded down, so that a day or a week is merged only as a whole.
         if time_s < (now_s - age_s) // length_s * length_s:
             return time_s // length_s * length_s
     return time_s // HOUR_S * HOUR_S
