@@ -73,7 +73,9 @@ class Notifications:
     tell: Callable[[str], None]
     """A function that writes a line to the peer's log and to the events of `grid status`."""
     _watched: set[str] = field(default_factory=set, init=False)
-    _turns: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(COMMANDS_MAX))
+    _limiter: trio.CapacityLimiter = field(
+        default_factory=lambda: trio.CapacityLimiter(COMMANDS_MAX)
+    )
 
     def declare(self, wiring: Wiring) -> None:
         """Handle the request "notify", and resume the notifications of earlier runs."""
@@ -113,7 +115,7 @@ class Notifications:
             path.unlink(missing_ok=True)
         self._watched.remove(job)
 
-    async def _deliver(self, path: Path, found: Notification) -> str:
+    async def _deliver(self, path: Path, notification: Notification) -> str:
         """Wait for the job's end and run the command. Return what went wrong, or ""."""
         ending, description = await self._ending(JobId(bytes.fromhex(path.name)))
         # A `grid submit` that shows the job holds this lock until it has saved the job's files.
@@ -122,9 +124,9 @@ class Notifications:
             await trio.to_thread.run_sync(
                 lock, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1)
             )
-        name = description.name or found.name
+        name = description.name or notification.name
         summary = summary_of(name, ending, description)
-        env = os.environ | found.env
+        env = os.environ | notification.env
         env |= {
             # The command must find `grid` even if the user typed its whole path.
             "PATH": f"{env.get('PATH', os.defpath)}:{os.path.dirname(sys.executable)}",
@@ -137,14 +139,14 @@ class Notifications:
         }
         # `mail` may take a line that begins with "~" for a command, so no name begins a line.
         text = f"Job {summary}\n\nFor details, type: grid status {path.name[:8]}\n"
-        async with self._turns:
+        async with self._limiter:
             try:
-                await trio.to_thread.run_sync(store, path, Notification(found.name, RUNNING))
+                await trio.to_thread.run_sync(store, path, Notification(notification.name, RUNNING))
             # The command must also run on a full disk, which may be why the job has ended. Removing
             # the file needs no space, and prevents a second run just as well.
             except OSError:
                 await trio.Path(path).unlink()
-            return await _run(found, env, text)
+            return await _run(notification, env, text)
 
     async def _ending(self, job: JobId) -> tuple[Ending, Description]:
         """Wait until a job has ended. Its state is "unknown" if no machine has its outcome."""
@@ -181,7 +183,7 @@ def summary_of(name: str, ending: Ending, shown: Description) -> str:
     return "".join(filter(str.isprintable, " ".join(text.split())))[:SUMMARY_CHARS_MAX]
 
 
-async def _run(found: Notification, env: dict[str, str], text: str) -> str:
+async def _run(notification: Notification, env: dict[str, str], text: str) -> str:
     """Run a command with `text` on its stdin. Return what went wrong, or "". Raises OSError."""
 
     async def kill(process: trio.Process) -> None:
@@ -191,12 +193,12 @@ async def _run(found: Notification, env: dict[str, str], text: str) -> str:
     # A pipe would keep us waiting for any process that the command leaves in the background.
     with tempfile.TemporaryFile() as stderr, trio.move_on_after(COMMAND_S_MAX):
         result = await trio.run_process(
-            found.command,
+            notification.command,
             shell=True,
             stdin=text.encode(),
             stdout=subprocess.DEVNULL,
             stderr=stderr,
-            cwd=found.folder if await trio.Path(found.folder).is_dir() else "/",
+            cwd=notification.folder if await trio.Path(notification.folder).is_dir() else "/",
             env=env,
             start_new_session=True,
             check=False,

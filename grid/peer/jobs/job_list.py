@@ -188,8 +188,8 @@ class JobList:
         rows += [row for row in self._here(text) if row.id not in table]
         return sorted(rows, key=lambda row: -row.submitted_s)
 
-    def _by_name(self, named: list[JobRow], answers: int) -> Resolved:
-        """Choose among jobs of one name, newest first. `answers` peers have sent their lists."""
+    def _by_name(self, named: list[JobRow], answer_count: int) -> Resolved:
+        """Choose among jobs of one name, newest first. `answer_count` peers have answered."""
         owner = self.membership.owner.hex()
         row = next((row for row in named if row.owner == owner), named[0])
         job = f"{row.name} ({row.id[:8]})"
@@ -198,7 +198,7 @@ class JobList:
             label = self.jobs.owners.label(row.owner, row.owner_name)
             warnings.append(f"you have no job of that name, and {job} is {label}'s")
         # A job's replicas are on several machines, so the answers of most machines are enough.
-        if 2 * (answers + 1) <= min(self.count_members(), PEERS_ASKED_MAX):
+        if 2 * (answer_count + 1) <= min(self.count_members(), PEERS_ASKED_MAX):
             warnings.append(
                 f"too few machines answer to tell whether {job} is the newest job of that name. "
                 "To be sure of the job, give its id"

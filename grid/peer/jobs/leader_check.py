@@ -99,7 +99,7 @@ class Witnesses:
             self._waiting[key] = by, claim
             self.nursery.start_soon(self._investigate, job, spec, claim, accept)
 
-    def _known(self, job: JobId, spec: JobSpec) -> tuple[bytes, set[bytes]]:
+    def _branch_and_voters(self, job: JobId, spec: JobSpec) -> tuple[bytes, set[bytes]]:
         """Return the job's branch and its voters, according to the last accepted announcement.
 
         A branch is a separate history of the job. A new branch begins when the job continues after
@@ -120,7 +120,7 @@ class Witnesses:
             return False
         if entry is not None and leadership(entry.announcement) == leadership(claim):
             return False
-        branch, voters = self._known(job, spec)
+        branch, voters = self._branch_and_voters(job, spec)
         # The known voters can judge only a claim on their own branch, or on one that descends from
         # it.
         return branch in path(claim.branch) and 2 * len(voters & _signers(claim)) <= len(voters)
@@ -151,7 +151,7 @@ class Witnesses:
 
     async def _is_confirmed(self, job: JobId, spec: JobSpec, claim: Announcement) -> bool:
         """Ask the witnesses once, and return whether the claim may be accepted."""
-        branch, voters = self._known(job, spec)
+        branch, voters = self._branch_and_voters(job, spec)
         own_replica = await self.survey(self.me, Survey(job, claim.branch.name))
         # No witness is asked if they can't judge the claim's branch, or if our own replica already
         # follows the claimant.

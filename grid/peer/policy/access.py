@@ -173,7 +173,7 @@ class Access:
 
     def up(self, peer: PeerId, hello: Hello) -> None:
         """Record the certificate and policy of a peer that has connected."""
-        self._peers[peer] = _certificate_and_policy(hello)
+        self._peers[peer] = _rights_in(hello)
         # The connection's handshake included our policy, but the policy may have changed since the
         # handshake was prepared.
         if self.trust.was_changed:
@@ -192,7 +192,7 @@ class Access:
         if peer == self.jobs.me:
             return _Rights(self.membership.certificate, self.trust.policy)
         return self._peers.get(peer) or (
-            _certificate_and_policy(hello) if (hello := self.mesh.hello(peer)) else None
+            _rights_in(hello) if (hello := self.mesh.hello(peer)) else None
         )
 
     # ---- who runs what ----
@@ -219,10 +219,10 @@ class Access:
 
     def runs(self, peer: PeerId, spec: JobSpec) -> bool:
         """Return whether a peer may run a job. A peer that isn't connected gets False."""
-        cert_and_policy = self._of(peer)
+        rights = self._of(peer)
         return (
-            cert_and_policy is not None
-            and policy.refusal(*cert_and_policy, spec) is None
+            rights is not None
+            and policy.refusal(*rights, spec) is None
             and not self.missing(peer, spec)
         )
 
@@ -238,8 +238,8 @@ class Access:
         peers_by_refusal: dict[Refusal, list[PeerId]] = {}
         for peer in (self.jobs.me, *sorted(self.mesh.connected())):
             if (
-                (cert_and_policy := self._of(peer))
-                and (refusal := policy.refusal(*cert_and_policy, spec))
+                (rights := self._of(peer))
+                and (refusal := policy.refusal(*rights, spec))
                 and refusal.remedy(spec)
             ):
                 peers_by_refusal.setdefault(refusal, []).append(peer)
@@ -266,8 +266,8 @@ class Access:
             if (
                 (missing := self.missing(peer, spec))
                 and features.MINIMUM_VERSION not in missing
-                and (cert_and_policy := self._of(peer))
-                and policy.has_role(cert_and_policy.certificate, spec)
+                and (rights := self._of(peer))
+                and policy.has_role(rights.certificate, spec)
             ):
                 peers_by_missing.setdefault(missing, []).append(peer)
         reasons = []
@@ -287,19 +287,19 @@ class Access:
     def check(self, peer: PeerId, message: messages.Message) -> None:
         """Raise RefusedError unless `peer` may send a message, or CodecError if it is malformed."""
         allowed = RULES.get(type(message))
-        cert_and_policy = self._of(peer)
-        if allowed is None or cert_and_policy is None:
+        rights = self._of(peer)
+        if allowed is None or rights is None:
             raise RefusedError(f"{type(message).__name__} is not expected from this sender")
         if (
             allowed is Who.MEMBER
-            or (allowed is Who.WORKER and policy.has_role(cert_and_policy.certificate, None))
+            or (allowed is Who.WORKER and policy.has_role(rights.certificate, None))
             or _is_storage(message)
         ):
             return
         # The remaining cases depend on the job: its submitter needs no work role, and a runner's
         # policy must accept it.
         spec = self._spec_of(message)
-        if not policy.has_role(cert_and_policy.certificate, spec) or (
+        if not policy.has_role(rights.certificate, spec) or (
             allowed is Who.RUNNER and spec is not None and not self.runs(peer, spec)
         ):
             raise RefusedError(f"only {allowed.value} may send {type(message).__name__}")
@@ -319,8 +319,8 @@ class Access:
 
     def may_submit(self, peer: PeerId) -> bool:
         """Return whether `peer` may submit jobs. A peer that isn't connected gets False."""
-        cert_and_policy = self._of(peer)
-        return cert_and_policy is not None and bool(cert_and_policy.certificate.roles & Role.SUBMIT)
+        rights = self._of(peer)
+        return rights is not None and bool(rights.certificate.roles & Role.SUBMIT)
 
     def works_for(self, peer: PeerId, job: bytes, grants: Sequence[Signed]) -> bool:
         """Return whether a peer works on a running job.
@@ -359,19 +359,19 @@ class Access:
         A member with the role to submit may cancel a job if the member and the job belong to the
         same user. With `force`, an admin may cancel any job.
         """
-        cert_and_policy = self._of(by)
-        if cert_and_policy is None:
+        rights = self._of(by)
+        if rights is None:
             raise ControlError(
                 "refused", "the peer that asked to cancel the job is not connected", "try again"
             )
-        if not cert_and_policy.certificate.roles & Role.SUBMIT:
+        if not rights.certificate.roles & Role.SUBMIT:
             raise ControlError(
                 "role",
                 "this machine's membership doesn't let it cancel jobs",
                 "cancel the job on the machine that submitted it",
             )
-        is_forced_by_admin = force and cert_and_policy.certificate.roles & Role.ADMIN
-        if cert_and_policy.certificate.owner != run.spec.owner and not is_forced_by_admin:
+        is_forced_by_admin = force and rights.certificate.roles & Role.ADMIN
+        if rights.certificate.owner != run.spec.owner and not is_forced_by_admin:
             owner = self.jobs.owners.label(run.spec.owner.hex(), run.spec.owner_name)
             same_owner_hint = (
                 "if the machines are all yours, join them with an invite from: grid invite "
@@ -389,7 +389,7 @@ class Access:
             )
 
 
-def _certificate_and_policy(hello: Hello) -> _Rights:
+def _rights_in(hello: Hello) -> _Rights:
     return _Rights(hello.chain[-1], placement.policy(hello.info))
 
 

@@ -99,8 +99,8 @@ class RestController:
 
     async def _watch(self) -> None:
         while True:
-            polls = self._reasons.can_change or self._departure or self.neighbours.states
-            with trio.move_on_after(CHECK_S if polls else math.inf):
+            must_poll = self._reasons.can_change or self._departure or self.neighbours.states
+            with trio.move_on_after(CHECK_S if must_poll else math.inf):
                 await self._changed.park()
             await self._reasons.look()
             self.apply()

@@ -261,19 +261,23 @@ class ReuseRequests:
         others = [peer for peer in holders if peer != self.jobs.me]
         return await self.fetcher.fetch(BlobId(ref.id), ref.size, others, owner=pins)
 
-    async def _compare(self, known: book.Book, old: JobSpec, new: JobSpec, pins: str) -> book.Book:
+    async def _compare(
+        self, new_book: book.Book, old: JobSpec, new: JobSpec, pins: str
+    ) -> book.Book:
         """Return the book with the differences between the two jobs' files and arguments.
 
         A difference that affects every call goes into `Book.changed`. One that affects only calls
         which do more than compute, such as reading a file, goes into `Book.inputs`.
         """
-        holders = [PeerId(peer) for peer in known.holders]
+        holders = [PeerId(peer) for peer in new_book.holders]
 
-        async def compare(how: Callable[[Path | None, Path | None], T], *refs: BlobRef | None) -> T:
+        async def compare(
+            comparison: Callable[[Path | None, Path | None], T], *refs: BlobRef | None
+        ) -> T:
             old_path, new_path = [
                 await self._path(ref, holders, pins) if ref else None for ref in refs
             ]
-            return await trio.to_thread.run_sync(how, old_path, new_path)
+            return await trio.to_thread.run_sync(comparison, old_path, new_path)
 
         old_tarball, new_tarball = [
             await self._path(each.code, holders, pins) for each in (old, new)
@@ -290,7 +294,7 @@ class ReuseRequests:
             has_more_files = has_more_files or adds
         # Any uploaded file may replace one that a dependency has written, even a module.
         if new.after and (has_more_files or differs):
-            return replace(known, changed=known.changed or book.FILES)
+            return replace(new_book, changed=new_book.changed or book.FILES)
         # One reason is enough for `Book.inputs`, so the first that applies is taken.
         input_change = ""
         if old.lock != new.lock:
@@ -298,7 +302,7 @@ class ReuseRequests:
             # has another version, which `in_locks` tests, every call is affected.
             input_change = book.PACKAGES
             if await compare(differences.in_locks, old.lock, new.lock):
-                return replace(known, changed=book.PACKAGES)
+                return replace(new_book, changed=book.PACKAGES)
         elif differs:
             input_change = book.FILES
         elif new.options.network:
@@ -306,7 +310,9 @@ class ReuseRequests:
             input_change = book.OUTSIDE[book.NETWORK]
         elif (basename(old.script), old.argv) != (basename(new.script), new.argv):
             input_change = book.ARGV
-        return replace(known, inputs=input_change, sources=sources, has_more_files=has_more_files)
+        return replace(
+            new_book, inputs=input_change, sources=sources, has_more_files=has_more_files
+        )
 
 
 def _not_owner_error(job: JobId) -> ControlError:

@@ -212,10 +212,14 @@ class Inheritance:
         the user's machine was never sent to it, so it survives and may be sent with this job. A
         sent file is suspect if a dependency wrote one with the same subfolder and extension.
         """
-        kinds = {_kind(path) for path in self._writers}
+        written_kinds = {_folder_and_extension(path) for path in self._writers}
         for path in self._files:
             is_in_subfolder = posixpath.dirname(path) != self._spec.cwd
-            if is_in_subfolder and path not in self._writers and _kind(path) in kinds:
+            if (
+                is_in_subfolder
+                and path not in self._writers
+                and _folder_and_extension(path) in written_kinds
+            ):
                 self._add_warning(LEFT_OVER, path)
 
     def _add_warning(self, text: str, path: str) -> None:
@@ -242,7 +246,7 @@ def _in_tarball(spec: JobSpec, tarball: Path) -> Iterator[tuple[str, InputFile]]
             )
 
 
-def _kind(path: str) -> tuple[str, str]:
+def _folder_and_extension(path: str) -> tuple[str, str]:
     """Return a path's folder and extension."""
     return posixpath.dirname(path), posixpath.splitext(path)[1]
 
