@@ -55,7 +55,7 @@ class Contents:
         self._node = node
         self._store = node.fetcher.store
         self._numbers = itertools.count()
-        self._cached = BoundedTable[BlobId, tuple[int, float]](CACHED_MAX)
+        self._last_checks = BoundedTable[BlobId, tuple[int, float]](CACHED_MAX)
         """Each cached blob's ctime and `boot_time_s() // TRUST_S` at its last verification."""
 
     async def write(
@@ -204,7 +204,7 @@ class Contents:
         node.holdings.pin_for_reader(blob)
         node.cache.touch(blob)
         await node.scrubber.check(blob)
-        if (path := await self._here(blob)) is not None:
+        if (path := await self._verified_path(blob)) is not None:
             return path
         holders = await node.catalogue.holders(blob)
         with suppress(BlobUnavailable):
@@ -231,10 +231,10 @@ class Contents:
         blob = BlobId(name)
         if (copy := self._node.holdings.copies.get(blob)) is not None and copy.stamp == before_ns:
             copy.stamp = after_ns
-        if (stamp := self._cached.get(blob)) is not None and stamp[0] == before_ns:
-            self._cached[blob] = after_ns, stamp[1]
+        if (stamp := self._last_checks.get(blob)) is not None and stamp[0] == before_ns:
+            self._last_checks[blob] = after_ns, stamp[1]
 
-    async def _here(self, blob: BlobId) -> Path | None:
+    async def _verified_path(self, blob: BlobId) -> Path | None:
         """Return the path of the blob in this peer's store, or None if it is absent or damaged.
 
         This peer may have a cached copy without being one of the blob's holders. Such a copy is
@@ -244,9 +244,11 @@ class Contents:
         if path is None or blob in self._node.holdings.copies:
             return path
         stamp = path.stat().st_ctime_ns, boot_time_s() // TRUST_S
-        if self._cached.pop(blob, None) != stamp and not await self._store.intact(blob, again=True):
+        if self._last_checks.pop(blob, None) != stamp and not await self._store.intact(
+            blob, again=True
+        ):
             return None
-        self._cached[blob] = stamp
+        self._last_checks[blob] = stamp
         return path
 
     async def _fetch(

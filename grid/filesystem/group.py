@@ -212,7 +212,7 @@ class Group:
         self.replica = None
         # The flag stays set if we return early, and `run` then calls this method again.
         self._has_unopened_log = True
-        for log_folder in reversed(self._places()):
+        for log_folder in reversed(self._log_folders()):
             try:
                 journal = await open_journal(log_folder, self._disk)
             except JournalDamaged as error:
@@ -323,7 +323,7 @@ class Group:
         """
         # A random incarnation number tells this replica from earlier ones on the same peer.
         node = NodeId(self._peers.me, int.from_bytes(self._entropy(8)) >> 2)
-        old_folders = self._places()
+        old_folders = self._log_folders()
         # A history's name starts with its creation time, so that older histories sort first and win
         # a merge.
         history = history or int(time.time()).to_bytes(5) + self._rng.randbytes(5)
@@ -357,13 +357,13 @@ class Group:
         self._supervisor.start_soon(self.replica.run)
         return self.replica
 
-    def _places(self) -> list[Path]:
+    def _log_folders(self) -> list[Path]:
         """Return the folders of this peer's Raft logs, oldest first."""
         return sorted(self._folder.glob("raft-*"))
 
     async def _drop(self, replica: CatalogueReplica) -> None:
         await replica.stop()
-        for log_folder in self._places():
+        for log_folder in self._log_folders():
             await destroy(log_folder, self._disk)
         self.replica = None
 

@@ -94,7 +94,7 @@ class CatalogueReplica:
         self._journal = journal
         self._own_term = 0
         """The term in which this replica leads and has applied an entry of its own, or else 0."""
-        self._compact = False
+        self._is_snapshot_wanted = False
         """True while Raft waits for a snapshot, with which it can shorten its log."""
         self._latest: tuple[tuple[int, int], Catalogue] | None = None
         """The log's last (term, index), and the result of `latest` that is cached for it."""
@@ -166,7 +166,7 @@ class CatalogueReplica:
         """Run the replica until `stop` is called, and then close its log."""
         try:
             with self._running:
-                await self.loop.run(self._take)
+                await self.loop.run(self._on_effect)
         finally:
             self._step_down()
             with trio.CancelScope(shield=True):
@@ -178,7 +178,7 @@ class CatalogueReplica:
         self._running.cancel()
         await self.closed.wait()
 
-    async def _take(self, effect: fx.Effect) -> None:
+    async def _on_effect(self, effect: fx.Effect) -> None:
         """Carry out what Raft asks of the state machine."""
         match effect:
             case fx.Commit():
@@ -196,15 +196,15 @@ class CatalogueReplica:
                     effect.snapshot.index,
                 )
             case fx.SnapshotWanted():
-                self._compact = True
+                self._is_snapshot_wanted = True
             case fx.SteppedDown():
                 self._step_down()
         # If the snapshot would be too large, compacting the log is postponed. That can happen in
         # only two cases. The catalogue may still have records of contents that no file uses. Or it
         # may be in the middle of a merge with another history. Both are temporary, so the catalogue
         # will shrink again.
-        if self._compact and len(snapshot := self.state.encode()) <= SNAPSHOT_BYTES_MAX:
-            self._compact = False
+        if self._is_snapshot_wanted and len(snapshot := self.state.encode()) <= SNAPSHOT_BYTES_MAX:
+            self._is_snapshot_wanted = False
             self.loop.push(fx.Compacted(self.applied, snapshot))
 
     def _apply(self, state: Catalogue, entry: Entry) -> None:

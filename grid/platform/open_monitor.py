@@ -101,14 +101,14 @@ class OpenMonitor:
             # A signal can interrupt the call until it is received, so nothing may come before that.
             with contextlib.suppress(OSError):
                 call = PausedCall(descriptor, paused_call.receive(descriptor))
-                self._take(call, self._listeners[descriptor])
+                self._on_call(call, self._listeners[descriptor])
         elif descriptor in self._listeners:
             if events & select.POLLHUP:
                 self._close(descriptor)
         elif descriptor == self.socket.fileno():
             message, descriptors, _, _ = socket.recv_fds(self.socket, MESSAGE_BYTES_MAX, 1)
             for received_descriptor in descriptors:
-                self._receive(*open_filter.parse(message), received_descriptor)
+                self._on_message(*open_filter.parse(message), received_descriptor)
         else:
             return False
         return True
@@ -136,7 +136,7 @@ class OpenMonitor:
         """Look again at the call for which the peer was asked under this number."""
         self._answer(*self._waiting.pop(number))
 
-    def _take(self, call: PausedCall, process: _Process) -> None:
+    def _on_call(self, call: PausedCall, process: _Process) -> None:
         """Answer a call that has just been received, and note any gap in the calls' numbers.
 
         An `open` with `CHECK_FLAGS` is the query of `open_filter.was_interrupted`. Its answer is
@@ -153,7 +153,7 @@ class OpenMonitor:
                 waiting_call.check()
         call.fail(errno.ECANCELED if process.was_interrupted else errno.ENOENT)
 
-    def _receive(self, kind: str, watched: Watched, descriptor: int) -> None:
+    def _on_message(self, kind: str, watched: Watched, descriptor: int) -> None:
         """Handle a child's message, which comes with one descriptor.
 
         With `NARROW` or `WIDE`, the descriptor is the listener of a new filter. With `AT_START` or
@@ -248,7 +248,7 @@ class _Process:
             try:
                 path = os.readlink(f"/proc/self/fd/{file}")
                 if f"{path}/".startswith(f"{self.watched.root}/"):
-                    self._describe(call, file, path, missing_suffix)
+                    self._log_call(call, file, path, missing_suffix)
                 if needs_content and not missing_suffix:
                     return self._open(call, file, path)
             finally:
@@ -297,18 +297,18 @@ class _Process:
         else:
             call.resume()
 
-    def _describe(self, call: PausedCall, file: int, path: str, missing: str) -> None:
+    def _log_call(self, call: PausedCall, file: int, path: str, missing: str) -> None:
         """Log what a call says about the file at `path`, or about a missing one in that folder."""
         name = os.path.normpath(os.path.join(self._name(path), missing))
         size = open_log.ABSENT if missing else os.fstat(file).st_size
         if call.purpose == LINK:
             open_log.ask_for_scan(self.watched.root)
         elif call.purpose == REMOVE and missing:
-            self._add(Entry(open_log.REMOVED, name))
-        elif _only_reads(call) and not missing and self._add(Entry(open_log.READ, name)):
+            self._log_once(Entry(open_log.REMOVED, name))
+        elif _only_reads(call) and not missing and self._log_once(Entry(open_log.READ, name)):
             self._read_bytes += size
         for kind in open_log.kinds_of_open(call.flags, size):
-            self._add(Entry(kind, name, size))
+            self._log_once(Entry(kind, name, size))
         is_write = call.flags & _WRITING and os.path.isfile(path)
         if self._overlays and is_write and self._overlays.is_lower(path):
             # A descriptor follows a file into an overlay's upper layer, but a memory map doesn't.
@@ -319,7 +319,7 @@ class _Process:
         """Return a path relative to the process's copy of the job's folder."""
         return path[len(self.watched.root) + 1 :]
 
-    def _add(self, entry: Entry) -> bool:
+    def _log_once(self, entry: Entry) -> bool:
         """Write an entry to the log, unless it is there already. Return True if it was new."""
         if not os.access(self._log, os.F_OK):
             # A worker deletes its log after each task, so a new task has begun.
@@ -444,7 +444,7 @@ class _Process:
                 call.replace(number, file.fileno(), int(flags, 8))
         is_mapped = self._is_mapped(call.outdates, call.pid)
         if is_mapped or _descriptors(self.watched.pid, call.outdates):
-            self._add(Entry(open_log.STALE, self._name(path)))
+            self._log_once(Entry(open_log.STALE, self._name(path)))
 
     def _is_mapped(self, path: str, caller: int) -> bool:
         """Return True if the caller, or the process that this object watches, has mapped a file."""

@@ -244,7 +244,7 @@ class CopyPlan:
         self.submitter = submitter
         self.is_congested = False
         """True while results that the script needs may have to wait for the network."""
-        self._moving_bytes = 0
+        self._throttled_bytes = 0
         """The size of the results that peers are downloading. It is valid only during `plan`."""
         self._may_run = may_run
         self._rankings: dict[int, list[PeerId]] = {}
@@ -253,7 +253,7 @@ class CopyPlan:
         self._departing: dict[PeerId, None] = {}
         self._departing_or_submitter = dict.fromkeys([submitter] if submitter else [])
         self._blobs: dict[bytes, _Blob] = {}
-        self._results = 0
+        self._result_count = 0
         """The number of tracked blobs that are not vital, which `BLOBS_MAX` limits."""
         # For each peer, these are the blobs that it was asked to keep or is reported to have.
         self._blobs_by_peer: dict[PeerId, dict[bytes, None]] = {}
@@ -364,13 +364,13 @@ class CopyPlan:
         """
         blob = self._blobs.get(name)
         if blob is None:
-            if not vital and self._results >= BLOBS_MAX:
+            if not vital and self._result_count >= BLOBS_MAX:
                 return False
             blob = self._blobs[name] = _Blob(size, vital, copies, self._departing)
-            self._results += not vital
+            self._result_count += not vital
         elif vital and not blob.vital:
             blob.vital = True
-            self._results -= 1
+            self._result_count -= 1
         if spread:
             blob.spread, blob.uncounted, blob.copies = True, self._departing_or_submitter, copies
         elif not blob.spread:
@@ -393,7 +393,7 @@ class CopyPlan:
         """Stop treating a blob as vital, right before it is discarded."""
         if (blob := self._blobs.get(name)) is not None and blob.vital and not blob.spread:
             blob.vital = False
-            self._results += 1
+            self._result_count += 1
 
     def remove(self, name: bytes) -> list[PeerId]:
         """Stop tracking a blob, and return all peers that may have it."""
@@ -402,7 +402,7 @@ class CopyPlan:
             self._end_request(peer, name)
             del self._blobs_by_peer[peer][name]
         self._dequeue(name)
-        self._results -= not self._blobs.pop(name).vital
+        self._result_count -= not self._blobs.pop(name).vital
         return peers
 
     def require(self, name: bytes, peers: Iterable[PeerId]) -> None:
@@ -500,7 +500,7 @@ class CopyPlan:
         The plan assumes that the caller sends all of them.
         """
         # Expire old requests, and add up the open transfers that congestion would throttle.
-        self._moving_bytes = 0
+        self._throttled_bytes = 0
         for (peer, name), request in list(self._asked.items()):
             blob = self._blobs[name]
             if request.until_s <= now_s:
@@ -512,7 +512,7 @@ class CopyPlan:
                 self._pause(peer, blob, now_s)
                 self._requeue(name)
             elif blob.yields(peer):
-                self._moving_bytes += blob.size
+                self._throttled_bytes += blob.size
         if self._retry_s <= now_s:
             self._unblock()
         asks: dict[PeerId, list[bytes]] = {}
@@ -670,7 +670,7 @@ class CopyPlan:
             elif (
                 self.is_congested
                 and blob.yields(peer)
-                and self._moving_bytes >= CONGESTED_BYTES_MAX
+                and self._throttled_bytes >= CONGESTED_BYTES_MAX
             ):
                 hit_limit = True
                 break
@@ -681,7 +681,7 @@ class CopyPlan:
                 <= min(ASKED_BYTES_PER_PEER_MAX, ASKED_S * self.bytes_per_s)
             ):
                 if blob.yields(peer):
-                    self._moving_bytes += blob.size
+                    self._throttled_bytes += blob.size
                 peer_state.asks += 1
                 peer_state.asked_bytes += blob.size
                 blob.asked[peer] = has_source

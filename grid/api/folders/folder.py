@@ -108,7 +108,7 @@ class Folder:
     Two sources tell what a task has done:
 
     - `Events` map each name to a mask of inotify's events. `copy.since_task` collects them whenever
-      `copy.poll` is called. Comparing those names with `_base` gives the real changes.
+      `copy.poll` is called. Comparing those names with `_at_start` gives the real changes.
     - The module `opens` knows what inotify doesn't, such as whether a file was opened to append. It
       uses absolute paths, which `path[root_length:]` turns into names.
 
@@ -121,7 +121,7 @@ class Folder:
         self.copy = LocalCopy(root, base_snapshot, worker, room_bytes)
         self.layer_builder = LayerBuilder(self.copy)
         """The builder of the layers that are sent with this process's own calls."""
-        self._base = dict(self.copy.first)
+        self._at_start = dict(self.copy.first)
         """The state that each file must have at the start of a task, by name."""
         self._layers: Layers = ()
         """The caller's layers that are currently applied on top of the base snapshot."""
@@ -141,7 +141,7 @@ class Folder:
         """The files that the task has passed to `grid.store`. Each real path maps to the file's
         state at the time of that call.
         """
-        self._logs: dict[str, None] = {}
+        self._sqlite_logs: dict[str, None] = {}
         """The paths of the SQLite write-ahead logs in the caller's layers."""
         self._locks = contextlib.ExitStack()
         self.store_file: Callable[[str, int], Blob | None] = lambda path, size: None
@@ -162,11 +162,11 @@ class Folder:
     def changed(self) -> Changed:
         """Return the state of each name that has changed since the last `take`. Undo nothing."""
         self.copy.poll()
-        return self.copy.changed(self.copy.since_task, self._base)
+        return self.copy.changed(self.copy.since_task, self._at_start)
 
     def base_state(self, name: str) -> State | None:
         """Return the state that a name had at the start of the task, or None if it was absent."""
-        return self._base.get(name)
+        return self._at_start.get(name)
 
     def note_read(self, name: str) -> None:
         """Record that an earlier attempt of the task read a file before it changed the file."""
@@ -185,8 +185,8 @@ class Folder:
     def made_private(self, path: str, inode: int) -> None:
         """Accept the copy that has replaced a shared file, so that it doesn't count as a change."""
         for name in self.copy.relink(path, inode):
-            if name in self._base and self._base[name].inode == inode:
-                self._base[name] = self._base[name]._replace(inode=os.stat(path).st_ino)
+            if name in self._at_start and self._at_start[name].inode == inode:
+                self._at_start[name] = self._at_start[name]._replace(inode=os.stat(path).st_ino)
 
     def fetch_first(self) -> None:
         """Download the contents of all stubs now, if this worker can't do so when they are opened.
@@ -195,7 +195,7 @@ class Folder:
         """
         if large_files.is_unpaused:
             large_files.can_fetch = True
-            self._restore(n for n in self._base if large_files.content_of(self.copy.path(n)))
+            self._restore(n for n in self._at_start if large_files.content_of(self.copy.path(n)))
             self._settle()
 
     def take(self) -> TaskEffects:
@@ -214,20 +214,20 @@ class Folder:
         events = self.copy.since_task
         self.copy.since_task = {}
         touches.current.add_events(events, self._layered)
-        changed = self.copy.changed(events, self._base)
+        changed = self.copy.changed(events, self._at_start)
         stored_states = self._stored
         self._stored = {}
         opens.complete()
-        reads = self._review(events)
-        damaged = self._damaged(events, changed)
-        # `_empty_stubs` needs the names that the task has used. Without inotify, `events` lacks the
-        # reads, so they are added from `opens`, with an empty mask.
+        reads = self._collect_reads(events)
+        damaged = self._damage_reports(events, changed)
+        # `_evict_filled` needs the names that the task has used. Without inotify, `events` lacks
+        # the reads, so they are added from `opens`, with an empty mask.
         root_length = len(self.copy.root) + 1
         accessed_names = {
             path[root_length:]: 0 for kind, path in opens.seen if kind == open_log.READ
         } | events
         if not changed:
-            if self._empty_stubs(accessed_names):
+            if self._evict_filled(accessed_names):
                 self._settle()
             opens.forget()
             return TaskEffects([*damaged.values()], reads)
@@ -245,7 +245,7 @@ class Folder:
         # Only closed regular files get an entry, so all other changes sort before them.
         closed_mtimes: dict[str, int] = {}
         for name, state in changed.items():
-            old = self._base.get(name)
+            old = self._at_start.get(name)
             path = self.copy.path(name)
             if state is None or name in damaged:
                 continue
@@ -281,12 +281,14 @@ class Folder:
             for index, change in enumerate(file_changes)
             if change.kind == EDIT and change.name in closed_mtimes and not change.is_stored
         ]
-        removal_changes = [FileChange(each.name, REMOVED) for each in removals(changed, self._base)]
+        removal_changes = [
+            FileChange(each.name, REMOVED) for each in removals(changed, self._at_start)
+        ]
         # Undo the changes. Open files and their parent folders stay for the next task.
         for name in list(still_open):
             while name := os.path.dirname(name):
-                still_open[name] = changed.get(name) or self._base[name]
-        self._base.update(still_open)
+                still_open[name] = changed.get(name) or self._at_start[name]
+        self._at_start.update(still_open)
         self._left_open.update(still_open)
         self._restore(name for name in changed if name not in still_open)
         # The old contents are back on disk, so files that seem edited can be compared with them.
@@ -295,14 +297,14 @@ class Folder:
             file_changes[index] = kinds.compared(
                 file_changes[index], self.copy.path(name), name in observed_names
             )
-        self._empty_stubs(accessed_names)
+        self._evict_filled(accessed_names)
         self._settle()
         return TaskEffects(
             [*removal_changes, *file_changes, *reversed(restrictive_modes), *damaged.values()],
             reads,
         )
 
-    def _review(self, events: Events) -> list[Read]:
+    def _collect_reads(self, events: Events) -> list[Read]:
         """Warn of lookups of files that were not uploaded, and return the tasks' reads.
 
         The caller compares the reads with other tasks' writes (see `merging/siblings.py`).
@@ -318,10 +320,14 @@ class Folder:
         closed_names = self.copy.watch.closed_by_readers
         self.copy.watch.closed_by_readers = set()
         read_names.update(
-            name for name in closed_names if name in self._base and not self._base[name].size
+            name
+            for name in closed_names
+            if name in self._at_start and not self._at_start[name].size
         )
         files = {
-            name for name in read_names if name in self._base and not self._base[name].is_folder
+            name
+            for name in read_names
+            if name in self._at_start and not self._at_start[name].is_folder
         }
         # A task that reads a file to which it appends would see the rows of earlier tasks.
         for kind, path in opens.seen:
@@ -335,14 +341,14 @@ class Folder:
         # A dependent call has seen the files of some other tasks, which its caller doesn't track.
         return [] if inherited else reads
 
-    def _damaged(self, events: Events, changed: Changed) -> dict[str, FileChange]:
+    def _damage_reports(self, events: Events, changed: Changed) -> dict[str, FileChange]:
         """Return a report on each shared file that the tasks have used, and that was changed."""
         reports: dict[str, FileChange] = {}
         if not large_files.has_shared():
             return reports
         # The key `watcher.RESCAN_ALL` means that any file may have changed.
-        for name in self._base if watcher.RESCAN_ALL in events else {**events, **changed}:
-            if (old := self._base.get(name)) is None:
+        for name in self._at_start if watcher.RESCAN_ALL in events else {**events, **changed}:
+            if (old := self._at_start.get(name)) is None:
                 continue
             is_same_file = (state := changed.get(name)) is not None and state.inode == old.inode
             is_written = is_same_file and bool(events.get(name, 0) & MODIFY)
@@ -363,7 +369,7 @@ class Folder:
         blob = self.store_file(path, size) if may_store else None
         return change._replace(data=blob or changes.read(path), time_ns=time_ns)
 
-    def _empty_stubs(self, events: Events) -> bool:
+    def _evict_filled(self, events: Events) -> bool:
         """Turn the least recently read downloaded files back into stubs, to limit the disk usage.
 
         Return True if any file was evicted. The files in `events` stay, because the next task may
@@ -372,7 +378,7 @@ class Folder:
         # Inserting a name again moves it to the end, as the most recently read.
         for name in filter(self._is_filled, events):
             self._filled.pop(name, None)
-            self._filled[name] = self._base[name].size
+            self._filled[name] = self._at_start[name].size
         kept_bytes_max = min(EAGER_BYTES_MAX, large_files.share_bytes)
         excess_bytes = sum(self._filled.values()) - kept_bytes_max
         evicted_names = []
@@ -388,7 +394,7 @@ class Folder:
         source = os.path.join(self.copy.base_snapshot, name)
         return bool(
             (self._is_in_blob(name) if name in self._layered else large_files.content_of(source))
-            and name in self._base
+            and name in self._at_start
             and name not in self._left_open
             and not large_files.content_of(self.copy.path(name))
         )
@@ -415,7 +421,7 @@ class Folder:
                 os.chmod(self.copy.path(name), folder.mode | stat.S_IRWXU)
                 restrictive_modes[name] = FileChange(name, FOLDER, folder.mode)
             # The key `watcher.RESCAN_ALL` asks for a scan of the whole copy.
-            changed = self.copy.changed({**events, watcher.RESCAN_ALL: 0}, self._base)
+            changed = self.copy.changed({**events, watcher.RESCAN_ALL: 0}, self._at_start)
         return changed, [*restrictive_modes.values()]
 
     def _read_first(self, events: Events, names: Iterable[str]) -> set[str]:
@@ -453,13 +459,13 @@ class Folder:
         # Sorting puts each folder before its contents, so we remove backwards and create forwards.
         names = sorted(names)
         for name in reversed(names):
-            is_folder = name in self._base and self._base[name].is_folder
+            is_folder = name in self._at_start and self._at_start[name].is_folder
             # If a link has replaced a parent folder, the path leads to an unrelated file, which
             # must not be removed.
             if not is_folder and not changes.is_behind_link(self.copy.root, name):
                 changes.remove(self.copy.path(name))
         for name in names:
-            if name in self._base:
+            if name in self._at_start:
                 self._recreate(name)
 
     def _recreate(self, name: str) -> None:
@@ -470,7 +476,7 @@ class Folder:
             self._make(versions[-1])
         elif os.path.lexists(os.path.join(self.copy.base_snapshot, name)):
             self.copy.copy_submitted(name)
-        self._adopt(name)
+        self._accept_state(name)
 
     def _make(self, change: Change) -> None:
         """Apply one change of a layer."""
@@ -484,12 +490,12 @@ class Folder:
         source = requests.current().fetch(*change.data)
         large_files.share_blob(source, self.copy.root, change.name, change.mode, change.time_ns)
 
-    def _adopt(self, name: str) -> None:
+    def _accept_state(self, name: str) -> None:
         """Accept the current state of a file or folder as the state that tasks start with."""
         if (state := changes.state_of(self.copy.path(name))) is None:
-            self._base.pop(name, None)
+            self._at_start.pop(name, None)
         else:
-            self._base[name] = state
+            self._at_start[name] = state
             if state.is_folder:
                 self.copy.watch.follow([name])
 
@@ -528,8 +534,8 @@ class Folder:
         touches.current.add_events(self.copy.since_task, self._layered)
         # A module may have written files while it was imported, after the last task. The module
         # won't be imported again to recreate those files, so keep them for later tasks.
-        for name in self.copy.changed(self.copy.since_task, self._base):
-            self._adopt(name)
+        for name in self.copy.changed(self.copy.since_task, self._at_start):
+            self._accept_state(name)
         # Note the path of each open descriptor now, before a layer replaces its file.
         open_paths = writers(f"{self.copy.root}/") if self._left_open else {}
         # 2. Undo the layers after the common prefix. To go from (A, B, C) to (A, D), we undo B and
@@ -562,8 +568,8 @@ class Folder:
         # Tasks may have left files open, and a layer may have removed the folders of those files.
         # Read the state of those files again.
         for name in self._left_open:
-            self._adopt(name)
-        self._left_open = {name for name in self._left_open if name in self._base}
+            self._accept_state(name)
+        self._left_open = {name for name in self._left_open if name in self._at_start}
         touches.current.refresh_finders()
         self._settle()
 
@@ -612,10 +618,10 @@ class Folder:
                 else:
                     kind = WHOLE
             # `_restore` needs only the type of each name, so a dummy state is enough. It removes
-            # everything except folders, and recreates the names that are in `_base`.
-            self._base[name] = State(stat.S_IFDIR if kind == FOLDER else stat.S_IFREG)
+            # everything except folders, and recreates the names that are in `_at_start`.
+            self._at_start[name] = State(stat.S_IFDIR if kind == FOLDER else stat.S_IFREG)
             if kind == REMOVED:
-                del self._base[name]
+                del self._at_start[name]
         self._restore(names)
         for name in names:
             self._index_special_file(name)
@@ -635,9 +641,9 @@ class Folder:
             # Don't examine the path of a removed file. A link may have replaced its parent folder,
             # and the path would then lead to an unrelated file.
             if self._layered[change.name][-1].kind == REMOVED:
-                self._base.pop(change.name, None)
+                self._at_start.pop(change.name, None)
             else:
-                self._adopt(change.name)
+                self._accept_state(change.name)
             self._index_special_file(change.name)
 
     def _as_whole(self, change: Change) -> Change:
@@ -650,23 +656,23 @@ class Folder:
         """Update the tables of databases and logs after a layer changed `name`."""
         change = self._layered[name][-1] if name in self._layered else Change(name, REMOVED)
         path = self.copy.path(name)
-        self._logs.pop(path, None)
+        self._sqlite_logs.pop(path, None)
         if change.kind == REMOVED:
             self._digests.pop(name, None)
         elif change.kind == WHOLE and kinds.is_database(change.data):
             self._digests[name] = changes.digest(path)
-        if change.kind != REMOVED and name.endswith(sqlite_wal.LOG) and name in self._base:
-            self._logs[path] = None
+        if change.kind != REMOVED and name.endswith(sqlite_wal.LOG) and name in self._at_start:
+            self._sqlite_logs[path] = None
 
     def _settle(self) -> None:
         """Treat the current contents of the copy as the starting point for the next task."""
         # The locks pose as one more connection to each SQLite database. Otherwise a task that only
         # reads one would change it, since closing the last connection moves the log into the file.
         self._locks.close()
-        sqlite_wal.lock(self._logs, self._locks)
-        self.copy.adapt(self._base)
+        sqlite_wal.lock(self._sqlite_logs, self._locks)
+        self.copy.adapt(self._at_start)
         self.copy.settle()
-        self.layer_builder.begin(self._base, self._layers)
+        self.layer_builder.begin(self._at_start, self._layers)
 
     def _with_shared_files(self, layer: list[Change], outdated: set[str]) -> list[Change]:
         """Return `layer` with the kind `_SHARED` for large files that this worker won't copy.

@@ -110,7 +110,7 @@ class LayerBuilder:
         """The names of the files that are open for reading and writing. They may change without an
         inotify event, so their states are compared at each call.
         """
-        self._unsent: list[Change] = []
+        self._pending_changes: list[Change] = []
         """The changes of the next layer. They stay here until the layer has been stored."""
         self.begin(copy.first, ())
 
@@ -122,24 +122,24 @@ class LayerBuilder:
         """False while `_states` is still the dictionary passed to `begin`. We copy that dictionary
         before the first change.
         """
-        self._records: list[_LayerFacts] = []
+        self._layer_facts: list[_LayerFacts] = []
         """One record for each layer that this process has added. Those layers end `_layers`."""
-        self._next = _LayerFacts()
-        self._bytes = 0
+        self._pending_facts = _LayerFacts()
+        self._eager_bytes = 0
         """The size of the files inside this process's layers, which `EAGER_BYTES_MAX` limits."""
-        self._own: _Fingerprints = {}
+        self._own_fingerprints: _Fingerprints = {}
         """The fingerprint of each file that this process itself has changed, by name.
 
         Files that tasks returned are left out, so a restarted script arrives at the same values.
         They are used to match its calls with the recorded ones.
         """
-        self._all: _Fingerprints = {}
+        self._all_fingerprints: _Fingerprints = {}
         """The fingerprint of each name in this process's layers, whoever has changed it.
 
-        Unlike `_own`, this includes the files that tasks returned. It describes the folder as the
-        next tasks will see it, for `contents` and `version_of`.
+        Unlike `_own_fingerprints`, this includes the files that tasks returned. It describes the
+        folder as the next tasks will see it, for `contents` and `version_of`.
         """
-        # The XORs of the fingerprints in `_all`: one for folders, and one for all other names.
+        # The XORs of `_all_fingerprints`: one for folders, and one for all other names.
         self._files_fingerprint = self._folders_fingerprint = 0
         self._folder_names: set[str] = set()
         self.contents: tuple[Layers, int, int] = layers, 0, 0
@@ -148,7 +148,7 @@ class LayerBuilder:
         The keys of `--reuse` are built from them.
         """
         self._written_fingerprint = written(layers)
-        """The XOR of the fingerprints in `_own` and the fingerprint of the inherited layers."""
+        """The XOR of `_own_fingerprints` and the fingerprint of the inherited layers."""
 
     @property
     def own(self) -> _Fingerprints:
@@ -159,11 +159,14 @@ class LayerBuilder:
         files that its tasks returned. Without the saved value, the tasks' files would count as the
         script's own writes.
         """
-        return {name: number for name, number in self._own.items() if number}
+        return {name: number for name, number in self._own_fingerprints.items() if number}
 
     @own.setter
     def own(self, own: _Fingerprints) -> None:
-        self._own, self._written_fingerprint = own, functools.reduce(operator.xor, own.values(), 0)
+        self._own_fingerprints, self._written_fingerprint = (
+            own,
+            functools.reduce(operator.xor, own.values(), 0),
+        )
         self._layers = tuple(
             (blob, size, self._written_fingerprint) for blob, size, _ in self._layers
         )
@@ -178,22 +181,25 @@ class LayerBuilder:
         `count_max`, if one is a symbolic link, or if another thread has changed them since.
         """
         with self._lock:
-            if len(self._own) > count_max or self._written_fingerprint != written(layers):
+            if len(self._own_fingerprints) > count_max or self._written_fingerprint != written(
+                layers
+            ):
                 return None
             has_links = any(
-                state.is_link for state in filter(None, map(self._states.get, self._own))
+                state.is_link
+                for state in filter(None, map(self._states.get, self._own_fingerprints))
             )
             return None if has_links else self.own
 
     def version_of(self, name: str) -> int:
         """Return a fingerprint of a name's last change that was captured, or 0 if it had none."""
-        return self._all.get(name, 0)
+        return self._all_fingerprints.get(name, 0)
 
     def blobs(self) -> list[str]:
         """Return the hex hashes of the blobs that the next call's tasks may need."""
         return [
             *(layer[0] for layer in self._layers),
-            *(blob for record in self._records for blob in record.deferred),
+            *(blob for record in self._layer_facts for blob in record.deferred),
         ]
 
     def capture(self) -> Layers:
@@ -203,18 +209,18 @@ class LayerBuilder:
             # This lock is also held while a task's returned files are written to the folder. The
             # layer therefore never includes a half-written file from a task.
             with self._copy.arrivals.lock:
-                self._unsent = [*self._unsent, *self._take_layer()]
-            if self._unsent:
+                self._pending_changes = [*self._pending_changes, *self._take_layer()]
+            if self._pending_changes:
                 stored = store(
                     [
                         self._store_deferred(change) if change.kind == DEFERRED else change
-                        for change in self._unsent
+                        for change in self._pending_changes
                     ]
                 )
-                self._unsent = []
+                self._pending_changes = []
                 self._layers = *self._layers, (*stored, self._written_fingerprint)
-                self._records.append(self._next)
-                self._next = _LayerFacts()
+                self._layer_facts.append(self._pending_facts)
+                self._pending_facts = _LayerFacts()
             self.contents = self._layers, self._files_fingerprint, self._folders_fingerprint
             return self._layers
 
@@ -274,7 +280,7 @@ class LayerBuilder:
             self._copy.adapt(self._states)
         # 3. If there are too many layers, drop the newest and send their files again in this one.
         # `changed` then has their names too, whereas `newly_changed` doesn't.
-        if len(self._records) >= LAYERS_MAX and not self._unsent:
+        if len(self._layer_facts) >= LAYERS_MAX and not self._pending_changes:
             old_states = self._drop_newest_layers(old_states)
             # A name that was both created and removed within the merged layers needs no change.
             changed = {
@@ -285,8 +291,10 @@ class LayerBuilder:
         # 4. Build the layer: first the removals, then the rest by modification time. Folders have
         # the time 0, so they precede their files.
         old_existing = {name: state for name, state in old_states.items() if state is not None}
-        # `_next` has entries already if storing the last layer failed. Those older states win.
-        self._next.before = {name: old_states[name] for name in changed} | self._next.before
+        # `_pending_facts` has entries if storing the last layer failed. Those older states win.
+        self._pending_facts.before = {
+            name: old_states[name] for name in changed
+        } | self._pending_facts.before
         layer = removals(changed, old_existing)
         existing = [(name, state) for name, state in changed.items() if state is not None]
         layer += [
@@ -300,21 +308,21 @@ class LayerBuilder:
                 by_name.get(name) or Change(name, changes.REMOVED), name in own_names
             )
         for name in own_names:
-            fingerprint = self._all[name] if name in by_name else 0
-            self._written_fingerprint ^= self._own.get(name, 0) ^ fingerprint
-            self._own[name] = fingerprint
+            fingerprint = self._all_fingerprints[name] if name in by_name else 0
+            self._written_fingerprint ^= self._own_fingerprints.get(name, 0) ^ fingerprint
+            self._own_fingerprints[name] = fingerprint
         return layer
 
     def _update_fingerprint(self, change: Change, is_own: bool) -> None:
-        """Replace a name's fingerprint in `_all`, and in the XOR for folders or for files."""
+        """Replace a name's entry in `_all_fingerprints`, and update the XOR that includes it."""
         name = change.name
         fingerprint = _fingerprint(change, is_own)
         if name in self._folder_names:
-            self._folders_fingerprint ^= self._all[name]
+            self._folders_fingerprint ^= self._all_fingerprints[name]
             self._folder_names.remove(name)
         else:
-            self._files_fingerprint ^= self._all.get(name, 0)
-        self._all[name] = fingerprint
+            self._files_fingerprint ^= self._all_fingerprints.get(name, 0)
+        self._all_fingerprints[name] = fingerprint
         if change.kind == FOLDER:
             self._folders_fingerprint ^= fingerprint
             self._folder_names.add(name)
@@ -327,20 +335,20 @@ class LayerBuilder:
         `old_states` maps each name in the new layer to its previous state. The result also covers
         the names in the dropped layers. It gives each name's state before the oldest dropped layer.
         """
-        sizes = [len(record.before) for record in self._records]
+        sizes = [len(record.before) for record in self._layer_facts]
         merge_starts = (
             index
             for index, size in enumerate(sizes)
             if size <= max(SMALL_LAYER_NAMES, sum(sizes[index + 1 :]) + len(old_states))
         )
         first = next(merge_starts, 0)
-        dropped = self._records[first:]
-        self._records = self._records[:first]
+        dropped = self._layer_facts[first:]
+        self._layer_facts = self._layer_facts[:first]
         self._layers = self._layers[: -len(dropped)]
         # Go from new to old, so that each name ends up with its oldest state.
         for record in reversed(dropped):
             old_states |= record.before
-            self._bytes -= record.eager_bytes
+            self._eager_bytes -= record.eager_bytes
         return old_states
 
     def _describe(self, name: str, state: State, is_own: bool) -> Change:
@@ -359,10 +367,10 @@ class LayerBuilder:
         time_ns = changes.explicit_mtime_ns(path, self._copy.since_ns)
         if not is_own and (stored := large_files.stored_as(path)):
             return Change(name, DEFERRED, state.mode, stored, time_ns=time_ns)
-        if self._bytes + state.size > EAGER_BYTES_MAX:
+        if self._eager_bytes + state.size > EAGER_BYTES_MAX:
             return Change(name, DEFERRED, state.mode, changes.read(path), time_ns=time_ns)
-        self._bytes += state.size
-        self._next.eager_bytes += state.size
+        self._eager_bytes += state.size
+        self._pending_facts.eager_bytes += state.size
         # Copy the contents, because a memory-mapped file may be overwritten before it is stored.
         data = bytes(memoryview(changes.read(path)))
         return Change(name, WHOLE, state.mode, data, time_ns=time_ns)
@@ -371,7 +379,7 @@ class LayerBuilder:
         if not isinstance(change.data, tuple):
             size = memoryview(change.data).nbytes
             change = change._replace(data=(requests.current().put([change.data], size), size))
-        self._next.deferred.append(change.data[0])
+        self._pending_facts.deferred.append(change.data[0])
         return change
 
     def changed(self, layers: Layers) -> bool:

@@ -138,10 +138,10 @@ class Leftovers:
         """Maps each removed name to (call number, time in ns). The call is the last one that
         removed the name. The time says when the removal was reported.
         """
-        self._own: dict[str, tuple[int, bool]] = {}
+        self._local_files: dict[str, tuple[int, bool]] = {}
         """The equivalents of `_Copy.call` and `_Copy.held` for this sandbox's files."""
-        self._count = 0
-        """The number of the latest path in `_store`. The copies there are named 1, 2 and so on."""
+        self._last_number = 0
+        """The number of the latest file in `_copies_folder`. They are named 1, 2 and so on."""
         self._warned = False
         # Several threads may read results. The lock is reentrant because a finalizer may remove a
         # file while the lock is held.
@@ -151,7 +151,7 @@ class Leftovers:
         os.register_at_fork(
             before=lock.acquire, after_in_parent=lock.release, after_in_child=lock.release
         )
-        self._store = ""
+        self._copies_folder = ""
         """The temporary folder with the copies, or "" until the first copy arrives."""
         self._previewed: dict[str, Version] = {}
         """The version of each name that `preview` has last written."""
@@ -166,8 +166,8 @@ class Leftovers:
             return
         with self._lock:
             if version.sandbox == own_sandbox:
-                last, held = self._own.get(version.name, (call, False))
-                self._own[version.name] = max(call, last), held or version.held
+                last, held = self._local_files.get(version.name, (call, False))
+                self._local_files[version.name] = max(call, last), held or version.held
                 return
             copies = self._copies.setdefault(version.name, {})
             copy = copies.setdefault(version.sandbox, _Copy(version, self._new_path(), call))
@@ -205,13 +205,13 @@ class Leftovers:
     def _new_path(self) -> str:
         # In a sandbox, use TMPDIR, which is in the job's workspace. Copies under /tmp would be
         # mistaken for the job's own files.
-        if not self._store and self._sandboxed:
-            self._store = tempfile.mkdtemp(prefix="grid-")
-            self._cleanup.callback(changes.remove, self._store)
-        elif not self._store:
-            self._store = str(self._cleanup.enter_context(TemporaryFolder()))
-        self._count += 1
-        return f"{self._store}/{self._count}"
+        if not self._copies_folder and self._sandboxed:
+            self._copies_folder = tempfile.mkdtemp(prefix="grid-")
+            self._cleanup.callback(changes.remove, self._copies_folder)
+        elif not self._copies_folder:
+            self._copies_folder = str(self._cleanup.enter_context(TemporaryFolder()))
+        self._last_number += 1
+        return f"{self._copies_folder}/{self._last_number}"
 
     def save(self, store: Callable[[str], Any]) -> list[Any]:
         """Return the state for a checkpoint. No call may be in progress.
@@ -228,7 +228,7 @@ class Leftovers:
         """
         with self._lock:
             self._cleanup.close()
-            self._store = ""
+            self._copies_folder = ""
             self._copies = {}
             self._removals = {}
             for copy, content in saved:
@@ -295,7 +295,7 @@ class Leftovers:
         of that name after this file last changed. The second rule does not apply if a finished task
         is known to have written this file.
         """
-        call, held = self._own.get(name, (0, False))
+        call, held = self._local_files.get(name, (0, False))
         try:
             changed_ns = os.lstat(path).st_ctime_ns
         except OSError:

@@ -156,7 +156,7 @@ class Private:
 
         `enter` is called with each folder before that folder is listed.
         """
-        pending_paths = [path] if path in self.roots or self._is_own(path) else []
+        pending_paths = [path] if path in self.roots or self._is_returned(path) else []
         while pending_paths:
             with changes.skipping_unreadable():
                 mode = os.lstat(path := pending_paths.pop()).st_mode
@@ -165,7 +165,7 @@ class Private:
                 elif stat.S_ISDIR(mode):
                     enter(path)
                     pending_paths += filter(
-                        self._is_own, (f"{path}/{name}" for name in os.listdir(path))
+                        self._is_returned, (f"{path}/{name}" for name in os.listdir(path))
                     )
 
     def has_files(self) -> bool:
@@ -182,7 +182,7 @@ class Private:
                 paths += [f"{folder}/{name}" for name in os.listdir(folder)]
         return any(any(self.files(path)) for path in paths)
 
-    def _is_own(self, path: str) -> bool:
+    def _is_returned(self, path: str) -> bool:
         """Return False for a mount, a known cache, or a hidden folder that the job's own code has
         never named (see `claim`).
         """
@@ -228,15 +228,15 @@ class Journal:
         """The latest version of each path in the journal."""
         self._reported: dict[str, Version] = {}
         """The latest version of each path that this worker has included in a result."""
-        self._opened: set[str] = set()
+        self._held_earlier: set[str] = set()
         """The paths that this worker's earlier tasks held. The files may still be open."""
         self._held: set[str] = set()
         """The paths that the running task holds. A folder's path ends in "/"."""
-        self._used: set[str] = set()
+        self._used_folders: set[str] = set()
         """The folders in which the running task may write, whoever holds them."""
         self._removed: set[str] = set()
         self._pid = os.getpid()
-        self._read = 0
+        self._read_offset = 0
         """The number of bytes of the journal that this worker has read."""
         self._allowance_bytes = SENT_BYTES_MAX
         self._repeat_bytes = REPEATED_BYTES_MAX
@@ -263,9 +263,9 @@ class Journal:
 
     def use_folder(self, path: str) -> None:
         """Record that the running task may write in this folder, even if another task holds it."""
-        if len(self._used) >= HELD_MAX:
-            self._used.clear()
-        self._used.add(path)
+        if len(self._used_folders) >= HELD_MAX:
+            self._used_folders.clear()
+        self._used_folders.add(path)
 
     def rescan(self, path: str) -> None:
         """Make the next `take` list this folder, which may not have been watched so far."""
@@ -323,12 +323,15 @@ class Journal:
                     (path, None) for path in self._versions if path.startswith(folder_prefixes)
                 )
             leftovers = [
-                change for path in paths if self._is_free(path) for change in self._report(path)
+                change
+                for path in paths
+                if self._may_have_written(path)
+                for change in self._report(path)
             ]
             return leftovers + self._removals(touched)
         finally:
-            self._opened.update(path for path in self._held if exists(path))
-            for task_paths in (self._held, self._used, self._removed):
+            self._held_earlier.update(path for path in self._held if exists(path))
+            for task_paths in (self._held, self._used_folders, self._removed):
                 task_paths.clear()
             # Unlocking the whole file releases byte 0 and all holds at once.
             fcntl.lockf(self._fd, fcntl.LOCK_UN)
@@ -341,9 +344,9 @@ class Journal:
 
     def _is_mine(self, path: str) -> bool:
         """Return True if this worker may be writing `path`, even if another task holds it."""
-        return path in self._held or path in self._opened or path in self._reported
+        return path in self._held or path in self._held_earlier or path in self._reported
 
-    def _is_free(self, path: str) -> bool:
+    def _may_have_written(self, path: str) -> bool:
         """Return True if this worker's task may have written `path`.
 
         The result is False only if another task holds the path or a parent folder, and nothing
@@ -363,7 +366,7 @@ class Journal:
             if (
                 path in self._private.roots
                 or path == "/"
-                or path in self._used
+                or path in self._used_folders
                 or {path, lock_path} & self._held
             ):
                 return True
@@ -373,8 +376,8 @@ class Journal:
         """Read the journal's new lines, and charge their byte counts to the sandbox's
         allowances.
         """
-        data = os.pread(self._fd, os.fstat(self._fd).st_size - self._read, self._read)
-        self._read += len(data)
+        data = os.pread(self._fd, os.fstat(self._fd).st_size - self._read_offset, self._read_offset)
+        self._read_offset += len(data)
         for line in data.splitlines():
             path, sent_bytes, repeated_bytes, *fields = json.loads(line)
             self._versions[path] = Version(*fields)
@@ -435,7 +438,9 @@ class Journal:
         # Start from a version that means "removed", and add fields as they become known. Its number
         # and base are both the journal's size, so it counts as a rewrite until an append is proven.
         # A return before the checksum is set reports the file without its data.
-        new = Version(self._private.sandbox.id, self._private.name(path), self._read, self._read)
+        new = Version(
+            self._private.sandbox.id, self._private.name(path), self._read_offset, self._read_offset
+        )
         now_ns = changes.now_ns()
         state = changes.state_of(path)
         if state is None or not stat.S_ISREG(state.mode):

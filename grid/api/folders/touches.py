@@ -100,9 +100,9 @@ class Touches:
         self.logs: tuple[str, ...] = ()
         """The names of the files to which the current caller's logging handlers write."""
         self._copy: LocalCopy | None = None
-        self._loose = b""
+        self._function_hash = b""
         """The running function's hash without the script's files (see `grid.ipc.file_use`)."""
-        self._files: tuple[OwnFile, ...] = ()
+        self._script_files: tuple[OwnFile, ...] = ()
         """The names and versions of the files that the script had written for that function."""
         self._cached_fingerprint: tuple[int, bytes] = -1, b""
         """The number of marks in the latest file fingerprint, and its encoded form."""
@@ -123,11 +123,12 @@ class Touches:
     def enter(self, state: Any) -> None:
         """Prepare for the function that runs next.
 
-        `state` is its entry `file_use.STATE`: None, or the values of `_loose`, `_files` and `logs`.
+        `state` is its entry `file_use.STATE`: None, or the values of `_function_hash`,
+        `_script_files` and `logs`.
         """
-        self._loose, self._files, self.logs = state or (b"", (), ())
+        self._function_hash, self._script_files, self.logs = state or (b"", (), ())
         self._cached_fingerprint = -1, b""
-        if self._files and self._copy is not None:
+        if self._script_files and self._copy is not None:
             # A file that C code maps into memory causes no other event.
             self._copy.watch.follow_opens()
 
@@ -148,10 +149,10 @@ class Touches:
 
     def add_arguments(self, segment: Buffer) -> None:
         """Mark the script's files that a segment of arguments names."""
-        if self._files and file_use.EVERYTHING not in self.marks:
+        if self._script_files and file_use.EVERYTHING not in self.marks:
             text = file_use.pickles_of(segment)
             # Arguments that can't be searched may name any file.
-            for name in ["/"] if text is None else file_use.named_in(self._files, text):
+            for name in ["/"] if text is None else file_use.named_in(self._script_files, text):
                 self.add(name)
 
     def add_events(self, events: Events, layered: Iterable[str]) -> None:
@@ -211,7 +212,7 @@ class Touches:
             self._module_count = len(sys.modules)
             if _has_imported_package():
                 self.add(file_use.EXISTENCE)
-        if not self._loose and self.marks <= {file_use.EVERYTHING}:
+        if not self._function_hash and self.marks <= {file_use.EVERYTHING}:
             # The script has written no files, and there are no individual marks to send.
             return None if self.marks else b""
         marks = set(self.marks)
@@ -220,7 +221,9 @@ class Touches:
         if self._cached_fingerprint[0] != len(marks):
             self._cached_fingerprint = (
                 len(marks),
-                file_use.FileFingerprint.of(self._loose, marks, self._files).encode(),
+                file_use.FileFingerprint.of(
+                    self._function_hash, marks, self._script_files
+                ).encode(),
             )
         return self._cached_fingerprint[1]
 

@@ -96,7 +96,7 @@ class ExtentReader(io.RawIOBase):
     def __init__(self, extents: Sequence[Extent]) -> None:
         self._extents = extents
         self._size = sum(extent.length for extent in extents)
-        self._at = 0
+        self._position = 0
         """The current position, as `tell` returns it."""
         self._file: io.FileIO | None = None
         self._window = range(0)
@@ -111,24 +111,24 @@ class ExtentReader(io.RawIOBase):
         return True
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        position = offset + (0, self._at, self._size)[whence]
+        position = offset + (0, self._position, self._size)[whence]
         if position < 0:
             raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
-        self._at = position
+        self._position = position
         return position
 
     def readinto(self, buffer: Any) -> int:
         view = memoryview(buffer).cast("B")
-        if not view or self._at >= self._size:
+        if not view or self._position >= self._size:
             return 0
         file = self._positioned(len(view))
-        return self._advance(file.readinto(view[: self._window.stop - self._at]) or 0)
+        return self._advance(file.readinto(view[: self._window.stop - self._position]) or 0)
 
     def readall(self) -> bytes:
         pieces = []
-        while self._at < self._size:
-            file = self._positioned(self._size - self._at)
-            pieces.append(file.read(self._window.stop - self._at))
+        while self._position < self._size:
+            file = self._positioned(self._size - self._position)
+            pieces.append(file.read(self._window.stop - self._position))
             self._advance(len(pieces[-1]))
         return b"".join(pieces)
 
@@ -144,28 +144,30 @@ class ExtentReader(io.RawIOBase):
                 "the file has become shorter since this grid.File was created: "
                 "don't change a file while tasks read it",
             )
-        self._at += count
+        self._position += count
         return count
 
     def _positioned(self, wanted: int) -> io.FileIO:
         """Return an open file at the current position, and fetch about `wanted` bytes if needed."""
-        if self._file is None or self._at not in self._window:
+        if self._file is None or self._position not in self._window:
             ahead_bytes = (
-                min(2 * len(self._window), AHEAD_BYTES_MAX) if self._at == self._window.stop else 0
+                min(2 * len(self._window), AHEAD_BYTES_MAX)
+                if self._position == self._window.stop
+                else 0
             )
             self._move_window(max(wanted, ahead_bytes, AHEAD_BYTES_MIN))
         assert self._file is not None
-        self._file.seek(self._at + self._shift)
+        self._file.seek(self._position + self._shift)
         return self._file
 
     def _move_window(self, wanted: int) -> None:
         """Open the extent at the current position, fetching up to `wanted` bytes if necessary."""
         extent_start = 0
         for extent in self._extents:
-            if self._at < extent_start + extent.length:
+            if self._position < extent_start + extent.length:
                 break
             extent_start += extent.length
-        (part,) = cut([extent], self._at - extent_start, wanted)
+        (part,) = cut([extent], self._position - extent_start, wanted)
         file, has_whole_source = _open(part)
         if self._file is not None:
             self._file.close()
@@ -176,7 +178,10 @@ class ExtentReader(io.RawIOBase):
                 extent.offset - extent_start,
             )
         else:
-            self._window, self._shift = range(self._at, self._at + part.length), -self._at
+            self._window, self._shift = (
+                range(self._position, self._position + part.length),
+                -self._position,
+            )
 
 
 def is_at_hand(extent: Extent) -> bool:

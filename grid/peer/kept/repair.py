@@ -91,8 +91,8 @@ class Repair:
     The background loop (`_run`) and a departure (`hand_over`) use the same four levels:
 
     1. `_meet` takes a *census* of a batch of jobs: it asks the machines which parts they have.
-    2. `_copy_all` takes one `Goal`, and ranks the machines for each job that misses it.
-    3. `_copy` takes one job, and has a `CopyPlan` assign its parts to those machines.
+    2. `_copy_for_goal` takes one `Goal`, and ranks the machines for each job that misses it.
+    3. `_copy_job` takes one job, and has a `CopyPlan` assign its parts to those machines.
     4. `_send` asks one machine, and enters its new copies in the census.
 
     All levels update the same census, so a copy made for one goal counts for the next.
@@ -205,7 +205,7 @@ class Repair:
             for goal in goals:
                 # With too few machines, the goal can't be met, and its parts are only reported.
                 if len(goal.machines(census)) >= goal.copies:
-                    await self._copy_all(goal, census, note)
+                    await self._copy_for_goal(goal, census, note)
                 lacking_parts += goal.unmet(census)
             for states in census.states.values():
                 self._holders.update(dict.fromkeys(peer for peer in states if peer != self.jobs.me))
@@ -225,7 +225,7 @@ class Repair:
         ]
         return [part for part in parts if await self.holdings.state_of(part) == KEPT]
 
-    async def _copy_all(self, goal: Goal, census: Census, note: SendNote | None) -> None:
+    async def _copy_for_goal(self, goal: Goal, census: Census, note: SendNote | None) -> None:
         """Meet one goal as far as the machines are willing, and enter the copies in `census`."""
         # This is the part of `census.states` that misses the goal, by job. The innermost
         # dictionaries are shared with `census`, which thus sees what `_send` enters.
@@ -246,9 +246,9 @@ class Repair:
             # Try the preferred machines first, then also the submitter, and then borrowed ones.
             for worst_rank in sorted({*ranks.values()}):
                 targets = {peer for peer in ranks if ranks[peer] <= worst_rank}
-                await self._copy(ended, goal, Census(states, census.is_borrowed), targets)
+                await self._copy_job(ended, goal, Census(states, census.is_borrowed), targets)
 
-    async def _copy(
+    async def _copy_job(
         self, ended: ArchivedJob, goal: Goal, census: Census, targets: Collection[PeerId]
     ) -> None:
         """Have `targets` make the copies that one job's parts lack, until none will make more."""

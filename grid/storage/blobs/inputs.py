@@ -86,7 +86,7 @@ class InputTree:
         self._blobs = blobs
         # These are the packs that this process has extracted, with their sizes, oldest first. Any
         # other pack is extracted even if its files exist, because those have not been verified.
-        self._done: dict[BlobId, int] = {}
+        self._extracted: dict[BlobId, int] = {}
         self._locks: dict[BlobId, trio.Lock] = {}
 
     @classmethod
@@ -170,7 +170,7 @@ class InputTree:
         Raises StoreFull, OSError, and any error from fetching the pack.
         """
         pack = self.manifest.packs.get(BlobId(blob))
-        if pack is not None and pack.blob not in self._done:
+        if pack is not None and pack.blob not in self._extracted:
             await self._ensure_extracted(pack, pack.files[0], may_link)
 
     async def defer(self, table: stubs.Table) -> None:
@@ -211,16 +211,16 @@ class InputTree:
     async def _ensure_extracted(self, pack: Pack, file: InputFile, may_link: bool = True) -> None:
         """Extract a pack, unless it was already extracted and its file `file` is still in place."""
         async with self._locks.setdefault(pack.blob, trio.Lock()):
-            if pack.blob in self._done and self._is_in_place(file):
+            if pack.blob in self._extracted and self._is_in_place(file):
                 return
             # If the file was removed or changed, the pack is extracted and counted anew.
-            self._used_bytes -= self._done.pop(pack.blob, 0)
+            self._used_bytes -= self._extracted.pop(pack.blob, 0)
             files = pack.files
             size = sum(each.size for each in files)
             is_evictable = self._is_evictable(pack.blob)
             # Make room by evicting the oldest packs, unless this one could never fit anyway.
             while is_evictable and size <= self.room_bytes and self._needs_eviction(size):
-                if (oldest := next(filter(self._is_evictable, self._done), None)) is None:
+                if (oldest := next(filter(self._is_evictable, self._extracted), None)) is None:
                     break
                 await self._evict(oldest)
             # An evictable pack only has to fit by itself. The total may then exceed the room while
@@ -246,7 +246,7 @@ class InputTree:
                         self.folder, pack.size, "the disk is full; free some space"
                     ) from None
                 raise
-            self._done[pack.blob] = size
+            self._extracted[pack.blob] = size
 
     def _needs_eviction(self, size: int) -> bool:
         """Return True if files should be evicted before this many more bytes are extracted."""
@@ -262,12 +262,12 @@ class InputTree:
 
     async def _evict(self, blob: BlobId) -> None:
         """Remove the content of a pack's files. A process that has one open keeps it."""
-        # The pack leaves `_done` at once, so that no other caller evicts it too. While we wait for
-        # the lock, another caller may extract it again. It is then back in `_done`, and must stay.
-        size = self._done.pop(blob)
+        # The pack leaves `_extracted` at once, so that no other caller evicts it too. While we wait
+        # for the lock, another caller may extract it again and put it back. It must then stay.
+        size = self._extracted.pop(blob)
         async with self._locks[blob]:
             self._used_bytes -= size
-            if blob not in self._done:
+            if blob not in self._extracted:
                 await self._store.disk.run(self._stub_or_remove, self.manifest.packs[blob].files)
                 self._store.unpin(self._blobs.owner, blob)
 

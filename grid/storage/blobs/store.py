@@ -116,7 +116,7 @@ class BlobStore:
         self._entries: dict[BlobId, _Entry] = {}
         # These blobs can be evicted, because they are on disk and unpinned. The least recently used
         # one is first.
-        self._idle: OrderedDict[BlobId, None] = OrderedDict()
+        self._evictable: OrderedDict[BlobId, None] = OrderedDict()
         self.pins = Pins()
         self.writing: dict[BlobId, Writer] = {}
         """The writers of the blobs that are being downloaded."""
@@ -130,7 +130,7 @@ class BlobStore:
         self._layout = StorePaths(root)
         self._partials = Partials(self._layout, self.disk, clock())
         self._room = Room(
-            root, quota_bytes, (self._partials.free, self._free_idle, self._free_spill_files)
+            root, quota_bytes, (self._partials.free, self._evict, self._free_spill_files)
         )
         self.refusals = self._room.refusals
         """The messages of this machine's recent errors about a lack of room (see `blame_disk`)."""
@@ -387,7 +387,7 @@ class BlobStore:
         yet, and pinning it twice is harmless.
         """
         self.pins.add(owner, blob, self.size(blob) or 0)
-        self._idle.pop(blob, None)
+        self._evictable.pop(blob, None)
 
     async def secure(self, blob: BlobId, owner: str) -> None:
         """Pin a stored blob for `owner` and flush it to the disk, so that it survives a power cut.
@@ -627,8 +627,8 @@ class BlobStore:
     def _touch(self, blob: BlobId) -> None:
         """Mark a blob as the most recently used one, if it can be evicted."""
         if blob in self._entries and blob not in self.pins and blob not in self._small.in_memory:
-            self._idle[blob] = None
-            self._idle.move_to_end(blob)
+            self._evictable[blob] = None
+            self._evictable.move_to_end(blob)
 
     def _forget(self, blob: BlobId) -> None:
         self._room.release(self._delete(blob))
@@ -638,7 +638,7 @@ class BlobStore:
         from the used space.
         """
         entry = self._entries.pop(blob, None)
-        self._idle.pop(blob, None)
+        self._evictable.pop(blob, None)
         if entry is None:
             return 0
         if entry.small:
@@ -676,10 +676,10 @@ class BlobStore:
         for blob in spilled:
             self._touch(blob)
 
-    def _free_idle(self, wanted: int) -> int:
+    def _evict(self, wanted: int) -> int:
         freed = 0
-        while freed < wanted and self._idle:
-            freed += self._delete(next(iter(self._idle)))
+        while freed < wanted and self._evictable:
+            freed += self._delete(next(iter(self._evictable)))
         return freed
 
     def _free_spill_files(self, wanted: int) -> int:

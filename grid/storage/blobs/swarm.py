@@ -25,7 +25,7 @@ time. Only the first `Source.at_once` lanes are active. A chunk that we lack is 
 collections:
 
 1. It starts in `_missing`.
-2. A holder's lane moves it to `_shared` on finding that it is not rare.
+2. A holder's lane moves it to `_not_rare` on finding that it is not rare.
 3. A request moves it from either of those to `_requests_by_chunk`. If all its requests fail, it
    goes back to `_missing`.
 """
@@ -113,8 +113,8 @@ class Source:
         """The number of requests that may be outstanding at this source."""
         # These bitmaps come from the source's last report. They list the chunks that it has and the
         # chunks that it has requested.
-        self._here = b""
-        self._coming = b""
+        self._stored_bitmap = b""
+        self._requested_bitmap = b""
         self.failures = 0
         self.failed_s = -math.inf
         self.gone = ""
@@ -141,13 +141,15 @@ class Source:
 
     def expects(self, index: int) -> bool:
         """Return whether the source has reported that it is downloading chunk `index`."""
-        return index // 8 < len(self._coming) and bool(self._coming[index // 8] >> index % 8 & 1)
+        return index // 8 < len(self._requested_bitmap) and bool(
+            self._requested_bitmap[index // 8] >> index % 8 & 1
+        )
 
     def learn(self, found: Chunks) -> bool:
         """Record a partial source's report of its chunks, and return whether they have changed."""
         assert self.chunks is not None
-        old_bitmap, self._here, self._coming = (
-            self._here.ljust(len(found.here), b"\0"),
+        old_bitmap, self._stored_bitmap, self._requested_bitmap = (
+            self._stored_bitmap.ljust(len(found.here), b"\0"),
             found.here,
             found.coming,
         )
@@ -171,7 +173,7 @@ class Source:
             self.gone = why
 
 
-class _Ask:
+class _Request:
     """An outstanding request to one source for one chunk."""
 
     def __init__(self, source: Source) -> None:
@@ -210,12 +212,12 @@ class Swarm:
         self._reserves = OrderedDict.fromkeys(holders)
         """The sources that are not in use yet, in the order in which they will be started."""
         self._active_source_count = 0
-        self._requests_by_chunk: dict[int, list[_Ask]] = {}
+        self._requests_by_chunk: dict[int, list[_Request]] = {}
         self._chunk_s = 0.0
         """A moving average of the time from requesting a chunk to receiving it."""
         self._changed = trio.Event()
         self._complete = trio.Event()
-        self._broken: Exception | None = None
+        self._error: Exception | None = None
         """The error that has aborted the download, which `run` raises."""
         start = first % writer.chunks
         missing = [
@@ -224,8 +226,8 @@ class Swarm:
         # Go from `start` to the last chunk, and then wrap around.
         missing.sort(key=lambda index: (index < start, index))
         self._missing: OrderedDict[int, None] = OrderedDict.fromkeys(missing)
-        """The chunks that still have to be requested, except those in `_shared`."""
-        self._shared: OrderedDict[int, None] = OrderedDict()
+        """The chunks that still have to be requested, except those in `_not_rare`."""
+        self._not_rare: OrderedDict[int, None] = OrderedDict()
         """The chunks that still have to be requested, but are not rare. A partial source has each
         of them or is downloading it.
         """
@@ -249,22 +251,22 @@ class Swarm:
                     self._start_source()
                 polling.start_soon(self._poll_sources)
             polling.cancel_scope.cancel()
-        if self._broken is not None:
+        if self._error is not None:
             self._writer.discard()
-            raise self._broken
+            raise self._error
 
     # ---- finding sources ----
 
     def _start_source(self) -> None:
         if self._reserves:
             self._active_source_count += 1
-            self._nursery.start_soon(self._work_source, self._reserves.popitem(last=False)[0])
+            self._nursery.start_soon(self._run_source, self._reserves.popitem(last=False)[0])
 
-    async def _work_source(self, source: Source) -> None:
+    async def _run_source(self, source: Source) -> None:
         """Run a source's lanes. If the source becomes unusable, start a reserve in its place."""
         async with trio.open_nursery() as nursery:
             for lane in range(min(CHUNKS_PER_SOURCE, self._writer.chunks)):
-                nursery.start_soon(self._work, source, lane)
+                nursery.start_soon(self._run_lane, source, lane)
         if not source.usable:
             self._start_source()
         self._active_source_count -= 1
@@ -306,13 +308,13 @@ class Swarm:
 
     # ---- requesting chunks ----
 
-    async def _work(self, source: Source, lane: int) -> None:
+    async def _run_lane(self, source: Source, lane: int) -> None:
         """Request one chunk after another from a source. Several trio tasks run this method for
         each source, and `lane` numbers them.
         """
         while source.usable and not self._writer.complete:
             changed = self._changed
-            index = self._next(source) if lane < source.at_once else None
+            index = self._next_chunk(source) if lane < source.at_once else None
             if index is None:
                 if (
                     not any(holder.usable for holder in self._holders)
@@ -324,14 +326,14 @@ class Swarm:
                 with trio.move_on_after(OVERDUE_S):
                     await changed.wait()
                 continue
-            ask = _Ask(source)
+            ask = _Request(source)
             self._requests_by_chunk.setdefault(index, []).append(ask)
             self._writer.coming.add(index)
             try:
                 with ask.scope:
                     await self._download_chunk(source, index)
             except Exception as error:
-                self._broken = error
+                self._error = error
                 self._nursery.cancel_scope.cancel()
             finally:
                 self._finish_request(index, ask)
@@ -339,7 +341,7 @@ class Swarm:
                 with trio.move_on_after(source.pause_s):
                     await self._complete.wait()
 
-    def _next(self, source: Source) -> int | None:
+    def _next_chunk(self, source: Source) -> int | None:
         """Return the next chunk to request from `source`, or None if there is none at present."""
         now_s = trio.current_time()
         overdue_s = self._overdue_cutoff_s()
@@ -374,15 +376,15 @@ class Swarm:
             if not self._missing:
                 break
             index = self._missing.popitem(last=False)[0]
-            if not self._owners(index) and not any(
+            if not self._count_partial_sources(index) and not any(
                 source.expects(index) for source in self._sources.values()
             ):
                 self._last_rare_request_s = now_s
                 return index
-            self._shared[index] = None
+            self._not_rare[index] = None
         return (
-            self._shared.popitem(last=False)[0]
-            if self._shared and self._last_rare_request_s <= overdue_s
+            self._not_rare.popitem(last=False)[0]
+            if self._not_rare and self._last_rare_request_s <= overdue_s
             else None
         )
 
@@ -395,16 +397,18 @@ class Swarm:
         while source.offers:
             lo, hi = source.offers.take_first(CANDIDATES)
             wanted = [
-                index for index in range(lo, hi) if index in self._missing or index in self._shared
+                index
+                for index in range(lo, hi)
+                if index in self._missing or index in self._not_rare
             ]
             if wanted:
-                best = min(wanted, key=self._owners)
+                best = min(wanted, key=self._count_partial_sources)
                 source.offers.update((index, index + 1) for index in wanted if index != best)
-                (self._missing if best in self._missing else self._shared).pop(best)
+                (self._missing if best in self._missing else self._not_rare).pop(best)
                 return best
         return None
 
-    def _owners(self, index: int) -> int:
+    def _count_partial_sources(self, index: int) -> int:
         """Return the number of usable partial sources that have chunk `index`."""
         return sum(
             source.chunks is not None and index in source.chunks
@@ -425,8 +429,8 @@ class Swarm:
             if not await self._writer.write(index, data, hash_at(self._hashes, index)):
                 source.doubt = f"sent data that does not match the hash of chunk {index}"
 
-    def _finish_request(self, index: int, ask: _Ask) -> None:
-        """Clean up after a request has ended, and wake the idle `_work` loops.
+    def _finish_request(self, index: int, ask: _Request) -> None:
+        """Clean up after a request has ended, and wake the idle `_run_lane` loops.
 
         If the chunk has arrived, duplicate requests for it are cancelled. If its last request has
         failed, the chunk returns to the front of the queue.

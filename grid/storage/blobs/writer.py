@@ -173,7 +173,7 @@ class Writer:
         Raises BadBlob if the content does not match the blob's name. The writer then stays open.
         Also raises OSError.
         """
-        actual_hash = await self._disk.run(self._whole)
+        actual_hash = await self._disk.run(self._hash_and_finish)
         if actual_hash != self.blob:
             self.have.clear()
             raise BadBlob(
@@ -209,7 +209,7 @@ class Writer:
         write_all(self._disk, self._fd, data, offset)
         return True
 
-    def _whole(self) -> BlobId:
+    def _hash_and_finish(self) -> BlobId:
         """Return the hash of the whole file, and make the file read-only if the hash is correct."""
         actual_hash = hash_file(self._disk, self._path)
         if actual_hash == self.blob:

@@ -85,7 +85,7 @@ class Arrivals:
         self.check_miss: Callable[[str, bool, Key], None] = lambda name, is_pattern, key: None
         """A function that warns if a name that a task has missed or listed is the user's file."""
         self.siblings = Siblings(self.shown)
-        self._told: dict[str, list[str]] = {}
+        self._warned_names: dict[str, list[str]] = {}
         """The names about which each warning has been given, by the warning's text."""
         self._pieces: dict[str, list[_Piece]] = {}
         """The pieces of each file, in call order."""
@@ -136,7 +136,7 @@ class Arrivals:
             self.siblings.changed(name, key, is_new=not is_present)
         elif keep_links and os.path.islink(path) and os.path.isdir(path):
             return True
-        self._make(change._replace(name=name), key, path)
+        self._merge_and_log(change._replace(name=name), key, path)
         self._note_made(name)
         return True
 
@@ -159,7 +159,7 @@ class Arrivals:
             self.made[name] = changes.state_of(os.path.join(self.root, name))
             name = os.path.dirname(name)
 
-    def _make(self, change: FileChange, key: Key, path: str) -> None:
+    def _merge_and_log(self, change: FileChange, key: Key, path: str) -> None:
         """Merge one change, and log whether the file may build on an earlier version.
 
         The peer reads that log when it collects the output files (see `grid.platform.open_log`).
@@ -217,7 +217,7 @@ class Arrivals:
         # conflict doesn't matter if a later task has overwritten the whole file anyway.
         is_edit = kind == EDIT and not change.is_stored
         is_final_edit = is_edit and all(piece.kind != WHOLE for piece in later_pieces)
-        if (is_final_edit and not self._check(change, path)) or is_superseded:
+        if (is_final_edit and not self._check_edit(change, path)) or is_superseded:
             return
         if tail_bytes and kind <= EDIT and os.path.isfile(path):
             self._insert(change, path, tail_bytes)
@@ -352,13 +352,13 @@ class Arrivals:
 
         The file's name replaces the first "{}", and the folder of its versions the second.
         """
-        warned_names = self._told.setdefault(text, [])
+        warned_names = self._warned_names.setdefault(text, [])
         if name not in warned_names and len(warned_names) < TOLD_FILES_MAX:
             warned_names.append(name)
             versions = os.path.join(os.path.dirname(name), VERSIONS)
             tell(text.format(repr(self.shown(name)), self.shown(versions)))
 
-    def _check(self, change: FileChange, path: str) -> bool:
+    def _check_edit(self, change: FileChange, path: str) -> bool:
         """Return True if the file is still the version that this `EDIT` started from.
 
         Otherwise raise GridError, or add the reason to `conflicts` and return False.

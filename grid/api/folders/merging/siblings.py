@@ -86,7 +86,7 @@ class Siblings:
         self._readers = _Uses()
         self._writers = _Uses()
         """The keys of both tables are files' names, and folders' names with a final slash."""
-        self._told: set[str] = set()
+        self._warned_places: set[str] = set()
         """The places that have had their warning."""
         self._is_incomplete = False
         self.is_log: Callable[[str, Key], bool] = lambda name, key: False
@@ -141,7 +141,7 @@ class Siblings:
         before the change arrived. `place` is the key under which both were recorded.
         """
         is_unseen = writer.key != reader.key and writer.key[0] <= reader.key[0] < writer.seen_from
-        if not is_unseen or place in self._told or len(self._told) >= TOLD_MAX:
+        if not is_unseen or place in self._warned_places or len(self._warned_places) >= TOLD_MAX:
             return
         if place != writer.name and self.is_log(writer.name, writer.key):
             return
@@ -154,7 +154,7 @@ class Siblings:
             what = f"listed {self._shown(place)!r} while other tasks wrote {name!r}"
         else:
             return
-        self._told.add(place)
+        self._warned_places.add(place)
         tell(
             f"a task {what}, and did not see their changes. Tasks see the files as they were when "
             "the tasks were submitted: pass the data in results, or read it in a later call"
