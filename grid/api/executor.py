@@ -222,7 +222,7 @@ class Executor(concurrent.futures.Executor):
         self._stages: weakref.WeakSet[MapStage | DependentMap] = weakref.WeakSet()
         self._backlog: deque[_Call] = deque()
         self._feeding = False
-        """True while a thread sends the backlog (see `_feed`)."""
+        """True while a thread sends the backlog (see `_send_backlog`)."""
         # With `max_workers`, this counts the calls that have been sent and have not ended.
         self._running = 0
         self._streak = 0
@@ -259,7 +259,7 @@ class Executor(concurrent.futures.Executor):
         callback, which may run in the reader and so must not block. Unless `may_raise` is true, an
         error from sending the call is set on the future.
         """
-        self._check()
+        self._check_usable()
         session = current()
         future: Future[Any]
         if session.in_process is not None:
@@ -271,12 +271,12 @@ class Executor(concurrent.futures.Executor):
         if on_done is not None:
             future.add_done_callback(on_done)
         if isinstance(future, GridFuture):
-            self._adopt(session, future, on_settled)
+            self._register(session, future, on_settled)
             call = _Call(future, function, args, kwargs)
             if self._limit is None:
                 self._send_now(session, call, may_raise)
             else:
-                self._submit_in_turn(session, call)
+                self._send_or_queue(session, call)
         elif on_settled is not None:
             on_settled(future)
         return future
@@ -309,11 +309,11 @@ class Executor(concurrent.futures.Executor):
         if buffersize is not None and buffersize < 1:
             raise ValueError("buffersize must be None or > 0")
         deadline = deadline_after(timeout)
-        self._check()
+        self._check_usable()
         if not iterables:
             return iter(())
         if self._limit is not None:
-            return self._map_some(
+            return self._map_limited(
                 fn, zip(*iterables, strict=False), deadline, chunksize, buffersize
             )
         if buffersize is None:
@@ -371,18 +371,18 @@ class Executor(concurrent.futures.Executor):
         self.shutdown(wait, cancel_futures=wait)
         return count
 
-    def _check(self) -> None:
+    def _check_usable(self) -> None:
         if self._broken:
             raise BrokenExecutor(self._broken)
         if self._closed:
             raise RuntimeError("cannot schedule new futures after shutdown")
 
-    def _adopt(self, session: Session, future: GridFuture, on_settled: Any) -> None:
+    def _register(self, session: Session, future: GridFuture, on_settled: Any) -> None:
         """Register a future for `shutdown` to wait for. Raises if the executor is closed or
         broken.
         """
         with self._lock:
-            self._check()
+            self._check_usable()
             self._session = session
             self._futures[id(future)] = future
             future.on_settled = partial(self._ended, then=on_settled) if on_settled else self._ended
@@ -423,7 +423,7 @@ class Executor(concurrent.futures.Executor):
 
     # ---- with a limit ----
 
-    def _submit_in_turn(self, session: Session, call: _Call) -> None:
+    def _send_or_queue(self, session: Session, call: _Call) -> None:
         """Send the call if the limit allows it and the backlog is empty. Otherwise queue it."""
         assert self._limit is not None
         with self._lock:
@@ -440,7 +440,7 @@ class Executor(concurrent.futures.Executor):
             pool_hints.calls_wait(self._limit)
             session.start_threads()
             session.callbacks.begin_backlog()
-            feed = partial(contextvars.copy_context().run, partial(self._feed, session))
+            feed = partial(contextvars.copy_context().run, partial(self._send_backlog, session))
             # Python may refuse new threads while it shuts down.
             if session.start_thread("grid-executor", feed) is None:
                 feed()
@@ -451,7 +451,7 @@ class Executor(concurrent.futures.Executor):
             flush_all(session)
             session.wait(self._room, lambda: not self._feeding and self._running < limit)
 
-    def _feed(self, session: Session) -> None:
+    def _send_backlog(self, session: Session) -> None:
         """Send the calls of the backlog as the limit allows, until the backlog is empty.
 
         After a streak of quick calls, `ahead()` calls beyond the limit may be sent too (see
@@ -525,7 +525,7 @@ class Executor(concurrent.futures.Executor):
             return
         self._send_now(session, call)
 
-    def _map_some(
+    def _map_limited(
         self,
         fn: Callable[..., T],
         rows: Iterator[Args],

@@ -102,7 +102,9 @@ class Guard:
             lost_updates.PATHS, (whole_paths, {}, {}, ())
         )
         # The ways in which the script reads the objects of libraries, which have no paths.
-        self._plan = library_updates.GuardPlan(*states.get(library_updates.NAME, ({}, {}, {})))
+        self._library_plan = library_updates.GuardPlan(
+            *states.get(library_updates.NAME, ({}, {}, {}))
+        )
         self._name = getattr(function, "__name__", type(function).__name__)
         self._function = function
         self._loaded = states.get(lost_updates.LOADED, ())
@@ -115,10 +117,10 @@ class Guard:
         # check also notices when a task binds the name to another object.
         uses = uses_of(function, self._loaded)
         self._codes = uses.codes
-        self._named = {self._name} | mentioned(uses.codes)
+        self._mentioned_names = {self._name} | mentioned(uses.codes)
         """The function's name, and all names that its code mentions."""
         self._has_warned = False
-        self._arguments = {
+        self._argument_views = {
             name: View(paths, read_attributes) for name, paths in argument_paths.items()
         }
         """The view through which each sort of argument (see `sort_of`) is compared."""
@@ -128,27 +130,27 @@ class Guard:
             if name in uses.variables and type(uses.variables[name]()) is not LazyImport
         ]
         """The getter of each random number generator, and the hash of its original state."""
-        self._variables: dict[str, list[_Check]] = {}
+        self._checks_by_variable: dict[str, list[_Check]] = {}
         """The checks of each watched variable, by its name."""
         # 3. Give each variable up to four kinds of checks: of its hidden state, of the parts that
         # the script is sure to read, of those that it may read, and of the library objects in it.
         # Only the second kind raises an error. A failure of the analysis itself is a warning.
         for name, get_value in uses.values.items():
             with warning_on_failure():
-                checks = list(self._hidden(get_value()))
+                checks = list(self._hidden_state_checks(get_value()))
                 if name in sure_paths:
                     checks.append(
                         _Check(View(sure_paths[name], ()).watch(get_value, is_plain=True), _LOST)
                     )
                 if name in possible_paths:
                     checks.append(
-                        _of_variable(get_value, View(possible_paths[name], read_attributes))
+                        _variable_check(get_value, View(possible_paths[name], read_attributes))
                     )
-                if ways := self._plan.variables.get(name):
+                if ways := self._library_plan.variables.get(name):
                     for thing in library_updates.objects_in(get_value(), attributes=False):
-                        checks += self._visible(thing, ways)
+                        checks += self._library_object_checks(thing, ways)
                 if checks and type(get_value()) is not LazyImport:
-                    self._variables[name] = checks
+                    self._checks_by_variable[name] = checks
         self._watch_lazy_modules()
 
     def _watch_lazy_modules(self) -> None:
@@ -180,7 +182,7 @@ class Guard:
                     paths = {*reads.get(name, ()), *reads.get(f".{name}", ())}
                     view = View(lost_updates.distinct(value, paths), read_names)
                     get = functools.partial(module_globals.get, name)
-                    self._variables[f"{module}.{name}"] = [_of_variable(get, view)]
+                    self._checks_by_variable[f"{module}.{name}"] = [_variable_check(get, view)]
 
     def seeding(self, call: _Task, seed_of: Callable[[int], int]) -> _Task:
         """Wrap `call` so that the script's random number generators are reseeded before each task.
@@ -200,8 +202,10 @@ class Guard:
         """Wrap `call` for a bundle of `count` tasks. The wrapper raises GridError or warns if it
         finds that a task has changed a watched value.
         """
-        if self._arguments or self._plan.arguments or self._marks:
-            call = functools.partial(self._watching, call, _budget_of(None, *self._codes))
+        if self._argument_views or self._library_plan.arguments or self._marks:
+            call = functools.partial(
+                self._run_checking_arguments, call, _budget_of(None, *self._codes)
+            )
         if self._lazy_reads:
             self._watch_lazy_modules()
             MODULES.on_own_import = self._watch_lazy_modules
@@ -211,38 +215,40 @@ class Guard:
             is_checked = next(positions) in (0, count - 1)
             value = call(item)
             if is_checked:
-                for name, checks in list(self._variables.items()):
+                for name, checks in list(self._checks_by_variable.items()):
                     if (budget := _budget_of(name, *self._codes)).is_due():
                         self._compare(name, checks, value, budget)
             return value
 
-        return guarded if self._variables or self._lazy_reads else call
+        return guarded if self._checks_by_variable or self._lazy_reads else call
 
-    def _watching(self, call: _Task, budget: Budget, item: Any) -> Any:
+    def _run_checking_arguments(self, call: _Task, budget: Budget, item: Any) -> Any:
         """Run one task, and report a change of its arguments."""
         if not budget.is_due():
             return call(item)
         checks = []
         with budget.charged(), warning_on_failure():
-            checks = list(self._of_arguments(item))
+            checks = list(self._argument_checks(item))
         value = call(item)
         self._compare(ARGUMENT, checks, value, budget)
         return value
 
-    def _of_arguments(self, item: Any) -> Iterator[_Check]:
+    def _argument_checks(self, item: Any) -> Iterator[_Check]:
         """Yield the checks of one task's arguments, with their present state as the baseline."""
-        yield from self._hidden(item)
+        yield from self._hidden_state_checks(item)
         # A submitted call's item ends with a dictionary of its keyword arguments.
         match item:
             case tuple([*_, dict(keywords)]):
                 item = *item, *keywords.values()
         for part in flattened(item):
-            if view := self._arguments.get(sort_of(part)):
+            if view := self._argument_views.get(sort_of(part)):
                 yield _Check(view.watch(lambda part=part: part), thing=part)  # type: ignore[misc]
-        for thing in library_updates.objects_in(item, libraries=bool(self._plan.arguments)):
-            yield from self._visible(thing, self._plan.arguments.get(type_name(type(thing)), []))
+        for thing in library_updates.objects_in(item, libraries=bool(self._library_plan.arguments)):
+            yield from self._library_object_checks(
+                thing, self._library_plan.arguments.get(type_name(type(thing)), [])
+            )
 
-    def _hidden(self, value: Any) -> Iterator[_Check]:
+    def _hidden_state_checks(self, value: Any) -> Iterator[_Check]:
         """Yield checks of the generators, gradients and mapped arrays in `value`.
 
         Only those are checked that the script's process has marked (see `hidden_state.py`).
@@ -251,11 +257,13 @@ class Guard:
             if kind.mark(part) in self._marks:
                 yield _Check(kind.watch(part), kind.warning)
 
-    def _visible(self, thing: Any, ways: list[str]) -> Iterator[_Check]:
+    def _library_object_checks(self, thing: Any, ways: list[str]) -> Iterator[_Check]:
         """Yield a check of a library's object, if reading it in `ways` could reveal a change."""
         from grid.api.analysis.visible_changes import Original
 
-        view = library_updates.view_of(thing, ways, self._plan.members, self._named)
+        view = library_updates.view_of(
+            thing, ways, self._library_plan.members, self._mentioned_names
+        )
         if any(view):
             yield _Check(Original(thing, view).changed, thing=thing)
 
@@ -266,7 +274,7 @@ class Guard:
         """
         findings = []
         with budget.charged(), warning_on_failure():
-            returned = set(map(id, parts_of(result, libraries=bool(self._plan.arguments))))
+            returned = set(map(id, parts_of(result, libraries=bool(self._library_plan.arguments))))
             findings = [
                 check.finding
                 for check in checks
@@ -284,7 +292,7 @@ class Guard:
             self._has_warned |= finding is _MAY_BE_LOST
 
 
-def _of_variable(get: Callable[[], Any], view: View) -> _Check:
+def _variable_check(get: Callable[[], Any], view: View) -> _Check:
     """Return a check that warns if the value of `get()` changes in the parts that `view` covers."""
     changed = view.watch(get)
     first = get()

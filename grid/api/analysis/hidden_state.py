@@ -61,7 +61,7 @@ _Holders: TypeAlias = list[tuple[Kind, Any]]
 """Objects with hidden state, each with the kind of that state."""
 
 
-def _position(generator: Any) -> int | None:
+def _generator_checksum(generator: Any) -> int | None:
     """Return a checksum of a random generator's state, or None if that can't be read."""
     source = getattr(generator, "bit_generator", generator)
     try:
@@ -74,8 +74,8 @@ def _position(generator: Any) -> int | None:
 
 
 GENERATOR: Final = Kind(
-    _position,
-    _position,
+    _generator_checksum,
+    _generator_checksum,
     "draws from a copy of the random generator in {}, so other tasks or the script get the same "
     "numbers again. Give each task its own generator or seed, as with rng.spawn(n) in numpy",
 )
@@ -150,7 +150,7 @@ def marks(
         pair for value in held for pair in holders_in(value) if id(pair[1]) not in reseeded
     ]
     in_repeated_items = [
-        pair for part in passed for value in _repeats(part) for pair in holders_in(value)
+        pair for part in passed for value in _repeated_objects(part) for pair in holders_in(value)
     ]
     # The arguments are searched again only if `passed` has stopped at a library's object.
     has_library = any(map(is_from_library, map(type, passed)))
@@ -170,24 +170,24 @@ def marks(
         # Generators can be shared only if there are several tasks. We assume that there are, unless
         # every input is a list of at most one item.
         if any(type(source) is not list or len(source) > 1 for source in given):
-            observed_ids |= _generators(in_variables + in_repeated_items) | _in_several_items(
-                passed, given
-            )
+            observed_ids |= _generator_ids(
+                in_variables + in_repeated_items
+            ) | _generators_in_several_items(passed, given)
         observed_ids |= _observed_generators(named(), read_later())
         if not SEEDING.isdisjoint(named()):
             # The task mentions a method such as `seed`, so we assume that it seeds its generators
             # itself. Those inside a library's object are out of its reach, and stay watched.
-            observed_ids -= _generators(holders_in((*held, given), libraries=False))
+            observed_ids -= _generator_ids(holders_in((*held, given), libraries=False))
     return sorted(
         {kind.mark(part) for kind, part in candidates if id(part) in observed_ids}, key=str
     )
 
 
-def _generators(holders: _Holders) -> set[int]:
+def _generator_ids(holders: _Holders) -> set[int]:
     return {id(part) for kind, part in holders if kind is GENERATOR}
 
 
-def _repeats(source: Any) -> list[Any]:
+def _repeated_objects(source: Any) -> list[Any]:
     """Return the objects that an iterator may put into many items, without advancing it."""
     if type(source) is itertools.repeat:
         return gc.get_referents(source)
@@ -201,7 +201,7 @@ def _repeats(source: Any) -> list[Any]:
     return [value for value in values if not isinstance(value, list | tuple | dict)]
 
 
-def _in_several_items(argument_parts: list[Any], inputs: Args) -> set[int]:
+def _generators_in_several_items(argument_parts: list[Any], inputs: Args) -> set[int]:
     """Return the ids of the generators that occur in more than one item of a map's input."""
     seen_ids: set[int] = set()
     shared_ids: set[int] = set()
@@ -213,7 +213,7 @@ def _in_several_items(argument_parts: list[Any], inputs: Args) -> set[int]:
     for source in (*inputs, *itertools.chain(*iterator_sources)):
         seen_ids.clear()
         for item in source[:ITEMS_MAX] if isinstance(source, list | tuple) else ():
-            ids_in_item = _generators(holders_in(item))
+            ids_in_item = _generator_ids(holders_in(item))
             shared_ids |= seen_ids & ids_in_item
             seen_ids |= ids_in_item
     return shared_ids
@@ -238,10 +238,10 @@ def _observed_generators(task_names: set[str], later: Later) -> set[int]:
             hasattr(type(value), name) for name in script_calls & task_names
         )
         if SENT in ways or draws:
-            observed_ids |= _generators(holders_in(value))
+            observed_ids |= _generator_ids(holders_in(value))
         elif ways - {LENGTH}:
             # Any other read but `len` reaches the value and its items, but not its attributes.
-            observed_ids |= _generators(_holders(parts_of(value, attributes=False)))
+            observed_ids |= _generator_ids(_holders(parts_of(value, attributes=False)))
     return observed_ids
 
 

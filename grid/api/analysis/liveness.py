@@ -102,7 +102,7 @@ class Later:
         )
         active = tuple(dict.fromkeys((key, position) for key, position, *_ in frames))
         all_reads, by_frame, sure, summaries = _names_read(
-            _parsed(files), active, frozenset(map(_key, tasks))
+            _scopes_by_file(files), active, frozenset(map(_key, tasks))
         )
         self.paths = all_reads
         """The paths of each variable and attribute, by name."""
@@ -118,7 +118,7 @@ class Later:
         for namespace in {
             id(frame.f_globals): frame.f_globals for _, _, frame, _ in frames
         }.values():
-            self._add(dict(namespace), all_reads)
+            self._add_roots(dict(namespace), all_reads)
         # A local can be read only by the rest of its own frame, unless a closure shares it. Other
         # functions then read it too, under its name without the @.
         for key, position, frame, namespace in frames:
@@ -130,7 +130,7 @@ class Later:
                 )
                 for name in namespace
             }
-            self._add(namespace, paths)
+            self._add_roots(namespace, paths)
             # Only the innermost frame has sure reads.
             if (key, position) == next(iter(by_frame), None) and not self.sure:
                 values = frame.f_globals | namespace
@@ -141,7 +141,7 @@ class Later:
         """The entries of `roots`, with the summaries of their paths."""
         return [(value, set().union(*map(summary, paths))) for value, paths in self.roots]
 
-    def _add(self, variables: Namespace, reads: Reads) -> None:
+    def _add_roots(self, variables: Namespace, reads: Reads) -> None:
         """Add to `roots` the variables that are read, and the read attributes of the user's
         objects.
         """
@@ -160,14 +160,14 @@ def reads_through(reads: tuple[tuple[str, Path], ...], tasks: list[types.CodeTyp
     A worker uses this to complete the analysis for modules that the script hasn't loaded.
     """
     files = dict.fromkeys(code.co_filename for code in tasks)
-    return _names_read(_parsed(files), (), frozenset(map(_key, tasks)), reads).paths
+    return _names_read(_scopes_by_file(files), (), frozenset(map(_key, tasks)), reads).paths
 
 
 _key = attrgetter("co_filename", "co_firstlineno", "co_name")
 """Returns the `_Key` of a code object."""
 
 
-def _parsed(files: Iterable[str]) -> tuple[tuple[str, tuple[_Scope, ...]], ...]:
+def _scopes_by_file(files: Iterable[str]) -> tuple[tuple[str, tuple[_Scope, ...]], ...]:
     return tuple((file, _scopes(file, "".join(linecache.getlines(file)))) for file in files)
 
 
@@ -217,7 +217,7 @@ def position_of(code: types.CodeType, offset: int) -> tuple[Any, ...]:
     return next(itertools.islice(code.co_positions(), offset // 2, None), (None,) * 4)
 
 
-class _Found(NamedTuple):
+class _ReadsInSource(NamedTuple):
     """The part of `Later` that depends only on the source and on the positions in it."""
 
     paths: Reads
@@ -233,7 +233,7 @@ def _names_read(
     active: tuple[tuple[_Key, Position], ...],
     tasks: frozenset[_Key],
     known: tuple[tuple[str, Path], ...] = (),
-) -> _Found:
+) -> _ReadsInSource:
     """Find the reads that may follow the positions in `active`, which lists the stack's frames.
 
     The first pass collects the reads in the rest of each active function. The second adds all reads
@@ -250,7 +250,7 @@ def _names_read(
     for key, scope in scopes:
         if key not in tasks and key not in dict(active):
             unvisited_scopes[scope.name].append(scope)
-    found = _Found({}, {}, {}, {})
+    found = _ReadsInSource({}, {}, {}, {})
     pending = [*known]
     # These attributes and keys are assigned before they are read, as in `model.loss = 0` after the
     # call. A read through one of them can't see a task's change.
@@ -347,8 +347,10 @@ class _Scope:
         # A name that both arms of an `if` assign counts as assigned by the whole statement.
         for child in pending:
             if isinstance(child, ast.If):
-                in_both = self._bound(child.body) & self._bound(child.orelse)
-                self._bindings += [(name, end_of(child), _inside(child)) for name in in_both]
+                in_both = self._assigned_in(child.body) & self._assigned_in(child.orelse)
+                self._bindings += [
+                    (name, end_of(child), _first_position_in(child)) for name in in_both
+                ]
         local_names -= outer_names
         in_order = sorted(reads, key=lambda read: read[2])
         self.reads = [
@@ -360,7 +362,7 @@ class _Scope:
         Assignments to attributes and keys are listed here too, with the path `(STORED,)`.
         """
 
-    def _bound(self, block: list[ast.stmt]) -> set[str]:
+    def _assigned_in(self, block: list[ast.stmt]) -> set[str]:
         """Return the names that are assigned within `block`."""
         span = _span(block)
         return {name for name, at, _ in self._bindings if _within(at, span)}
@@ -377,7 +379,7 @@ class _Scope:
             case ast.Break() | ast.Continue():
                 self._jumps.append(start_of(part))
             case ast.Return():
-                self._bindings.append((_EVERY_NAME, end_of(part), _inside(part)))
+                self._bindings.append((_EVERY_NAME, end_of(part), _first_position_in(part)))
             case ast.While():
                 self.loops.append((_span(part), _NOWHERE))
             case ast.For(_, once) | ast.AsyncFor(_, once):
@@ -480,7 +482,7 @@ def _takes_effect(node: Any, paths: AccessPaths) -> Position:
         case ast.Store(), ast.Assign() | ast.AnnAssign() | ast.NamedExpr():
             return end_of(parent)
         case ast.Store(), ast.comprehension():
-            return _inside(paths.parents[parent])
+            return _first_position_in(paths.parents[parent])
     return end_of(node)
 
 
@@ -506,7 +508,7 @@ def _within(place: Position, span: Span) -> bool:
     return span[0] < place <= span[1]
 
 
-def _inside(node: Any) -> Position:
+def _first_position_in(node: Any) -> Position:
     """Return the first position that is within the span of `node`."""
     return node.lineno, node.col_offset + 1
 

@@ -125,7 +125,9 @@ class Walker:
         kind: Any = type(part)
         if not (is_plain(kind) or is_library(kind)):
             return []
-        members = self._captured(part) if kind is types.FunctionType else attributes_of(part)
+        members = (
+            self._function_members(part) if kind is types.FunctionType else attributes_of(part)
+        )
         contents = gc.get_referents(part) if _hides_contents(kind) else _items(part)
         for name, value in members.items():
             is_cached = isinstance(getattr(kind, name, None), functools.cached_property)
@@ -133,7 +135,7 @@ class Walker:
                 contents += name, value
         return contents
 
-    def _captured(self, function: types.FunctionType) -> dict[str, Any]:
+    def _function_members(self, function: types.FunctionType) -> dict[str, Any]:
         """Return a function's closure variables, defaults and attributes, but not its globals."""
         if not is_own_function(function):
             return {"__wrapped__": vars(function).get("__wrapped__")}
@@ -223,9 +225,10 @@ class Watch:
 
     `changed` makes up to three comparisons, each with a time budget of its own:
 
-    1. `_sampled` summarizes each part, but reads only a sample of a large one.
+    1. `_sample_summaries` summarizes each part, but reads only a sample of a large one.
     2. `Original` compares each library object through its public interface.
-    3. `_whole` checksums the large parts, and those that the walk left closed at `PARTS_MAX`.
+    3. `_full_checksums` checksums the large parts, and those that the walk left closed at
+       `PARTS_MAX`.
 
     It keeps no `grid.Ref` or `grid.File` of plain data alive, because their stored data could then
     never be freed during the loop.
@@ -241,47 +244,51 @@ class Watch:
         # library's object, which may replace its caches at any time, so they walk only the *outer*
         # parts, up to and including such objects. The generators and arrays further in are found
         # once, here, and read through these references from then on.
-        outer_parts = {id(part): part for part in walker.parts(value, self._enters)}
-        self._inner = [
+        outer_parts = {id(part): part for part in walker.parts(value, self._may_enter)}
+        self._inner_parts = [
             part for part in parts if id(part) not in outer_parts and _holds_numbers(part)
         ]
         """The random generators, tensors and large arrays inside the objects of libraries."""
         libraries = [part for part in outer_parts.values() if is_library(type(part))]  # type: ignore[arg-type]
-        # `Original` ignores an object whose pickle is too large. With `_inner` left out, a model's
-        # weights don't count towards that limit.
-        opaque = [*self._restored.values(), *self._inner]
+        # `Original` ignores an object whose pickle is too large. With `_inner_parts` left out, a
+        # model's weights don't count towards that limit.
+        opaque = [*self._restored.values(), *self._inner_parts]
         originals = [
             Original(part, View(values=True, additions=True), opaque)
             for part in libraries[:LIBRARY_OBJECTS_MAX]
             if id(part) not in self._restored
         ]
-        first_summaries = self._sampled(value)
-        first_checksums = self._whole(value)
+        first_summaries = self._sample_summaries(value)
+        first_checksums = self._full_checksums(value)
         self._comparisons = [
-            _Budgeted(lambda value: self._sampled(value) != first_summaries),
+            _Budgeted(lambda value: self._sample_summaries(value) != first_summaries),
             _Budgeted(lambda value: any(original.changed() for original in originals)),
         ]
         if first_checksums:
-            self._comparisons.append(_Budgeted(lambda value: self._whole(value) != first_checksums))
+            self._comparisons.append(
+                _Budgeted(lambda value: self._full_checksums(value) != first_checksums)
+            )
 
     def changed(self, value: Any) -> bool:
         """Return True if `value`, the variable's present value, differs from its first one."""
         return any(comparison.differs(value) for comparison in self._comparisons)
 
-    def _enters(self, part: Any) -> bool:
+    def _may_enter(self, part: Any) -> bool:
         return id(part) not in self._restored and not is_library(type(part))  # type: ignore[arg-type]
 
     def _walk(self, value: Any) -> _Walked:
-        """Return the parts to compare: the present outer parts of `value`, and `_inner`."""
-        parts = self._walker.walk(value, self._enters) + [(part, []) for part in self._inner]
+        """Return the parts to compare: the present outer parts of `value`, and `_inner_parts`."""
+        parts = self._walker.walk(value, self._may_enter) + [
+            (part, []) for part in self._inner_parts
+        ]
         return [(part, contents) for part, contents in parts if id(part) not in self._restored]
 
-    def _sampled(self, value: Any) -> list[Any]:
+    def _sample_summaries(self, value: Any) -> list[Any]:
         """Return a summary of each part, for which large parts are only sampled."""
         return [_summary(part, contents or []) for part, contents in self._walk(value)]
 
-    def _whole(self, value: Any) -> list[Any]:
-        """Return a checksum of each part that `_sampled` doesn't read in full."""
+    def _full_checksums(self, value: Any) -> list[Any]:
+        """Return a checksum of each part that `_sample_summaries` doesn't read in full."""
         return [
             _array_checksum(part, whole=True)
             if is_array(type(part))

@@ -121,7 +121,7 @@ class LoopState:
         self._code = frame.f_code
         self._is_stream = is_stream
         self._watches: list[tuple[_Variable, Watch]] = []
-        self._stale: dict[str, set[int]] = {}
+        self._state_referrers: dict[str, set[int]] = {}
         """The variables that refer to the state, each with the `keys_of` the parts in question."""
         # The loop may be in a caller of the function that resumes.
         for caller, line in traceback.walk_stack(frame):
@@ -130,7 +130,7 @@ class LoopState:
             # A position is (line, end line, column, end column), and any of these may be None.
             place = position[0] or line, position[2] or 0
             if source := loop_source.find_loop(code.co_filename, place, is_stream):
-                self._stale = _Scope(caller, source, is_stream).referring_to(initial)
+                self._state_referrers = _Scope(caller, source, is_stream).referring_to(initial)
                 self._await_loop(caller, source, resumed)
             if source or is_stream or not is_user_code(caller.f_globals.get("__name__")):
                 break
@@ -183,8 +183,8 @@ class LoopState:
     def forgotten(self, state: object) -> list[Forgotten]:
         """Return the variables that would be wrong after a restart with `state`."""
         # A reference that `resume` found is a problem only if its target is really being saved.
-        saved_keys = keys_of(Walker(self._code).parts(state)) if self._stale else set()
-        stale_names = [name for name, keys in self._stale.items() if keys & saved_keys]
+        saved_keys = keys_of(Walker(self._code).parts(state)) if self._state_referrers else set()
+        stale_names = [name for name, keys in self._state_referrers.items() if keys & saved_keys]
         by_name = {name: Forgotten(name, object, refers_to_state=True) for name in stale_names}
         # The checkpoint may come from a helper function, so search the stack for the loop's frame.
         frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
@@ -206,10 +206,12 @@ class _Scope:
     Both work by filling two collections, so the order of their calls matters:
 
     - `_walker.skipped` has the exempt variables. `_skip` adds to it.
-    - `_found` has the candidates. `_find` adds those that some code reads, and follows them into
-      the user's functions and classes. It doesn't follow a variable that is already exempt.
+    - `_candidates` has the candidates. `_add_carried` adds those that some code reads, and follows
+      them into the user's functions and classes. It doesn't follow a variable that is already
+      exempt.
 
-    `_reloaded` chooses among the candidates, so it runs after `_find`. It adds to both collections.
+    `_reloaded` chooses among the candidates, so it runs after `_add_carried`. It adds to both
+    collections.
     """
 
     def __init__(self, frame: FrameType, source: LoopSource, is_stream: bool) -> None:
@@ -219,16 +221,16 @@ class _Scope:
         self._is_stream = is_stream
         self.local = dict(frame.f_locals) if code.co_flags & OPTIMIZED else {}
         self._walker = Walker(code)
-        self._found: dict[tuple[int, str], _Variable] = {}
+        self._candidates: dict[tuple[int, str], _Variable] = {}
         """The variables to check, by the `id` of their owner and their key."""
-        self._words = words(source.loop, *source.before)
+        self._reached_names = words(source.loop, *source.before)
         """The names in all code that has been reached."""
         self._rebound = {use.path for use in uses(*source.before) if use.binds}
         """The variables that are assigned from the call of `resume` up to the loop."""
-        self._loading = loop_source.loading(source)
-        self.loaded = source.program.reach({"resume", *named(*self._loading)})
+        self._loading_nodes = loop_source.loading(source)
+        self.loaded = source.program.reach({"resume", *named(*self._loading_nodes)})
         """The names in the code that loads the state."""
-        self._saved = source.program.reach(named(*loop_source.saving(source)))
+        self._saved_names = source.program.reach(named(*loop_source.saving(source)))
         """The names in the code that saves the state."""
 
     # ---- the two checks ----
@@ -248,7 +250,7 @@ class _Scope:
         # references to it stay valid.
         in_place = [state] if self._is_stream else []
         # `state` may be None, with a line such as `if saved: model = saved` after `resume`.
-        replaced_values = [self._value(use.path) for use in uses(*self._loading) if use.binds]
+        replaced_values = [self._value(use.path) for use in uses(*self._loading_nodes) if use.binds]
         state_parts = walker.parts((state, *replaced_values), _only_holds_values)
         members = [
             part for part in state_parts if _is_mutable(part) and id(part) not in map(id, in_place)
@@ -258,10 +260,10 @@ class _Scope:
         # 2. Collect the variables that the loop and the statements before it use. Those that are
         # assigned from `resume` on are exempt, because they drop their present values.
         rebound_keys = self._skip(self._rebound)
-        self._find(self._iteration())
-        # So far, `_found` has only the variables of the loop itself.
-        loop_places = set(self._found)
-        self._find(uses(*self._source.before))
+        self._add_carried(self._iteration_uses())
+        # So far, `_candidates` has only the variables of the loop itself.
+        loop_places = set(self._candidates)
+        self._add_carried(uses(*self._source.before))
         # 3. Drop the members that are loaded in place. For example, a model shares memory with its
         # `state_dict()`, but `load_state_dict` keeps all references to that memory valid.
         reloaded = [
@@ -275,7 +277,7 @@ class _Scope:
         member_keys = keys_of(members)
         boundary_keys = keys_of(members + in_place)
         referrers = {}
-        for place, variable in self._found.items():
+        for place, variable in self._candidates.items():
             value = variable.value(self.local)
             if place in loop_places or not is_among(value, member_keys):
                 parts = walker.parts(value, lambda part: not is_among(part, boundary_keys))
@@ -290,8 +292,10 @@ class _Scope:
     def watches(self, resumed: Any, unknown: Iterable[str]) -> list[tuple[_Variable, Watch]]:
         """Start to watch the variables that the loop must not change, except those in `unknown`."""
         walker = self._walker
-        self._skip([*((name,) for name in unknown), *self._positioned(), *self._deciding()])
-        self._find(self._iteration())
+        self._skip(
+            [*((name,) for name in unknown), *self._set_by_resume(), *self._in_save_conditions()]
+        )
+        self._add_carried(self._iteration_uses())
         reloaded = self._reloaded()
         # The loop may change the parts that a restart restores. Which ones those are depends on the
         # variable through which it reaches them.
@@ -316,27 +320,29 @@ class _Scope:
                     restored_keys if variable.key in rebound_roots else in_place_keys,
                 ),
             )
-            for variable in self._found.values()
+            for variable in self._candidates.values()
             if not is_cache(variable.key, variable.value(self.local))
             and variable.place not in walker.skipped
         ]
 
     # ---- what a restart restores ----
 
-    def _positioned(self) -> Iterator[Path]:
+    def _set_by_resume(self) -> Iterator[Path]:
         """Yield the variables that `resume` assigns, and iterators and counters derived from them.
 
         Examples are `rows = islice(rows, first, None)` and `step = first * 50`.
         """
-        for statement in self._loading:
+        for statement in self._loading_nodes:
             is_arithmetic = isinstance(getattr(statement, "value", None), ast.BinOp)
             for path, binds, _ in uses(statement):
                 value = self._value(path)
                 is_counter = is_arithmetic and type(value) in (int, float)
-                if _is_iterator(value) or (binds and (is_counter or statement is self._loading[0])):
+                if _is_iterator(value) or (
+                    binds and (is_counter or statement is self._loading_nodes[0])
+                ):
                     yield path
 
-    def _deciding(self) -> Iterator[Path]:
+    def _in_save_conditions(self) -> Iterator[Path]:
         """Yield the numbers that only decide when to save, such as the last saved step."""
         for node in ast.walk(self._source.loop):
             if isinstance(node, ast.If) and self._source.program.saves(node):
@@ -352,13 +358,13 @@ class _Scope:
 
         One of the script's objects may be restored only in part. If the code loads and saves
         `trainer.model` but not `trainer.history`, then `trainer` is replaced with its attributes:
-        `trainer.model` is returned, and `trainer.history` stays in `_found` to be checked.
+        `trainer.model` is returned, and `trainer.history` stays in `_candidates` to be checked.
         """
-        loaded_and_saved = self.loaded & self._saved
+        loaded_and_saved = self.loaded & self._saved_names
         in_scope = [self._variable((name,)) for name in sorted(loaded_and_saved)]
         reloaded = []
         for variable in in_scope + [
-            each for each in self._found.values() if each.key in loaded_and_saved
+            each for each in self._candidates.values() if each.key in loaded_and_saved
         ]:
             value = variable.value(self.local)
             kind: type = type(value)
@@ -369,7 +375,7 @@ class _Scope:
             if not is_whole and not loaded_and_saved.isdisjoint(attributes):
                 reloaded += [part for part in parts if part.key in loaded_and_saved]
                 self._walker.skipped.add(variable.place)
-                self._found.update((part.place, part) for part in parts)
+                self._candidates.update((part.place, part) for part in parts)
             elif not isinstance(value, types.FunctionType | types.ModuleType | type):
                 reloaded.append(variable)
         self._walker.skipped.update(variable.place for variable in reloaded)
@@ -377,7 +383,7 @@ class _Scope:
 
     # ---- what the loop carries from one iteration to the next ----
 
-    def _iteration(self) -> list[Use]:
+    def _iteration_uses(self) -> list[Use]:
         """Return the uses of variables in one iteration of the loop."""
         loop = self._source.loop
         if isinstance(loop, ast.While):
@@ -393,8 +399,8 @@ class _Scope:
         ]
         return head + uses(loop.target, *loop.body)
 
-    def _find(self, found: list[Use]) -> None:
-        """Add to `_found` the variables that may carry a value into the next iteration.
+    def _add_carried(self, found: list[Use]) -> None:
+        """Add to `_candidates` the variables that may carry a value into the next iteration.
 
         `found` lists uses in the order of evaluation. A variable that is always assigned before it
         is read carries nothing, and is excluded from all later searches.
@@ -406,10 +412,10 @@ class _Scope:
                 # If a branch reads what a branch has assigned, assume that it reads the new value.
                 if is_certain or path not in conditionally_assigned:
                     read_paths.add(path)
-                    self._add(self._variable(path[:1]))
+                    self._add_candidate(self._variable(path[:1]))
             elif not is_certain:
                 conditionally_assigned.append(path)
-            elif self._variable(path).place not in self._found and read_paths.isdisjoint(
+            elif self._variable(path).place not in self._candidates and read_paths.isdisjoint(
                 path[:end] for end in range(1, len(path) + 1)
             ):
                 # It is always assigned, and neither it nor an object that owns it was read first.
@@ -417,35 +423,35 @@ class _Scope:
         # An assignment that only some iterations make lasts, as that of the best model so far does.
         for path in conditionally_assigned:
             if path[1:] or path[0] in self._source.read_after:
-                self._add(self._variable(path[:1]))
+                self._add_candidate(self._variable(path[:1]))
 
-    def _add(self, first: _Variable) -> None:
+    def _add_candidate(self, first: _Variable) -> None:
         """Add a variable, and the variables of the functions and classes that it leads to."""
         pending = [first]
         for variable in pending:
-            if variable.place in self._found or variable.place in self._walker.skipped:
+            if variable.place in self._candidates or variable.place in self._walker.skipped:
                 continue
-            self._found[variable.place] = variable
+            self._candidates[variable.place] = variable
             for part in self._walker.parts(variable.value(self.local)):
                 pending += (
                     candidate
-                    for candidate in self._behind(part)
+                    for candidate in self._variables_used_by(part)
                     if candidate.value(self.local) is not _UNBOUND
                 )
 
-    def _behind(self, part: Any) -> Iterator[_Variable]:
+    def _variables_used_by(self, part: Any) -> Iterator[_Variable]:
         """Yield the variables of the script that a function, module, class or instance can use."""
         if is_own_function(part):
             code = part.__code__
             namespace = part.__globals__
-            self._words.update(mentioned([code]))
+            self._reached_names.update(mentioned([code]))
             for name in cloudpickle._extract_code_globals(code):
                 yield _Variable(name, namespace, name)
             for name in code.co_freevars:
                 if shares(self._code, code, name):
                     yield _Variable(name, None, name)
         elif type(part) is types.ModuleType and is_user_code(part.__name__):
-            for name in sorted(self._words.intersection(vars(part))):
+            for name in sorted(self._reached_names.intersection(vars(part))):
                 yield _Variable(f"{part.__name__}.{name}", vars(part), name)
         elif is_own(kind := part if isinstance(part, type) else type(part)):
             for base in filter(is_own, kind.__mro__ if not is_service(kind) else ()):

@@ -147,20 +147,20 @@ def watched(
     """
     uses = uses or uses_of(function)
     with warning_on_failure():
-        entries = _watched(function, given, may_refuse, expects_copies, uses)
+        entries = _plan_checks(function, given, may_refuse, expects_copies, uses)
         # `LazyImport` is None before Python 3.15, which introduces lazy imports.
         return entries | {LOADED: sorted(MODULES.names())} if entries and LazyImport else entries
     # We get here only if the analysis failed. Generators must be reseeded all the same.
-    return {NAME: ((), _generators(uses))}
+    return {NAME: ((), _generator_names(uses))}
 
 
-def _generators(uses: Uses) -> tuple[str, ...]:
+def _generator_names(uses: Uses) -> tuple[str, ...]:
     return tuple(
         sorted(name for name, get in uses.variables.items() if is_random_generator(type(get())))
     )
 
 
-def _watched(
+def _plan_checks(
     function: Any, given: Args, may_refuse: bool, expects_copies: bool, uses: Uses
 ) -> dict[str, Any]:
     """Build the entries for `watched`, which turns a failure of this analysis into a warning.
@@ -187,7 +187,7 @@ def _watched(
     has_variables = may_import or uses.bound or not uses.scalars.issuperset(values)
     if not has_variables and container_ids.issuperset(map(id, argument_parts)):
         return {}
-    generators = _generators(uses)
+    generators = _generator_names(uses)
     name = getattr(function, "__qualname__", "")
     if generators and name not in _notified:
         _notified.add(name)
@@ -200,7 +200,7 @@ def _watched(
     if os.environ.get(SETTING) == "0":
         return {NAME: ((), generators)} if generators else {}
     # Finding the script's later reads means parsing its source, so that is done only on demand.
-    later = functools.cache(partial(_later, uses))
+    later = functools.cache(partial(_find_later_reads, uses))
     reseeded = {id(uses.variables[name]()) for name in generators}
     # Marks identify objects with hidden state to the worker: tensors with gradients, arrays that
     # write through to a file, and generators that are not reseeded.
@@ -215,10 +215,10 @@ def _watched(
     entries = library_updates.plan(values, argument_parts, later)
     if may_import:
         entries[LAZY_READS] = _lazy_reads(later())
-    variables, arguments = _read_later(uses, () if expects_copies else given, later)
+    variables, arguments = _paths_read_later(uses, () if expects_copies else given, later)
     # The pseudo-variable `ARGUMENT` stands for all of a task's arguments.
     names = (*variables, ARGUMENT) if arguments else tuple(variables)
-    sure_paths = _sure(uses, variables, later()) if variables and may_refuse else {}
+    sure_paths = _sure_reads(uses, variables, later()) if variables and may_refuse else {}
     if names:
         read_attributes = [name for name, ways in later().names.items() if ATTRIBUTE in ways]
         entries[PATHS] = (
@@ -236,7 +236,7 @@ _notified: set[str] = set()
 """The names of the functions for which the notice about random numbers has been printed."""
 
 
-def _later(uses: Uses) -> Later:
+def _find_later_reads(uses: Uses) -> Later:
     # The import is delayed because `liveness` imports `ast`, which is slow.
     from grid.api.analysis.liveness import Later
 
@@ -266,7 +266,7 @@ def _lazy_reads(later: Later) -> tuple[tuple[str, Path], ...]:
     return tuple(sorted(reads, key=repr))
 
 
-def _read_later(
+def _paths_read_later(
     uses: Uses, given: Iterable[Any], later: Callable[[], Later]
 ) -> tuple[_Reads, _Reads]:
     """Return the paths that the script may read of the variables that tasks can change, and those
@@ -280,7 +280,9 @@ def _read_later(
         for name, value in values.items()
         if plain(name) in uses.bound or _is_mutable(value)
     }
-    items = [part for source in _sources(given) for part in flattened(_first(source))]
+    items = [
+        part for source in _input_collections(given) for part in flattened(_first_item(source))
+    ]
     items = list(filter(_is_mutable, items))
     if not values and not items:
         return {}, {}
@@ -291,7 +293,7 @@ def _read_later(
     paths_by_id: dict[int, set[Path]] = {id(each): set() for each in targets if _is_mutable(each)}
     for value, paths in later().roots:
         for path in paths:
-            _follow(value, path, paths_by_id, DEPTH_MAX)
+            _follow_path(value, path, paths_by_id, DEPTH_MAX)
     # 3. For each variable, add the reads of its name.
     paths_by_name = later().paths
     closure_names = {name for code in uses.codes for name in code.co_freevars}
@@ -325,7 +327,7 @@ def _read_later(
     return variables, arguments
 
 
-def _follow(value: Any, path: Path, reached: dict[int, set[Path]], depth: int) -> None:
+def _follow_path(value: Any, path: Path, reached: dict[int, set[Path]], depth: int) -> None:
     """Follow a path through the script's objects. For each object in `reached` that it leads to,
     record the rest of the path there.
 
@@ -346,7 +348,7 @@ def _follow(value: Any, path: Path, reached: dict[int, set[Path]], depth: int) -
         depth = depth - 1
     for index, part in enumerate(parts or ()):
         if id(part) in reached or (index < ITEMS_MAX and type(part) not in SCALARS):
-            _follow(part, rest, reached, depth)
+            _follow_path(part, rest, reached, depth)
 
 
 def distinct(value: Any, paths: set[Path]) -> list[Path]:
@@ -362,7 +364,7 @@ def distinct(value: Any, paths: set[Path]) -> list[Path]:
     return sorted(read_paths, key=repr)
 
 
-def _sure(uses: Uses, variables: Iterable[str], later: Later) -> _Reads:
+def _sure_reads(uses: Uses, variables: Iterable[str], later: Later) -> _Reads:
     """Return the variables whose change can be a certain loss, each with the path to compare.
 
     Printing a value reveals a change of its text. Counting it, or iterating over a list, is sure to
@@ -380,7 +382,7 @@ def _sure(uses: Uses, variables: Iterable[str], later: Later) -> _Reads:
     return sure_paths
 
 
-def _sources(given: Iterable[Any]) -> Iterator[Any]:
+def _input_collections(given: Iterable[Any]) -> Iterator[Any]:
     """Yield the collections that the iterables in `given` take their items from.
 
     This also finds collections behind wrappers such as `enumerate`, `zip` and generators, without
@@ -403,7 +405,7 @@ def _sources(given: Iterable[Any]) -> Iterator[Any]:
             queue += gc.get_referents(candidate)[:SOURCES_MAX]
 
 
-def _first(collection: Any) -> Any:
+def _first_item(collection: Any) -> Any:
     """Return the first item of a collection or the first value of a dictionary. Return None if it
     is empty.
     """

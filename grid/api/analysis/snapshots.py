@@ -81,7 +81,7 @@ def snapshot(
             return NotImplemented
         if is_from_pandas(kind) and hasattr(obj, "to_numpy"):
             columns = obj.items() if obj.ndim == 2 else [("", obj)]
-            frame_contents.append([(name, _values(column)) for name, column in columns])
+            frame_contents.append([(name, _column_values(column)) for name, column in columns])
             return tuple, ()
         return by_address(obj)
 
@@ -98,7 +98,7 @@ def snapshot(
     return Snapshot(contents(value), contents(frame_contents) if frame_contents else None)
 
 
-def _values(column: Any) -> Any:
+def _column_values(column: Any) -> Any:
     """Return a column's values as an array, buffers or hashes.
 
     Converting them to Python objects would look like a change, since each snapshot would get new
@@ -172,7 +172,7 @@ class View:
 
     def __init__(self, paths: Iterable[Path], named: Collection[str]) -> None:
         self._paths = list(paths)
-        self._named = named
+        self._read_attributes = named
 
     def watch(self, get: Callable[[], Any], is_plain: bool = False) -> Callable[[], bool]:
         """Return a function that tells whether the view of `get()` has changed since now.
@@ -182,8 +182,8 @@ class View:
 
         def taken() -> list[Any]:
             snapshots = [
-                snapshot(parts, visible=functools.partial(self._visible, way))
-                for way, parts in self._parts(get()).items()
+                snapshot(parts, visible=functools.partial(self._visible_attributes, way))
+                for way, parts in self._parts_by_way(get()).items()
                 if parts
             ]
             return [each.plain for each in snapshots] if is_plain else snapshots
@@ -191,9 +191,10 @@ class View:
         baseline = taken()
         return lambda: taken() != baseline
 
-    def _parts(self, value: Any) -> dict[str, list[Any]]:
+    def _parts_by_way(self, value: Any) -> dict[str, list[Any]]:
         """Return the parts that the paths read, by the way in which they do."""
-        # `_visible` tells apart only these three ways, so the others are filed under `VALUE`.
+        # `_visible_attributes` tells apart only these three ways, so the others are filed under
+        # `VALUE`.
         parts_by_way: dict[str, list[Any]] = {VALUE: [], TEXT: [], WHOLE: []}
         for *steps, way in self._paths:
             parts: list[Any] = [value]
@@ -216,7 +217,7 @@ class View:
                 parts_by_way.get(way, parts_by_way[VALUE]).extend(parts)
         return parts_by_way
 
-    def _visible(self, way: str, record: Any) -> Namespace:
+    def _visible_attributes(self, way: str, record: Any) -> Namespace:
         """Return the attributes that the script sees if it reads a record in this way."""
         kind = type(record)
         # The default text of a dataclass or a library's namespace lists all of its attributes.
@@ -225,6 +226,6 @@ class View:
         return {
             name: value
             for name, value in attributes_of(record).items()
-            if sees_all or name in self._named
+            if sees_all or name in self._read_attributes
             if not isinstance(getattr(kind, name, None), functools.cached_property)
         }

@@ -34,7 +34,7 @@ OBJECT: Final = "its object"
 """
 ARGUMENT: Final = "its argument"
 """A synthetic name for the task's arguments. The name appears in error messages."""
-_RUN_UNNAMED: Final = ("__init__", "__post_init__", "__call__")
+_IMPLICIT_METHODS: Final = ("__init__", "__post_init__", "__call__")
 """The methods that run when a class or an object is called, although the call doesn't name them."""
 
 Variables: TypeAlias = dict[str, Callable[[], Any]]
@@ -138,7 +138,7 @@ class _Search:
             return function
         if isinstance(function, types.MethodType):
             _add_unique(self.others, OBJECT, function.__self__)
-            self._add((), partial(getattr, function, "__self__"))
+            self._add_variable((), partial(getattr, function, "__self__"))
             return function.__func__
         # The functions of Boost.Python claim this class, but have no `__self__`.
         if issubclass(type(function), types.BuiltinFunctionType) and not isinstance(
@@ -165,29 +165,29 @@ class _Search:
         for name, cell in zip(
             function.__code__.co_freevars, function.__closure__ or (), strict=True
         ):
-            self._add((name,), partial(cloudpickle._get_cell_contents, cell))
-        read: Callable[..., Any] = self._global if LazyImport else dict.get
+            self._add_variable((name,), partial(cloudpickle._get_cell_contents, cell))
+        read: Callable[..., Any] = self._peek_global if LazyImport else dict.get
         for code in nested(function.__code__):
-            # A name may also be an attribute of a user module. `_add` can extend `_modules` during
-            # this loop, and the new modules are searched too.
+            # A name may also be an attribute of a user module. `_add_variable` can extend
+            # `_modules` during this loop, and the new modules are searched too.
             for namespace in itertools.chain([function.__globals__], map(vars, self._modules)):
                 for name in code.co_names:
                     if name not in namespace:
                         continue
                     get = partial(read, namespace, name)
                     if namespace.get("__name__") == "__main__":
-                        self._add((name,), get)
+                        self._add_variable((name,), get)
                     else:
-                        self._add((name, f".{name}"), get)
+                        self._add_variable((name, f".{name}"), get)
                         self.module_ids.add(id(get()))
             self.pending += [
-                _definition(owner, name) for name in code.co_names for owner in self.owners
+                _class_member(owner, name) for name in code.co_names for owner in self.owners
             ]
             self.bound.update(operands(code, "STORE_GLOBAL", "STORE_ATTR"))
             if code.co_freevars:
                 self.bound.update(set(operands(code, "STORE_DEREF")) & set(code.co_freevars))
 
-    def _global(self, values: Any, name: str) -> Any:
+    def _peek_global(self, values: Any, name: str) -> Any:
         return peek(values.get(name), self._loaded)
 
     def _add_arguments(self, args: Args | None, keywords: Kwargs | None) -> None:
@@ -195,7 +195,7 @@ class _Search:
             self.scalars.add(_unique(ARGUMENT, self.others))
         _add_unique(self.others, ARGUMENT, (args, keywords))
 
-    def _add(self, names: tuple[str, ...], get: Callable[[], Any]) -> None:
+    def _add_variable(self, names: tuple[str, ...], get: Callable[[], Any]) -> None:
         """Record a variable under `names`. `get` returns the variable's value.
 
         If the value is one of the user's classes or an instance of one, record the value's
@@ -215,7 +215,7 @@ class _Search:
                 self.variables.setdefault(name, get)
         elif id(value) not in self._seen:
             self.others.update(dict.fromkeys(names, get))
-            self.pending.extend(_definition(value, name) for name in _RUN_UNNAMED)
+            self.pending.extend(_class_member(value, name) for name in _IMPLICIT_METHODS)
             self._add_owner(value)
 
     def _add_owner(self, owner: Any) -> None:
@@ -239,7 +239,7 @@ def _add_unique(variables: Variables, name: str, value: Any) -> None:
     variables[_unique(name, variables)] = lambda: value
 
 
-def _definition(owner: Any, name: str) -> Any:
+def _class_member(owner: Any, name: str) -> Any:
     """Look up `name` in the class of `owner`, or in `owner` itself if that is a class.
 
     Return the underlying function of a property, class method or static method. Return None if the

@@ -97,21 +97,23 @@ class Original:
     def __init__(self, thing: Any, view: View, opaque: Iterable[Any] = ()) -> None:
         self.thing = thing
         self._view = view
-        self._code: dict[int, Any] = {}
+        self._code_by_address: dict[int, Any] = {}
         self._opaque = {id(part): part for part in opaque}
         self._old = self._dump(PICKLE_BYTES_MAX)
-        self._harmless = self._old
+        self._last_equivalent = self._old
         """The latest state that was found to look like the original."""
 
     def changed(self) -> bool:
         """Return True if the object looks different in the view that the script has of it."""
         new = self._old and self._dump(2 * PICKLE_BYTES_MAX)
-        if not new or new == self._harmless:
+        if not new or new == self._last_equivalent:
             return False
         states = self._old, new, self._old
-        if _ask_child(lambda: _looks_different(tuple(map(self._load, states)), self._view)):
+        if _ask_forked_process(
+            lambda: _looks_different(tuple(map(self._load, states)), self._view)
+        ):
             return True
-        self._harmless = new
+        self._last_equivalent = new
         return False
 
     def _dump(self, room: int) -> bytes:
@@ -143,17 +145,17 @@ class Original:
         """Write the addresses of functions and classes, and keep them for `_load`."""
         if not issubclass(type(obj), CODE_TYPES) and type(obj) is not object:
             return NotImplemented
-        self._code[id(obj)] = obj
+        self._code_by_address[id(obj)] = obj
         return by_address(obj)
 
     def _load(self, data: bytes) -> Any:
         unpickler = _Unpickler(io.BytesIO(data))
-        unpickler.code = self._code
+        unpickler.code = self._code_by_address
         unpickler.persistent_load = self._opaque.__getitem__  # type: ignore[method-assign]
         return unpickler.load()
 
 
-def _ask_child(question: Callable[[], bool]) -> bool:
+def _ask_forked_process(question: Callable[[], bool]) -> bool:
     """Return the result of `question` in a forked process, or False if that gives no answer."""
     try:
         with warnings.catch_warnings(action="ignore"), observer.own_child():
@@ -184,7 +186,7 @@ def _looks_different(versions: _Versions, view: View) -> bool:
     """Return True if the new version differs from the old one in an aspect that `view` lists."""
     if _equal(versions[0], versions[1]):
         return False
-    if view.text and _differ(_each(str, versions)):
+    if view.text and _reliably_differ(_read_each(str, versions)):
         return True
     if view.lengths:
         public_names = (name for name in dir(type(versions[0])) if _is_public(name))
@@ -193,7 +195,7 @@ def _looks_different(versions: _Versions, view: View) -> bool:
                 return True
     read_attributes = [_attribute(versions, name) for name in sorted(view.attributes)]
     # The script may read an attribute that only the new version has.
-    if any(part[0] is _ABSENT and _differ(part) for part in read_attributes):
+    if any(part[0] is _ABSENT and _reliably_differ(part) for part in read_attributes):
         return True
     # The search is breadth-first, because properties such as a transpose nest without end.
     pending = deque([*read_attributes, versions] if view.values else read_attributes)
@@ -231,10 +233,10 @@ def _is_public(name: str) -> bool:
 
 
 def _attribute(versions: _Versions, name: str) -> _Versions:
-    return _each(lambda part: getattr(part, name), versions)
+    return _read_each(lambda part: getattr(part, name), versions)
 
 
-def _each(read: Callable[[Any], Any], versions: _Versions) -> _Versions:
+def _read_each(read: Callable[[Any], Any], versions: _Versions) -> _Versions:
     """Apply `read` to each version. The result is `_ABSENT` where that fails.
 
     The new version is read between the two old copies. If another process changes shared data
@@ -248,11 +250,11 @@ def _each(read: Callable[[Any], Any], versions: _Versions) -> _Versions:
 
 
 def _has_other_length(versions: _Versions) -> bool:
-    lengths = _each(len, versions)
-    return _ABSENT not in lengths and _differ(lengths)
+    lengths = _read_each(len, versions)
+    return _ABSENT not in lengths and _reliably_differ(lengths)
 
 
-def _differ(versions: _Versions) -> bool:
+def _reliably_differ(versions: _Versions) -> bool:
     old, new, old_copy = versions
     return not _equal(old, new) and _equal(old, old_copy)
 

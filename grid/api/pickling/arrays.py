@@ -37,7 +37,7 @@ _DETACHED: Final = (
     "parameters behind that tensor get no gradients: call backward() where the tensor is computed, "
     "return the gradients, and assign them to .grad"
 )
-_APART: Final = (
+_UNSHAREABLE: Final = (
     "a {} and a view of it share memory in the script, but are separate copies in tasks: "
     "pass only the whole array, and make the view in the task"
 )
@@ -103,7 +103,7 @@ class Arrays:
         # A tensor has no `base`, and always needs the full check.
         if len(self._seen) < 2 or all(getattr(each, "base", 0) is None for each in self._seen):
             return False
-        groups = [group for group in _crossing(self._seen) if _overlaps(group)]
+        groups = [group for group in _groups_by_bounds(self._seen) if _overlaps(group)]
         # pandas shares memory between frames, and copies it before a write. Unpickled frames would
         # not know that they share, so their arrays are taken out and the rest is grouped again.
         if groups and self._frames:
@@ -114,7 +114,7 @@ class Arrays:
                 for each in group
                 if each.layout not in pandas_layouts
             ]
-            groups = [group for group in _crossing(other_arrays) if _overlaps(group)]
+            groups = [group for group in _groups_by_bounds(other_arrays) if _overlaps(group)]
         for group in groups:
             self._join(group)
         return bool(self._places)
@@ -128,7 +128,7 @@ class Arrays:
             return
         for member in group:
             if not _can_share(member.array):
-                text = _APART.format(type(member.array).__name__)
+                text = _UNSHAREABLE.format(type(member.array).__name__)
                 warn(text, about=text)
                 return
         if places := _pack([member.array for member in group]):
@@ -171,7 +171,7 @@ def _layout_of(array: Any) -> Layout:
     return Layout("cpu", address, array.shape, array.strides, array.itemsize)
 
 
-def _crossing(arrays: list[Any]) -> Iterator[list[_Member]]:
+def _groups_by_bounds(arrays: list[Any]) -> Iterator[list[_Member]]:
     """Yield each group of several arrays whose address ranges intersect, by address.
 
     They need not have an item in common. `_overlaps` checks that.

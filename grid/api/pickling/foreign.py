@@ -40,12 +40,12 @@ FIELD: Final[type] = type(type("", (ctypes.Structure,), {"_fields_": [("x", ctyp
 _MADE_BY_LOADING: Final = ("_name", "_handle", "_FuncPtr")
 
 
-def _after(made: CallOnLoad, *steps: CallOnLoad) -> Reduced:
+def _make_then(made: CallOnLoad, *steps: CallOnLoad) -> Reduced:
     """Return a reduction that calls `made` and then the `steps`, and gives `made`'s result."""
     return operator.getitem, ((made, *steps), 0)
 
 
-def _options(function_type: Any) -> Kwargs:
+def _errno_options(function_type: Any) -> Kwargs:
     """Return the keywords that recreate a function type's handling of `errno`."""
     return {"use_errno": bool(function_type._flags_ & _ctypes._FUNCFLAG_USE_ERRNO)}
 
@@ -58,9 +58,9 @@ def reduce_object(value: Any) -> Any:
     if isinstance(value, ctypes.CDLL):
         # A subclass may have a constructor with other parameters, so that is not called.
         instance = CallOnLoad(object.__new__, type(value))
-        load = functools.partial(ctypes.CDLL.__init__, **_options(value._FuncPtr))
+        load = functools.partial(ctypes.CDLL.__init__, **_errno_options(value._FuncPtr))
         state = {name: part for name, part in vars(value).items() if name not in _MADE_BY_LOADING}
-        return *_after(instance, CallOnLoad(load, instance, value._name)), state
+        return *_make_then(instance, CallOnLoad(load, instance, value._name)), state
     # A function keeps its library alive through `_objects`.
     referents = value._objects.values() if isinstance(value._objects, dict) else ()
     library = next((part for part in referents if isinstance(part, ctypes.CDLL)), None)
@@ -70,7 +70,7 @@ def reduce_object(value: Any) -> Any:
     parts = {name: getattr(value, name) for name in ("restype", "argtypes", "errcheck")}
     # A `restype` of None means void. The other parts are None only if they were never set.
     parts = {name: part for name, part in parts.items() if part is not None or name == "restype"}
-    return _after(
+    return _make_then(
         instance, *(CallOnLoad(setattr, instance, *item) for item in (parts | vars(value)).items())
     )
 
@@ -93,7 +93,7 @@ def reduce_type(kind: Any) -> Reduced | None:
         make = (
             ctypes.PYFUNCTYPE
             if kind._flags_ & _ctypes._FUNCFLAG_PYTHONAPI
-            else functools.partial(ctypes.CFUNCTYPE, **_options(kind))
+            else functools.partial(ctypes.CFUNCTYPE, **_errno_options(kind))
         )
         arguments = (kind._restype_, *kind._argtypes_)
     else:

@@ -28,7 +28,7 @@ PARTS_MAX: Final = 1_000
 """A function with more parts is pickled again, because comparing them would save little."""
 _PLAIN: Final = SCALARS | {types.CodeType}
 
-_known: dict[types.CodeType, tuple[list[Any], tuple[int, int], bytes]] = {}
+_cache: dict[types.CodeType, tuple[list[Any], tuple[int, int], bytes]] = {}
 """The ingredients, the context and the pickle of the latest function with each code object."""
 
 
@@ -38,14 +38,14 @@ def dumps(function: Function) -> bytes:
         return cloud_dumps(function)
     # A pickle lists the imported submodules that it uses, and omits the globals of `grid.setup`.
     context = len(sys.modules), len(own_variables.values)
-    cached = _known.get(function.__code__)
+    cached = _cache.get(function.__code__)
     if cached is not None and cached[1] == context and same_objects(cached[0], ingredients):
         return cached[2]
     data = cloud_dumps(function)
-    if len(_known) >= PICKLES_MAX:
-        _known.clear()
+    if len(_cache) >= PICKLES_MAX:
+        _cache.clear()
     if len(data) <= PICKLE_BYTES_MAX:
-        _known[function.__code__] = ingredients, context, data
+        _cache[function.__code__] = ingredients, context, data
     return data
 
 

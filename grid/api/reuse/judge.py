@@ -57,10 +57,10 @@ class Judge:
         """In a job of shell commands, two functions. The first returns the item of a task's
         argument, and the second returns True if a task's result describes a failure.
         """
-        self._free: dict[str, list[book.Stage]] = {}
+        self._unpaired: dict[str, list[book.Stage]] = {}
         """The earlier job's stages that have not been paired yet, by name."""
         for stage in known.earlier.stages:
-            self._free.setdefault(stage.name, []).append(stage)
+            self._unpaired.setdefault(stage.name, []).append(stage)
         self._lock = threading.Lock()
 
     @classmethod
@@ -94,7 +94,7 @@ class Judge:
         # In a job of shell commands, the names are programs, which `commands[0]` checks later.
         is_vouched = bool(vouched_names) if self.commands else book.is_named(name, vouched_names)
         with self._lock:
-            unpaired = self._free.get(name, [])
+            unpaired = self._unpaired.get(name, [])
             same_function = (
                 stage
                 for stage in unpaired
@@ -140,17 +140,17 @@ class Pairing:
             if outline.codes or not outline.is_whole or judge.sources.follow(Reach([outline])):
                 self._reach.add_outline(outline)
         pieces = source.arguments if source else ()
-        self._before = {
+        self._earlier_segments = {
             piece.first: data for piece in pieces if (data := judge.fetch(piece.data)) is not None
         }
         """The earlier stage's segments of arguments, by their first task."""
-        self._keys: dict[int, Hashable] = {}
+        self._key_by_task: dict[int, Hashable] = {}
         """The key of each earlier task's arguments. It is filled when a segment differs."""
-        self._tasks: dict[Hashable, deque[int]] = {}
+        self._tasks_by_key: dict[Hashable, deque[int]] = {}
         """The earlier tasks with each key, for matching a call whose position has changed."""
         self._last: tuple[Hashable, Segment] = None, Segment("")
-        """The previous segment's `Reach.frozen()`, and the result of `_assessed` for it."""
-        self._unfit = tuple(self._failures(source)) if source and is_vouched else ()
+        """The previous segment's `Reach.frozen()`, and the result of `_judge_reach` for it."""
+        self._failed_tasks = tuple(self._failures(source)) if source and is_vouched else ()
         """The earlier tasks whose results must not be reused. Only the first verdict lists them."""
 
     def _failures(self, source: book.Stage) -> Iterator[int]:
@@ -172,38 +172,38 @@ class Pairing:
         judgements = []
         for parts, count in segments:
             judgements.append(
-                Segment(self._doubt) if self._doubt else self._judged(first, count, parts)
+                Segment(self._doubt) if self._doubt else self._judge_segment(first, count, parts)
             )
             first += count
-        failed_tasks = self._unfit
-        self._unfit = ()
+        failed_tasks = self._failed_tasks
+        self._failed_tasks = ()
         source = self._source.index if self._source else -1
         return msgspec.msgpack.encode(
             Verdict(source, self._is_vouched, tuple(judgements), failed_tasks)
         )
 
-    def _judged(self, first: int, count: int, parts: Sequence[wire.Buffer]) -> Segment:
+    def _judge_segment(self, first: int, count: int, parts: Sequence[wire.Buffer]) -> Segment:
         """Judge the segment in `parts`, which has the arguments of `count` tasks from `first`."""
         data = b"".join(parts)
         reach = Reach(_outlines(data))
         # The segments of a stage nearly always name the same things.
         if (names := reach.frozen()) != self._last[0]:
             reach.update(self._reach)
-            self._last = names, self._assessed(reach)
+            self._last = names, self._judge_reach(reach)
         judgement = self._last[1]
         if judgement.doubt:
             return judgement
         # Identical bytes are not compared task by task. The exception is a job with `--in-place`
         # in which files were edited, because a command that names one must run again.
-        is_same = self._before.get(first) == data and not self._judge.book.edited
+        is_same = self._earlier_segments.get(first) == data and not self._judge.book.edited
         equal_ranges = (
             ((first, first + count, first),)
             if is_same
-            else self._equal(first, data, judgement.is_seeded)
+            else self._match_arguments(first, data, judgement.is_seeded)
         )
         return msgspec.structs.replace(judgement, equal=equal_ranges)
 
-    def _assessed(self, reach: Reach) -> Segment:
+    def _judge_reach(self, reach: Reach) -> Segment:
         """Judge the calls that have this reach, apart from the values of their arguments."""
         files = self._judge.sources.follow(reach)
         is_confined = reach.is_confined(names_of(files))
@@ -211,10 +211,10 @@ class Pairing:
             return Segment(book.ACTOR)
         if self._is_vouched:
             return Segment("", is_confined, is_seeded=False)
-        doubt = self._changed(reach, files, is_confined)
+        doubt = self._describe_change(reach, files, is_confined)
         return Segment(doubt, is_confined, reach.is_seeded or not is_confined)
 
-    def _changed(self, reach: Reach, files: list[Any], is_confined: bool) -> str:
+    def _describe_change(self, reach: Reach, files: list[Any], is_confined: bool) -> str:
         """Return why calls with this reach differ from the earlier stage's, or "".
 
         `files` are the job's own modules that the calls may import. The checks cover, in order:
@@ -257,25 +257,27 @@ class Pairing:
             return ""
         return earlier_book.inputs
 
-    def _equal(self, first: int, data: bytes, is_seeded: bool) -> tuple[tuple[int, int, int], ...]:
+    def _match_arguments(
+        self, first: int, data: bytes, is_seeded: bool
+    ) -> tuple[tuple[int, int, int], ...]:
         """Match a segment's tasks with earlier tasks that had the same arguments.
 
         Each returned (lo, hi, source) matches the tasks [lo, hi) with the earlier tasks from
         `source` on. A task's random seed depends on its position, so with `is_seeded`, it matches
         only the earlier task at the same position.
         """
-        if not self._keys:
-            for start, earlier_segment in self._before.items():
+        if not self._key_by_task:
+            for start, earlier_segment in self._earlier_segments.items():
                 for task, key in enumerate(self._item_keys(earlier_segment), start):
-                    self._keys[task] = key
-                    self._tasks.setdefault(key, deque()).append(task)
+                    self._key_by_task[task] = key
+                    self._tasks_by_key.setdefault(key, deque()).append(task)
         runs: list[tuple[int, int, int]] = []
-        for task, key in enumerate(self._item_keys(data) if self._keys else (), first):
+        for task, key in enumerate(self._item_keys(data) if self._key_by_task else (), first):
             source = task
-            if self._keys.get(task) != key:
-                if is_seeded or not self._tasks.get(key):
+            if self._key_by_task.get(task) != key:
+                if is_seeded or not self._tasks_by_key.get(key):
                     continue
-                source = self._tasks[key].popleft()
+                source = self._tasks_by_key[key].popleft()
             # Extend the last run if both the task and its source directly follow it.
             lo, hi, source_lo = runs[-1] if runs else (0, -1, 0)
             if hi == task and source_lo - lo == source - task:

@@ -108,8 +108,8 @@ class Describer:
         self, is_reusing: bool = False, has_temporary_files: Callable[[], bool] = lambda: False
     ) -> None:
         self._has_temporary_files = has_temporary_files
-        self._looking = _Budget(math.inf if is_reusing else LOOKING_S, LOOKING_SHARE)
-        self._large = _Budget(math.inf if is_reusing else LARGE_S, LARGE_SHARE)
+        self._search_budget = _Budget(math.inf if is_reusing else LOOKING_S, LOOKING_SHARE)
+        self._outline_budget = _Budget(math.inf if is_reusing else LARGE_S, LARGE_SHARE)
         """The budgets for looking for temporary files, and for outlining large functions."""
         self._last: tuple[bytes, Described] | None = None
         """The latest function's pickle and its description."""
@@ -119,10 +119,10 @@ class Describer:
 
         Return None if there is no time for it. Its stage then can't be reused.
         """
-        description = self._outlined(data, states)
+        description = self._describe_cached(data, states)
         # Temporary files are not compared. If there are any, or there is no time to look, a random
         # `folder` digest keeps the results of calls that can read files from being reused.
-        if description is not None and self._looking.spend(
+        if description is not None and self._search_budget.spend(
             self._has_temporary_files, otherwise=True
         ):
             return description._replace(
@@ -130,7 +130,7 @@ class Describer:
             )
         return description
 
-    def _outlined(self, data: bytes, states: States) -> Described | None:
+    def _describe_cached(self, data: bytes, states: States) -> Described | None:
         """Return the result of `_describe`, from the cache if possible, or None if time has run
         out.
         """
@@ -140,7 +140,9 @@ class Describer:
         if len(unwrap(data)[1]) <= CACHED_BYTES_MAX:
             description = _describe(data, states)
         else:
-            description = self._large.spend(lambda: _describe(data, states), otherwise=None)
+            description = self._outline_budget.spend(
+                lambda: _describe(data, states), otherwise=None
+            )
         if description is not None:
             self._last = (data, description) if len(data) <= LAST_BYTES_MAX else None
         return description
@@ -155,9 +157,11 @@ def _describe(data: bytes, states: States) -> Described:
         outlines.append(_outline(states[HISTORY][0]))
     packed_settings = [states.get("process")]
     for step in steps:
-        outlines += _set_up(step.data, step.module)
+        outlines += _setup_outlines(step.data, step.module)
         packed_settings.append(step.settings)
-    settings = [_outline(part) for each in packed_settings for part in _parts(each, steps)]
+    settings = [
+        _outline(part) for each in packed_settings for part in _settings_pickles(each, steps)
+    ]
     other_state = (
         [(step.module, step.variables, step.may_fail) for step in steps],
         {
@@ -170,12 +174,14 @@ def _describe(data: bytes, states: States) -> Described:
     )
     digests = b"".join([each.digest for each in (*outlines, *settings)])
     function_key = digest(_RELEASE, pickle.dumps(other_state, 5), digests)
-    key = Key(function_key, _script(states["main"].rest), *_folder(states.get("folder")))
+    key = Key(
+        function_key, _script_digest(states["main"].rest), *_folder_digests(states.get("folder"))
+    )
     return Described(key, outlines, settings)
 
 
 @functools.lru_cache(64)
-def _set_up(data: bytes, module: str) -> tuple[Outline, Outline]:
+def _setup_outlines(data: bytes, module: str) -> tuple[Outline, Outline]:
     """Return the outlines of a set-up. It is sent with every stage, and may be large."""
     pickled_states, function = unwrap(data)
     # A set-up that runs during an import is sent as the name of its module.
@@ -184,7 +190,7 @@ def _set_up(data: bytes, module: str) -> tuple[Outline, Outline]:
     return Outline(function or module_pickle), _outline(pickle.loads(pickled_states).get("modules"))
 
 
-def _parts(settings: bytes | None, steps: list[Step]) -> tuple[bytes | None, ...]:
+def _settings_pickles(settings: bytes | None, steps: list[Step]) -> tuple[bytes | None, ...]:
     """Return the pickles in the result of `Process.pack`.
 
     They name set-ups by a hash that includes line numbers, which is replaced with a serial number.
@@ -200,26 +206,26 @@ def _parts(settings: bytes | None, steps: list[Step]) -> tuple[bytes | None, ...
 
 def _outline(data: Buffer | None) -> Outline:
     data = data or b"N."  # This is the pickle of None.
-    return _cached(bytes(data)) if len(data) <= CACHED_BYTES_MAX else Outline(data)
+    return _cached_outline(bytes(data)) if len(data) <= CACHED_BYTES_MAX else Outline(data)
 
 
-_cached = functools.lru_cache(64)(Outline)
+_cached_outline = functools.lru_cache(64)(Outline)
 
 
 @functools.lru_cache(1)
-def _script(pickled: bytes) -> bytes:
+def _script_digest(pickled: bytes) -> bytes:
     """Return `Key.script`, given the pickle of the script's definitions and globals."""
     rest = Rest(*pickle.loads(pickled))
     names = repr((rest.imported, rest.submodules, [*rest.values], [*rest.missing]))
-    return digest(names.encode(), _definitions(rest.definitions), *rest.values.values())
+    return digest(names.encode(), _definitions_digest(rest.definitions), *rest.values.values())
 
 
 @functools.lru_cache(1)
-def _definitions(pickled: bytes) -> bytes:
+def _definitions_digest(pickled: bytes) -> bytes:
     return Outline(pickled).digest
 
 
-def _folder(layers: object) -> list[bytes]:
+def _folder_digests(layers: object) -> list[bytes]:
     """Return `Key.folder` and `Key.subfolders` for the job's folder as `layers` describes it."""
     if not layers or folder.current is None:
         return [bytes(DIGEST_BYTES)] * 2

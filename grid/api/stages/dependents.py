@@ -53,10 +53,10 @@ need thousands, and those would not fit into a message to a helper.
 _starting = threading.Lock()
 
 
-class _Call:
-    """A dependent call. The first `done` of its dependencies are known to have succeeded."""
+class _DependentCall:
+    """A dependent call. The first `succeeded` of its dependencies are known to have succeeded."""
 
-    __slots__ = ("dependencies", "done", "future", "item", "owner", "unread")
+    __slots__ = ("dependencies", "future", "item", "owner", "succeeded", "unread")
 
     def __init__(
         self, owner: Dependents, future: Any, item: Pickled, dependencies: list[OrderedFuture]
@@ -65,7 +65,7 @@ class _Call:
         self.future = future
         self.item = item
         self.dependencies = dependencies
-        self.done = 0
+        self.succeeded = 0
         self.unread = [
             dependency
             for dependency in dependencies
@@ -76,7 +76,7 @@ class _Call:
         `grid.connect` is not sent with calls.
         """
 
-    def is_light(self) -> bool:
+    def can_send_inline(self) -> bool:
         """Return True if the call can be sent without running the user's code or waiting for the
         peer.
         """
@@ -95,15 +95,15 @@ class _Call:
             size += dependency.kept.size
         return size < OUT_OF_BAND_BYTES
 
-    def __lt__(self, other: _Call) -> bool:
+    def __lt__(self, other: _DependentCall) -> bool:
         return bool(self.future.call < other.future.call)
 
 
-class _Unvisited(threading.local):
-    calls: list[_Call] | None = None
+class _ThreadState(threading.local):
+    calls: list[_DependentCall] | None = None
     """A heap of the calls that this thread has yet to look at, inside `Dependents.advance`."""
-    decided: list[_Call] | None = None
-    """The calls that this thread has decided so far, inside `Dependents.hurrying`."""
+    decided: list[_DependentCall] | None = None
+    """The calls that this thread has decided so far, inside `Dependents.sending_inline`."""
 
 
 class Dependents:
@@ -111,8 +111,8 @@ class Dependents:
 
     def __init__(self, session: Session) -> None:
         self.session = session
-        self._unvisited = _Unvisited()
-        self._decided: queue.SimpleQueue[_Call | wire.Discard | None] = queue.SimpleQueue()
+        self._thread_state = _ThreadState()
+        self._decided: queue.SimpleQueue[_DependentCall | wire.Discard | None] = queue.SimpleQueue()
         """The calls that can be sent, or that have ended without being sent. Values are discarded
         through the same queue, so that this can't overlap with storing an equal value.
         """
@@ -134,7 +134,7 @@ class Dependents:
 
     def add(self, future: Any, item: Pickled, dependencies: list[OrderedFuture]) -> None:
         """Take a call whose number is reserved. `item` holds its pickled arguments."""
-        self.advance([_Call(self, future, item, dependencies)])
+        self.advance([_DependentCall(self, future, item, dependencies)])
 
     def discard_later(self, value: Ref[Any]) -> None:
         """Have a stored value deleted once neither its future nor a dependent call needs it.
@@ -145,20 +145,20 @@ class Dependents:
         if not self.session.worker and folder.current is None:
             weakref.finalize(value, self._decided.put, wire.Discard((value.name,))).atexit = False
 
-    def advance(self, calls: list[_Call]) -> None:
+    def advance(self, calls: list[_DependentCall]) -> None:
         """Check calls that are new or whose awaited dependency is done, and queue the decided ones.
 
         Failing a call settles its future, which calls this method again for that future's
         dependents. The inner call only adds them to the outer call's heap.
         """
-        unvisited = self._unvisited
+        unvisited = self._thread_state
         if unvisited.calls is not None:
             for call in calls:
                 heapq.heappush(unvisited.calls, call)
             return
         heapq.heapify(calls)
         unvisited.calls = calls
-        decided: list[_Call] = []
+        decided: list[_DependentCall] = []
         try:
             while calls:
                 if self._decide(call := heapq.heappop(calls)):
@@ -173,15 +173,15 @@ class Dependents:
                     self._decided.put(call)
 
     @contextlib.contextmanager
-    def hurrying(self) -> Iterator[None]:
+    def sending_inline(self) -> Iterator[None]:
         """If the block makes just one call ready, and it is light, send it in this thread."""
-        decided: list[_Call] = []
-        self._unvisited.decided = decided
+        decided: list[_DependentCall] = []
+        self._thread_state.decided = decided
         try:
             yield
         finally:
-            self._unvisited.decided = None
-            if len(decided) == 1 and decided[0].is_light():
+            self._thread_state.decided = None
+            if len(decided) == 1 and decided[0].can_send_inline():
                 self._release(decided[0])
                 with contextlib.suppress(GridError):
                     decided[0].future.stage.flush()
@@ -189,12 +189,12 @@ class Dependents:
                 for call in decided:
                     self._decided.put(call)
 
-    def _decide(self, call: _Call) -> bool:
+    def _decide(self, call: _DependentCall) -> bool:
         """Return True if the call is ready or has failed, and False if it waits or is cancelled."""
         future = call.future
         dependencies = call.dependencies
-        while future.settled < 0 and call.done < len(dependencies):
-            dependency = dependencies[call.done]
+        while future.settled < 0 and call.succeeded < len(dependencies):
+            dependency = dependencies[call.succeeded]
             # If the dependency is not done, it passes the call to `advance` again once it is.
             if dependency.notify_later(call):
                 return False
@@ -203,18 +203,18 @@ class Dependents:
                 # `follow` has the dependencies' printed text shown before this call's own. The
                 # failure was certain once the last of the checked futures had completed, so the
                 # call ranks directly after that one in the order of completion.
-                checked_futures = dependencies[: call.done + 1]
+                checked_futures = dependencies[: call.succeeded + 1]
                 future.follow(checked_futures)
                 future.settled_with = max(each.rank()[0] for each in checked_futures)
                 self._end(call, outcome)
                 return True
-            call.done += 1
+            call.succeeded += 1
         if future.settled >= 0:
             return False
         future.follow(dependencies)
         return True
 
-    def _end(self, call: _Call, outcome: Outcome) -> None:
+    def _end(self, call: _DependentCall, outcome: Outcome) -> None:
         call.future.settle(outcome)
         self.session.callbacks.complete([call.future], outcome)
 
@@ -243,18 +243,18 @@ class Dependents:
                     with contextlib.suppress(GridError):
                         stage.flush()
 
-    def _release(self, call: _Call) -> None:
+    def _release(self, call: _DependentCall) -> None:
         """Give a call's arguments to its stage."""
         future = call.future
         try:
-            future.stage.release(future.index, _fill(call))
+            future.stage.release(future.index, _fill_arguments(call))
         # The disk may be too full for a large value, or an actor's answer may not load.
         except Exception as error:
             self._end(call, Outcome(error=error))
             self._decided.put(call)
 
 
-def _fill(call: _Call) -> Pickled:
+def _fill_arguments(call: _DependentCall) -> Pickled:
     """Return the call's arguments with the values and files of its dependencies. Raises
     GridError.
     """

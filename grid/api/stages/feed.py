@@ -35,11 +35,11 @@ AHEAD_TASKS_MAX = 1 << 18
 """The maximum number of outstanding tasks. A task is outstanding from when it is sent until the
 caller reads its result. Without a limit, an endless input would fill the peer's disk.
 """
-FIRST_BUDGET = 1
+FIRST_BATCH_ITEMS = 1
 """The size of the first batch of numbers from an iterator. It is small so that work starts at once.
-Each later batch is `BUDGET_GROWTH` times as large, up to half a full segment.
+Each later batch is `BATCH_GROWTH` times as large, up to half a full segment.
 """
-BUDGET_GROWTH = 16
+BATCH_GROWTH = 16
 NUMBERS = frozenset({int, float, bool, complex, type(None)})
 _VIEWS: tuple[type, ...] = (type({}.keys()), type({}.values()), type({}.items()))
 _SIZED: tuple[type, ...] = (set, frozenset, dict, str, bytes, bytearray, deque, *_VIEWS)
@@ -139,7 +139,7 @@ def _feed_sequences(
     as_slices = (
         only_input is not None
         and type(only_input) not in (list, tuple)
-        and _slices_well(only_input)
+        and _has_small_items(only_input)
     )
     default_length = SEGMENT_TASKS_MAX if as_slices else 4096
     if as_slices and not isinstance(only_input, range):
@@ -150,7 +150,7 @@ def _feed_sequences(
         ):
             return position
         # A rerun of the script ends each segment where the earlier run did.
-        chunk_length = stage.recorded or default_length
+        chunk_length = stage.tasks_until_cut or default_length
         if only_input is not None:
             chunk = only_input[position : position + chunk_length]
         else:
@@ -178,7 +178,7 @@ def _feed_chunk(stage: MapStage, chunk: Sequence[Any], position: int, deadline: 
     for item in chunk:
         stage.add(item)
         position += 1
-        if stage.full and not _may_go_on(stage, wait=deadline is None):
+        if stage.is_segment_empty and not _may_go_on(stage, wait=deadline is None):
             break
         # To save time, the clock is read only at every 64th item.
         if deadline is not None and not position & 63 and time.monotonic() > deadline:
@@ -192,12 +192,14 @@ def _is_batch(stage: MapStage, chunk: Sequence[Any]) -> bool:
     The chunk must hold only numbers. Sending it this way ends the current segment early. A script
     that is run again after a failure must reproduce the segments of its earlier run. In such a
     rerun, the chunk can therefore be sent this way only if the current segment is complete
-    (`stage.full`).
+    (`stage.is_segment_empty`).
     """
-    return NUMBERS.issuperset(map(type, chunk)) and (stage.full or not stage.recorded)
+    return NUMBERS.issuperset(map(type, chunk)) and (
+        stage.is_segment_empty or not stage.tasks_until_cut
+    )
 
 
-def _slices_well(sequence: Any) -> bool:
+def _has_small_items(sequence: Any) -> bool:
     """Return whether a range or array has items small enough to be sent in slices."""
     return type(sequence) is range or _row_bytes(sequence) < SEGMENT_BYTES // 2
 
@@ -217,7 +219,7 @@ def _feed_iterator(stage: MapStage, iterator: Iterator[Any]) -> None:
             stage.send_soon()
             for item in iterator:
                 stage.add(item)
-                if stage.full and not _may_go_on(stage, wait=True):
+                if stage.is_segment_empty and not _may_go_on(stage, wait=True):
                     return
     finally:
         stage.waits_for_input = False
@@ -229,21 +231,21 @@ _END = object()
 
 def _feed_numbers(stage: MapStage, iterator: Iterator[Any]) -> Any:
     """Feed items for as long as they are numbers. Return the first other item, or else `_END`."""
-    batch_size = remaining_items = FIRST_BUDGET
-    append = stage.run.append
+    batch_size = remaining_items = FIRST_BATCH_ITEMS
+    append = stage.pending_numbers.append
     for item in iterator:
         if type(item) not in NUMBERS:
-            stage.take_run()
+            stage.pickle_numbers()
             return item
         append(item)
         remaining_items -= 1
         if not remaining_items:
-            stage.take_run()
+            stage.pickle_numbers()
             stage.send_soon()
-            batch_size = remaining_items = min(batch_size * BUDGET_GROWTH, SEGMENT_TASKS_MAX // 2)
+            batch_size = remaining_items = min(batch_size * BATCH_GROWTH, SEGMENT_TASKS_MAX // 2)
             if not _may_go_on(stage, wait=True):
                 return _END
-    stage.take_run()
+    stage.pickle_numbers()
     return _END
 
 

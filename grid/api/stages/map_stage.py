@@ -131,9 +131,9 @@ class MapStage(Stage):
         """The length of the input, if it is known before all items have been added."""
         self.delivered = 0
         """The number of results that the caller has taken."""
-        self.run: list[Any] = []
+        self.pending_numbers: list[Any] = []
         """The items that the feeder has taken from the iterator but that are not pickled yet. Only
-        numbers are buffered here, and `take_run` pickles them together.
+        numbers are buffered here, and `pickle_numbers` pickles them together.
         """
         self._return_exceptions = return_exceptions
         self._absorbing = False
@@ -144,13 +144,13 @@ class MapStage(Stage):
         """True once `finish` was called for an unread map. Arriving results are then dropped."""
         self._unwanted = False
         """True once the caller has closed the iterator. The next `flush` cancels the stage."""
-        self._failed = 0
+        self._unread_failures = 0
         """The number of errors that were dropped unread. `finish` reports them."""
         self._failures_arrived = 0
         self._has_files = False
         self._files_arrived = False
         """True if `absorb` has already written the files that came with the results."""
-        self._lost: GridError | None = None
+        self._files_error: GridError | None = None
         """The error that occurred while the files of unread results were being written, if any."""
         self._first_failure: Outcome | None = None
         super().__init__(session, function, iterables, name, ordered, options, kind)
@@ -173,7 +173,7 @@ class MapStage(Stage):
     # ---- feeding ----
 
     @property
-    def full(self) -> bool:
+    def is_segment_empty(self) -> bool:
         """True if the current segment is empty, which means the last item completed a segment."""
         return not self._writer.count
 
@@ -204,7 +204,7 @@ class MapStage(Stage):
                 self.send_soon()
 
     @property
-    def recorded(self) -> int:
+    def tasks_until_cut(self) -> int:
         """The number of tasks that the current segment still needs in a replay.
 
         With these tasks, the segment ends where it ended in the earlier run. The number is 0 if the
@@ -229,18 +229,18 @@ class MapStage(Stage):
                 self.send_soon()
         return size
 
-    def take_run(self) -> None:
-        """Move the numbers in `run` into segments.
+    def pickle_numbers(self) -> None:
+        """Move the numbers in `pending_numbers` into segments.
 
-        The feeder appends to `run` without the lock, perhaps while another thread is in here. We
-        therefore take only the numbers that are there at the start, and remove them in place.
+        The feeder appends to that list without the lock, perhaps while another thread is in here.
+        We therefore take only the numbers that are there at the start, and remove them in place.
         """
         with self._lock:
-            remaining = len(self.run)
+            remaining = len(self.pending_numbers)
             while remaining and not self.over:
                 writer = self._writer
-                until_cut = self.recorded
-                values = self.run[: min(remaining, until_cut or remaining)]
+                until_cut = self.tasks_until_cut
+                values = self.pending_numbers[: min(remaining, until_cut or remaining)]
                 count = len(values)
                 remaining -= count
                 # Numbers that fill a segment by themselves are pickled at once. Others wait in the
@@ -250,7 +250,7 @@ class MapStage(Stage):
                     writer.add_batch(values)
                 else:
                     writer.add_scalars(values)
-                del self.run[:count]
+                del self.pending_numbers[:count]
                 self.sent += count
                 is_full = writer.size >= SEGMENT_BYTES or writer.count >= SEGMENT_TASKS_MAX // 2
                 if count == until_cut or (is_full and not until_cut):
@@ -344,9 +344,9 @@ class MapStage(Stage):
             try:
                 self._arrive_files(arrived)
             except GridError as error:
-                self._lost = error
+                self._files_error = error
         if arrived.error is not None:
-            self._failed += 1
+            self._unread_failures += 1
         elif arrived.path:
             self.session.requests.unlink(arrived.path)
 
@@ -392,7 +392,7 @@ class MapStage(Stage):
         with self._lock:
             if self.over:
                 return
-            self.take_run()
+            self.pickle_numbers()
             self.input_error = error or self.input_error
             self._send_page(final=True)
         with self.changed:
@@ -441,7 +441,7 @@ class MapStage(Stage):
                 if arrived is None:
                     break
                 if arrived.error is not None:
-                    self._hand_over(arrived)
+                    self._write_effects(arrived)
                     error = arrived.error.load(arrived.lo)[1]
                     assert error is not None
                     if self._return_exceptions and isinstance(error, Exception):
@@ -515,7 +515,7 @@ class MapStage(Stage):
                 task_output.show((self._call, lo + offset))
             yield value
 
-    def _hand_over(self, arrived: Arrived) -> None:
+    def _write_effects(self, arrived: Arrived) -> None:
         """Write the files and the printed text of the tasks in `arrived`."""
         for key in self._arrive_files(arrived):
             task_output.show(key)
@@ -547,8 +547,8 @@ class MapStage(Stage):
             if time.monotonic() - self._flushed_at < 2 * FLUSH_S:
                 # Wait for more items, because a few large pages cost less than many small ones.
                 return
-        if self.run:
-            self.take_run()
+        if self.pending_numbers:
+            self.pickle_numbers()
         if not self._cuts:
             super().flush()
         elif self._writer.count or self._segments:
@@ -586,7 +586,7 @@ class MapStage(Stage):
         self._give_credit(size)
         self.session.wait(self.changed, lambda: self.over)
         for arrived in list(self._ready):
-            self._hand_over(arrived)
+            self._write_effects(arrived)
         self._files_arrived = True
 
     def finish(self) -> None:
@@ -598,15 +598,15 @@ class MapStage(Stage):
             size = self._drop_all()
         self._give_credit(size)
         self.session.wait(self.changed, lambda: self.over)
-        if self._lost is not None:
-            raise self._lost
+        if self._files_error is not None:
+            raise self._files_error
         # A failure of the whole session is left to `Session.finish`.
-        if self._failed or self.input_error not in (None, self.session.error):
+        if self._unread_failures or self.input_error not in (None, self.session.error):
             first_error = (
                 self.input_error if self._first_failure is None else self._first_failure.load(0)[1]
             )
             refusals.shown(first_error)
-            report_unread(self._failed, self.name, first_error)
+            report_unread(self._unread_failures, self.name, first_error)
             # `finish` may be called again, and must not report the errors twice.
-            self._failed = 0
+            self._unread_failures = 0
             self.input_error = None

@@ -282,13 +282,13 @@ class SubmitStage(Stage):
         dependents = self.session.dependents
         opens_now = path and not is_stored and (dependents is None or can_map())
         outcome = failure or Values(segment, segment.open() if opens_now else None, lo, hi)
-        # A result may make a dependent call ready. `hurrying` sends that call from this thread,
-        # which saves a switch of threads. If more results are at hand, we leave their dependent
-        # calls to the background thread, which sends them in batches.
+        # A result may make a dependent call ready. `sending_inline` sends that call from this
+        # thread, which saves a switch of threads. If more results are at hand, we leave their
+        # dependent calls to the background thread, which sends them in batches.
         if dependents is None or hi - lo > 1 or self.session.channel.ready():
             self._complete(range(lo, hi), outcome)
         else:
-            with dependents.hurrying():
+            with dependents.sending_inline():
                 self._complete((lo,), outcome)
 
     def on_failure(self, failure: wire.Failure, body: Body) -> None:
