@@ -165,28 +165,25 @@ def _prepare_for_invite(home: Home, invite: str, new_identity: bool) -> None:
             )
 
 
-def _start(place: Home, options: JoinOptions, flags: JoinFlags) -> None:
-    """Run the peer as a service, in the background, or in this process.
-
-    `place` is the peer's home.
-    """
+def _start(home: Home, options: JoinOptions, flags: JoinFlags) -> None:
+    """Run the peer as a service, in the background, or in this process."""
     if flags.service:
         from cli.peer_process.service import install
 
         announce(
-            install(place, options),
+            install(home, options),
             " in the background, and again after each reboot. Stop it: grid leave",
         )
     elif flags.detach:
         until = f" until {in_words(options.until_s, time.time())}" if options.until_s else ""
         announce(
-            detach(place, as_arguments(options), options.invite),
-            f" in the background{until} (log: {place.log}). Stop it: grid leave",
+            detach(home, as_arguments(options), options.invite),
+            f" in the background{until} (log: {home.log}). Stop it: grid leave",
         )
     else:
         from cli.peer_process.foreground import run_peer
 
-        run_peer(place, options)
+        run_peer(home, options)
 
 
 def _invite_or_code(words: Repeated) -> str | None:

@@ -151,36 +151,36 @@ def wait(
     def states_at_deadline() -> dict[str, str]:
         return {row["id"]: row["state"] for row in listed_jobs(selection.client)}
 
-    def wait_for(full: str) -> int:
-        """Wait for the job whose full id is `full`, report its end, and return its status."""
+    def wait_for(job_id: str) -> int:
+        """Wait for the job whose full id is `job_id`, report its end, and return its status."""
         client = selection.client
 
         def ask() -> Stream:
             left_s = None if deadline is None else max(deadline - time.monotonic(), 0.0)
-            return client.stream("wait", job=full, timeout_s=left_s)
+            return client.stream("wait", job=job_id, timeout_s=left_s)
 
-        answer = _watch(client, full, ask)
+        answer = _watch(client, job_id, ask)
         # All jobs share one deadline. If an earlier job has used up the time, the peer answers
         # without looking at this one, so the list of jobs must tell whether it has ended.
         if selection.is_many and answer["state"] in LIVE:
-            answer["state"] = states_at_deadline().get(full, "running")
+            answer["state"] = states_at_deadline().get(job_id, "running")
             if answer["state"] not in LIVE:
-                answer = client.call("wait", job=full)
+                answer = client.call("wait", job=job_id)
         outcome = typed(Ending, answer)
         if outcome.state in LIVE:
             unit = "" if str(timeout).strip()[-1].isalpha() else "s"
-            text = f"{selection.label(full)} is still {outcome.state} after {timeout}{unit}"
+            text = f"{selection.label(job_id)} is still {outcome.state} after {timeout}{unit}"
             raise Failure(
-                "wait-timeout", text, f"continue with: grid wait {short(full)}", status=TIMED_OUT
+                "wait-timeout", text, f"continue with: grid wait {short(job_id)}", status=TIMED_OUT
             )
-        see_files(client, full)
+        see_files(client, job_id)
         if json:
-            console.record(OfJob(full), answer)
+            console.record(OfJob(job_id), answer)
         elif selection.is_many:
-            report_end(client, full, outcome, label=selection.label(full))
+            report_end(client, job_id, outcome, label=selection.label(job_id))
         else:
-            report_end(client, full, outcome, output=True)
-            _offer_rerun(selection.home, client, full, outcome)
+            report_end(client, job_id, outcome, output=True)
+            _offer_rerun(selection.home, client, job_id, outcome)
         return status_of_outcome(outcome)
 
     with select("wait", words, every, state) as selection:
@@ -220,18 +220,18 @@ def folder_name(name: str, job: str) -> str:
     return f"{safe}-{short(job)}"
 
 
-def _result(selection: Selection, output: Path | None, now: bool, json: bool, full: str) -> int:
-    """Carry out `grid result` for the job with the id `full`, and return its exit status."""
+def _result(selection: Selection, output: Path | None, now: bool, json: bool, job_id: str) -> int:
+    """Carry out `grid result` for the job with the id `job_id`, and return its exit status."""
     client = selection.client
     # With many jobs, each gets a subfolder of `output`. Only then does the JSON name a `folder`.
     folder: str | UnsetType = UNSET
     if selection.is_many:
         if not json:
-            console.say(f"{selection.label(full)}:", "bold")
+            console.say(f"{selection.label(job_id)}:", "bold")
         if output:
-            output /= folder_name(client.ask(Description, "show", job=full).name, full)
+            output /= folder_name(client.ask(Description, "show", job=job_id).name, job_id)
             folder = str(output)
-    if now and output and _download_if_running(client, full, output, folder):
+    if now and output and _download_if_running(client, job_id, output, folder):
         return 0
     # Wait for the job and show its output. Meanwhile the peer downloads finished files into the
     # staging folder, for as long as the connection lasts. `ask` renews that after a reconnect.
@@ -239,22 +239,22 @@ def _result(selection: Selection, output: Path | None, now: bool, json: bool, fu
     if output:
         from cli.staging import Staging
 
-        staging = Staging(full, output)
+        staging = Staging(job_id, output)
 
     def ask() -> Stream:
         if staging:
             staging.begin(client)
-        return client.stream("result", job=full, stdout=True)
+        return client.stream("result", job=job_id, stdout=True)
 
     # With `--json`, the output is collected for the record instead of being printed.
     text = bytearray() if json else None
     try:
-        answer = _watch(client, full, ask, text, staging)
+        answer = _watch(client, job_id, ask, text, staging)
     except Exit:
         if staging:
             staging.mention()
         raise
-    see_files(client, full)
+    see_files(client, job_id)
     outcome = typed(Result, answer)
     files = outcome.files
     status = status_of_outcome(outcome)
@@ -262,29 +262,29 @@ def _result(selection: Selection, output: Path | None, now: bool, json: bool, fu
         # Imported here because it would take half the time of a job without files.
         from cli.download import FileList, fetch
     if text is not None:
-        named_files = [NamedFile(file.name, file.size) for file in FileList(client, full, files)]
+        named_files = [NamedFile(file.name, file.size) for file in FileList(client, job_id, files)]
         stdout = text.decode("utf-8", "surrogateescape")
-        console.record(OfJob(full), answer, Output(named_files, stdout, folder))
+        console.record(OfJob(job_id), answer, Output(named_files, stdout, folder))
     else:
         if status or outcome.error:
-            report_end(client, full, outcome)
+            report_end(client, job_id, outcome)
             if not selection.is_many:
-                _point_to_stderr(full, outcome)
+                _point_to_stderr(job_id, outcome)
         if files and output is None:
-            file_list = FileList(client, full, files)
+            file_list = FileList(client, job_id, files)
             console.say_line(
                 files_line(
                     file_list.names,
                     file_list.size,
-                    hint=f". To download: grid result {short(full)} -o .",
+                    hint=f". To download: grid result {short(job_id)} -o .",
                 )
             )
     if output is not None:
-        fetch(client, full, files, output)
+        fetch(client, job_id, files, output)
         if not files:
             console.note("The job left no files.")
     if not json:
-        _offer_rerun(selection.home, client, full, outcome)
+        _offer_rerun(selection.home, client, job_id, outcome)
     return status
 
 
@@ -370,9 +370,9 @@ def report_end(
         )
 
 
-def end_line(name: str, outcome: Ending, shown: Description) -> Line:
-    """Return the line that says how a job ended. `shown` is the peer's answer to "show"."""
-    elapsed = time_taken(shown)
+def end_line(name: str, outcome: Ending, description: Description) -> Line:
+    """Return the line that says how a job ended. `description` is the peer's answer to "show"."""
+    elapsed = time_taken(description)
     elapsed_span = (f" after {elapsed}" if elapsed else "", "")
     if outcome.state == "cancelled":
         return [(f"{name} was cancelled", "yellow"), elapsed_span]
@@ -383,15 +383,15 @@ def end_line(name: str, outcome: Ending, shown: Description) -> Line:
         return [(f"{name} was killed by {signal_name}", "red"), elapsed_span]
     if status := status_of_outcome(outcome):
         return [(f"{name} failed with exit status {status}", "red"), elapsed_span]
-    tasks = sum(stage.done for stage in shown.stages)
-    machines = sum(bool(tally.done) for tally in shown.peers.values())
+    tasks = sum(stage.done for stage in description.stages)
+    machines = sum(bool(tally.done) for tally in description.peers.values())
     work_summary = (
         f": {plural(tasks, 'task')} on {plural(machines, 'machine')}" if tasks and machines else ""
     )
-    if failed := sum(stage.failed for stage in shown.stages):
+    if failed := sum(stage.failed for stage in description.stages):
         work_summary += f"{';' if work_summary else ':'} {plural(failed, 'task')} failed"
-    if shown.verify:
-        work_summary += f"; {checks_of(shown)}"
+    if description.verify:
+        work_summary += f"; {checks_of(description)}"
     duration = f" in {elapsed}" if elapsed else ""
     return [(f"{name} finished", "green"), (duration + work_summary, "")]
 
@@ -401,26 +401,28 @@ def time_taken(job: Description) -> str:
     return format_duration(job.ended_s - job.submitted_s) if job.ended_s and job.submitted_s else ""
 
 
-def ending_lines(client: Client, job: str, shown: Description) -> Lines:
+def ending_lines(client: Client, job: str, description: Description) -> Lines:
     """Return the explanation of an ended job."""
-    has_failed = shown.state == "failed"
-    error = shown.error
-    name = shown.name or f"job {short(job)}"
-    lines = [end_line(name, Ending(shown.state, shown.exit_code, None, None), shown)]
+    has_failed = description.state == "failed"
+    error = description.error
+    name = description.name or f"job {short(job)}"
+    lines = [
+        end_line(name, Ending(description.state, description.exit_code, None, None), description)
+    ]
     if error:
         lines = [[(f"{name} {'failed' if has_failed else 'ended'}", "red"), (f": {error}", "")]]
-    failures = [stage for stage in shown.stages if stage.failed]
+    failures = [stage for stage in description.stages if stage.failed]
     lines += [
         [(f"{plural(stage.failed, 'task')} of {stage.name} failed", "")]
         for stage in failures[-STAGES_MAX:]
     ]
     if has_failed and not error and (stderr := _end_of_stderr(client, job)):
         lines.append([(f"its stderr ends with:\n{stderr}", "")])
-    if advice := in_place_hint.hint(client, shown):
+    if advice := in_place_hint.hint(client, description):
         lines.append([(advice, "yellow")])
     lines += [
-        [(f"{name_in(shown, peer)} was left out: {why}", "")]
-        for peer, why in (shown.left_out or {}).items()
+        [(f"{name_in(description, peer)} was left out: {why}", "")]
+        for peer, why in (description.left_out or {}).items()
     ]
     if has_failed:
         lines.append([(f"For all of its output, type: grid logs {short(job)}", "dim")])

@@ -103,26 +103,26 @@ def sql(
 def run(
     query: str,
     tables: Tables,
-    chosen: str,
+    result_format: str,
     output: str | None,
     memory: str | None = None,
     partitions: int | None = None,
 ) -> int:
     """Run a query, write its result to `output` or stdout, and return the exit status.
 
-    `chosen` is a value of `Format`, "preview" for a shortened table, or "explain" for the query
-    plan.
+    `result_format` is a value of `Format`, "preview" for a shortened table, or "explain" for the
+    query plan.
     """
     # The script chooses compression and warnings by the name of its result file, so that name gets
     # the suffixes of `output`. For `-o sales.csv.gz`, it is `result.csv.gz`.
-    suffix = f".{chosen}" if output and formats.of_path(output, "") == chosen else ""
+    suffix = f".{result_format}" if output and formats.of_path(output, "") == result_format else ""
     suffix += Path(output).suffix if output and formats.codec_of(output) else ""
     result_name = f"result{suffix}"
     env = {PARTITIONS_VARIABLE: str(partitions)} if partitions else {}
     with TemporaryFolder() as folder:
         script = Path(folder, "query.py").resolve()
         limit = f"memory = {parse_size(memory)}" if memory else ""
-        arguments = query, tables.texts, chosen, result_name
+        arguments = query, tables.texts, result_format, result_name
         script.write_text(
             SCRIPT.format(
                 requirements=json.dumps(tables.requirements), memory=limit, arguments=arguments

@@ -44,7 +44,7 @@ class Tables:
     """The tables of one query. The constructor raises UsageError if a table is invalid.
 
     `given` holds the values of `--table`. Temporary resources, such as a copy of a SQLite file, are
-    released when `stack` closes. `lasting` is true if the query is being saved as a view. A
+    released when `stack` closes. `is_view` is true if the query is being saved as a view. A
     password in the shell's environment is then ignored, because it would not be available when the
     view is used. `has_stdin` is false if the query itself was read from standard input.
     """
@@ -54,16 +54,16 @@ class Tables:
         query: str,
         given: list[str],
         stack: contextlib.ExitStack,
-        lasting: bool = False,
+        is_view: bool = False,
         has_stdin: bool = True,
     ) -> None:
         self._query = query
         self._stack = stack
-        self._is_view = lasting
+        self._is_view = is_view
         self._has_stdin = has_stdin
         self._pipe_copies: dict[str, str] = {}
         """The path of the copy of each pipe, which can be read only once."""
-        self._lent: dict[str, str] = {}
+        self._temporary_secrets: dict[str, str] = {}
         """The name of the temporary secret for each credential from the environment."""
         self.files: list[str] = []
         """The absolute paths and patterns of the local files to send with the job."""
@@ -173,9 +173,11 @@ class Tables:
         if name not in secrets.names(home_folder()):
             value = os.environ.get(name) if name else env_credential
             if value and not self._is_view:
-                if value not in self._lent:
-                    self._lent[value] = self._stack.enter_context(temporary_secret(value))
-                options["secret"] = self._lent[value]
+                if value not in self._temporary_secrets:
+                    self._temporary_secrets[value] = self._stack.enter_context(
+                        temporary_secret(value)
+                    )
+                options["secret"] = self._temporary_secrets[value]
             elif name:
                 raise UsageError(f"this machine has no secret {name}", f"type: grid secret {name}")
         return replace(place, options=options)

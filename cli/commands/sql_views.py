@@ -79,26 +79,26 @@ def view(
         raise Failure("view", str(error), status=FAILED) from None
 
 
-def _all(kept: Views, but: str = "") -> dict[str, View]:
-    """Return the readable views in the store `kept` by name, except the one named `but`."""
-    views = {}
-    for name in kept.names():
+def _all(store: Views, but: str = "") -> dict[str, View]:
+    """Return the readable views in `store` by name, except the one named `but`."""
+    definitions = {}
+    for name in store.names():
         try:
-            if name != but and (definition := kept.get(name)) is not None:
-                views[name] = definition
+            if name != but and (definition := store.get(name)) is not None:
+                definitions[name] = definition
         # Any member of the grid can store a broken view, and that must not hide the other views.
         except SqlError as error:
             console.alert(str(error))
-    return views
+    return definitions
 
 
-def _record(name: str, found: View) -> NamedView:
-    return NamedView(name, found.query, found.tables)
+def _record(name: str, definition: View) -> NamedView:
+    return NamedView(name, definition.query, definition.tables)
 
 
-def _list(kept: Views) -> None:
-    """Print the name and the query of each view in the store `kept`."""
-    definitions = _all(kept)
+def _list(store: Views) -> None:
+    """Print the name and the query of each view in `store`."""
+    definitions = _all(store)
     if console.json:
         console.record(ViewList([_record(*definition) for definition in definitions.items()]))
         return
@@ -116,7 +116,7 @@ def _define(store: Views, name: str, query: str, table_options: list[str]) -> No
         raise UsageError("only a SELECT can be a view", "run this statement with grid sql instead")
     home = Home.open(create=True)
     with termination_raises(), contextlib.ExitStack() as stack:
-        tables = Tables(query, table_options, stack, lasting=True)
+        tables = Tables(query, table_options, stack, is_view=True)
         # This raises SqlError if the new view would use itself, however indirectly.
         store.closure(views.named(query, tables.places), within=(name,))
         if status := sql.run(query, tables, "explain", os.devnull):
@@ -168,20 +168,20 @@ def _copy(name: str, tables: Tables) -> str:
     return folder
 
 
-def _drop(kept: Views, name: str) -> None:
-    """Remove a view from the store `kept`. Raises Failure if another view uses it."""
+def _drop(store: Views, name: str) -> None:
+    """Remove a view from `store`. Raises Failure if another view uses it."""
     definition = None
     # Errors are ignored, so that even a view that can't be loaded can be dropped.
     with contextlib.suppress(SqlError):
-        definition = kept.get(name)
-    if dependents := [other for other, each in _all(kept, but=name).items() if name in each.uses]:
+        definition = store.get(name)
+    if dependents := [other for other, each in _all(store, but=name).items() if name in each.uses]:
         raise Failure(
             "view-used",
             f"{name} is used by {', '.join(dependents)}",
             f"drop the views that use it first: grid view {dependents[0]} --drop",
             status=FAILED,
         )
-    kept.drop(name)
+    store.drop(name)
     if definition is not None:
         _remove_copies(definition)
     if console.json:

@@ -140,9 +140,9 @@ class Rate:
     def __init__(self) -> None:
         self._samples: deque[tuple[float, dict[str, int]]] = deque(maxlen=5)
 
-    def update(self, found: Status, now_s: float) -> float:
-        """Record the status reply `found` from the monotonic time `now_s`, and return the rate."""
-        done = {job.id: job.done for job in found.jobs}
+    def update(self, grid_status: Status, now_s: float) -> float:
+        """Record a status reply from the monotonic time `now_s`, and return the rate."""
+        done = {job.id: job.done for job in grid_status.jobs}
         self._samples.append((now_s, done))
         first_s, first_done = self._samples[0]
         gained = sum(max(count - first_done.get(job, 0), 0) for job, count in done.items())

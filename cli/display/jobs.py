@@ -144,8 +144,8 @@ def job_lines(
     return lines
 
 
-def job_cells(job: JobRow, call: str, width: int) -> Cells:
-    """Return all cells of a job's row. Suggested commands refer to the job as `call`."""
+def job_cells(job: JobRow, name_or_id: str, width: int) -> Cells:
+    """Return all cells of a job's row. Suggested commands refer to the job as `name_or_id`."""
     state = state_word(job)
     style = STATE_STYLES.get(state, "cyan")
     done = f"{job.done:,}/{job.total:,}"
@@ -165,7 +165,7 @@ def job_cells(job: JobRow, call: str, width: int) -> Cells:
         "state": (state, style),
         "submitted": format_age(job.submitted_s),
         "by": fit(owner_of(job), width // 8),
-        "where": where(job, call),
+        "where": where(job, name_or_id),
     }
 
 
@@ -237,10 +237,10 @@ def state_word(job: JobRow) -> str:
     return "waiting" if job.waits_for else PENDING_WORDS.get(job.phase or "", "starting")
 
 
-def where(job: JobRow, call: str) -> str:
+def where(job: JobRow, name_or_id: str) -> str:
     """Return the column "where": `_place`, and remarks on verification, priority and GPUs."""
     if job.phase in ("awaiting-machine", "interrupted") and not job.wait_reason:
-        return f"no machine can run it: grid status {call}"
+        return f"no machine can run it: grid status {name_or_id}"
     checked = job.verify.checked if job.verify else UNSET
     remarks = [] if checked is UNSET else [f"{checked:,} checked"]
     if job.state in LIVE_STATES:
@@ -248,15 +248,15 @@ def where(job: JobRow, call: str) -> str:
             remarks.append(f"priority {priority}")
         if (gpus := job.gpus) and not job.wait_reason:
             remarks.append(f"{plural(gpus, 'GPU')} per task")
-    return _place(job, call) + (f" ({', '.join(remarks)})" if remarks else "")
+    return _place(job, name_or_id) + (f" ({', '.join(remarks)})" if remarks else "")
 
 
-def _place(job: JobRow, call: str) -> str:
+def _place(job: JobRow, name_or_id: str) -> str:
     """Return the text for the column "where".
 
     For a running job, the text lists its machines. For an ended job, it is a command that shows the
-    error or the files, or else lists the machines too. `call` is the name or id by which that
-    command refers to the job.
+    error or the files, or else lists the machines too. That command refers to the job as
+    `name_or_id`.
     """
     state = job.state
     files = job.files
@@ -272,10 +272,10 @@ def _place(job: JobRow, call: str) -> str:
     if state == "removed":
         return f"removed {format_age(job.removed_s or None)}"
     if job.conflict:
-        return f"ended twice: grid show {call}"
+        return f"ended twice: grid show {name_or_id}"
     if state == "failed":
-        return f"why: grid logs {call}"
-    return f"{plural(files, 'file')}: grid result {call} -o ." if files else machines
+        return f"why: grid logs {name_or_id}"
+    return f"{plural(files, 'file')}: grid result {name_or_id} -o ." if files else machines
 
 
 def is_quarantined(peer: Machine, jobs: Sequence[JobRow]) -> bool:

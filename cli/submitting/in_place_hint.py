@@ -30,18 +30,18 @@ FILE_ERROR: Final = r"(?i)no such|not ?found|not exist|read-only|can'?n?o?t|unab
 """Matches the words with which programs report a path that they can't use."""
 
 
-def hint(client: Client, shown: Description) -> str:
+def hint(client: Client, description: Description) -> str:
     """Return the advice for a failed job whose stderr names its own or a shared folder, or ""."""
-    if shown.state != "failed" or shown.in_place:
+    if description.state != "failed" or description.in_place:
         return ""
     home = Home.open()
-    if not (folder := folders.of_job(home, shown.id)):
+    if not (folder := folders.of_job(home, description.id)):
         return ""
     shares = saved_options(home).shares or ()
     shared_folders = [share.removesuffix(":rw") for share in shares]
     folders_regex = "|".join(re.escape(path) for path in (folder, *shared_folders) if path != "/")
     path = re.compile(rf"(?<![\w./-])(?:{folders_regex})(?![\w.-])")
-    for line in _stderr(client, shown.id).splitlines():
+    for line in _stderr(client, description.id).splitlines():
         if folders_regex and (mention := path.search(line)) and re.search(FILE_ERROR, line):
             return HINT.format(mention[0])
     return ""

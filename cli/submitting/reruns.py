@@ -48,17 +48,17 @@ class Offer(NamedTuple):
 
 
 def remember(
-    home: Home, job: str, typed: Sequence[str], arguments: int, command: Command | None
+    home: Home, job: str, typed: Sequence[str], argument_count: int, command: Command | None
 ) -> None:
     """Save a job's command line for `offer`. Errors of the disk are ignored.
 
-    `typed` are the words of the command line. The last `arguments` belong to the job's script.
+    `typed` are the words of the command line. The last `argument_count` belong to the job's script.
     """
     if "submit" not in typed:
         return
     has_script = not (command and command.lines_file)
     options_start = typed.index("submit") + 1
-    options_end = len(typed) - arguments - has_script
+    options_end = len(typed) - argument_count - has_script
     keep_option = ["--keep-results-of", command.program_name] if command and command.items else []
     options, hidden = _other_options(typed[options_start:options_end])
     after = [*keep_option, *options, *typed[options_end:]]

@@ -58,7 +58,7 @@ class MachinePage(_Detail):
     def on_mount(self) -> None:
         self.show(None)
 
-    def show(self, found: None) -> Line:
+    def show(self, result: None) -> Line:
         status, loads, _ = self._latest()
         running = [job for job in status.jobs if job.state in LIVE_STATES]
         for machine in status.peers:
@@ -99,8 +99,8 @@ class JobPage(_Detail):
         state = state_lines(client, description, client.ask(Explanation, "explain", job=job), tasks)
         return state, sorted(tasks.tasks, key=lambda task: (task.state, task.key)), output
 
-    def show(self, found: tuple[Lines, list[TaskRun], dict[str, object]]) -> Line:
-        state, tasks, output = found
+    def show(self, result: tuple[Lines, list[TaskRun], dict[str, object]]) -> Line:
+        state, tasks, output = result
         pane = self.query_one("#state", Pane)
         pane.show(state)
         pane.set_class(not output, "alone")
@@ -141,8 +141,8 @@ class TaskPage(_Detail):
             data = (data + body)[-TAIL_BYTES:]
         return data.decode(errors="replace") or f"{task.error}\n\n{NO_OUTPUT}"
 
-    def show(self, found: str) -> Line:
+    def show(self, result: str) -> Line:
         task = self._run
         call = [(task.function + task.arguments, "bold")]
-        self.query_one(Pane).show([call, *_output_lines(found)], follow=True)
+        self.query_one(Pane).show([call, *_output_lines(result)], follow=True)
         return [(f"task {task_name(task)} on {task.machine}", "bold")]

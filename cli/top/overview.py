@@ -73,9 +73,9 @@ class Overview(Page):
             headline = [(links.alone_warning(status.alone), "red")]
         return snapshot, by_urgency(status.jobs), headline
 
-    def show(self, found: tuple[Snapshot, list[JobRow], Line]) -> Line:
+    def show(self, result: tuple[Snapshot, list[JobRow], Line]) -> Line:
         was_paused = self._snapshot.paused
-        self._snapshot, jobs, headline = found
+        self._snapshot, jobs, headline = result
         status = self._snapshot.status
         self._history.add(self._snapshot.loads)
         self._jobs.show(jobs, JOBS)

@@ -71,7 +71,7 @@ class Page(Screen[None]):
     def read(self, client: Client) -> Any:
         """Ask the peer. This method runs in a thread, and must not touch the widgets."""
 
-    def show(self, found: Any) -> Line:
+    def show(self, result: Any) -> Line:
         """Display a result of `read`, and return the headline."""
         raise NotImplementedError
 
@@ -110,14 +110,14 @@ class Page(Screen[None]):
             self._due.wait(INTERVAL_S)
             self._due.clear()
 
-    def _arrived(self, found: Any) -> None:
-        """Display `found`, which is the result of `read` or the exception that it raised."""
-        if isinstance(found, ControlError):
-            line = [(f"not up to date: {found.message}; {found.hint}".rstrip("; "), "red")]
-        elif isinstance(found, Exception):
-            line = [(f"not up to date: {found!r}; if this lasts, report it as a bug", "red")]
+    def _arrived(self, result: Any) -> None:
+        """Display the result of `read`, or the exception that it raised."""
+        if isinstance(result, ControlError):
+            line = [(f"not up to date: {result.message}; {result.hint}".rstrip("; "), "red")]
+        elif isinstance(result, Exception):
+            line = [(f"not up to date: {result!r}; if this lasts, report it as a bug", "red")]
         else:
-            line = self.show(found)
+            line = self.show(result)
         self._headline.update(as_text([line]), layout=False)
 
     # ---- commands ----

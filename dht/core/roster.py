@@ -285,7 +285,7 @@ class Roster:
                 )
             if (
                 leaf.subject in self.amendments.extended
-                and self._bytes_by_quota[self._room(statement)] < 2 * ROOM_BYTES
+                and self._bytes_by_quota[self._quota_of(statement)] < 2 * ROOM_BYTES
             ):
                 return  # It replaces an older extension, so it may exceed the quota.
         # A late statement must not remove a machine whose admission can no longer be disputed.
@@ -297,7 +297,7 @@ class Roster:
                 "it is too late to dispute the uses of that invite: "
                 "an admin can remove a machine with grid revoke"
             )
-        if self._bytes_by_quota[self._room(statement)] >= ROOM_BYTES:
+        if self._bytes_by_quota[self._quota_of(statement)] >= ROOM_BYTES:
             raise MembershipError("the list of members is full: revoke the member that filled it")
 
     def _displaced(self, new: Statement) -> list[Admitted]:
@@ -319,7 +319,7 @@ class Roster:
             return [admission for admission in last_valid_use if _rank(new) < _rank(admission)]
         return []
 
-    def _room(self, statement: Statement) -> object:
+    def _quota_of(self, statement: Statement) -> object:
         """Return the statement's quota, as (kind, whether the statement is this peer's own)."""
         is_signed_here = signer(statement) == self._me
         if isinstance(statement, Admitted) and statement.grant is not None:
@@ -329,7 +329,7 @@ class Roster:
     def _keep(self, statement: Statement, name: bytes = b"") -> None:
         """Store and index an accepted statement. `_settle` must follow, to find what it voids."""
         self.statements[name or name_of(statement)] = statement
-        self._bytes_by_quota[self._room(statement)] += len(encode(statement))
+        self._bytes_by_quota[self._quota_of(statement)] += len(encode(statement))
         match statement:
             case Revocation():
                 self.amendments.revoked.update(statement.keys)
@@ -389,7 +389,7 @@ class Roster:
                 return False
             if (
                 isinstance(each, Revocation)
-                or self._bytes_by_quota[self._room(each)] < ROOM_BYTES // 2
+                or self._bytes_by_quota[self._quota_of(each)] < ROOM_BYTES // 2
             ):
                 return True
             return ignoring_void.holds(each.chain, now_s)

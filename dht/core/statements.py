@@ -124,16 +124,16 @@ def signer(statement: Statement) -> bytes:
     )
 
 
-def make_claim(identity: Identity, name: str, title: Invite | Chain) -> Claim:
+def make_claim(identity: Identity, name: str, invite_or_chain: Invite | Chain) -> Claim:
     """Return a signed request for a certificate.
 
-    `title` is the invite of a machine that joins, or the current chain of a member that renews.
+    A machine that joins passes its invite, and a member that renews passes its current chain.
     """
-    if isinstance(title, Invite):
-        terms = title.terms
-        proof = title.key.sign(INVITE_USE_DOMAIN, identity.public)
+    if isinstance(invite_or_chain, Invite):
+        terms = invite_or_chain.terms
+        proof = invite_or_chain.key.sign(INVITE_USE_DOMAIN, identity.public)
     else:
-        terms = digest(title)
+        terms = digest(invite_or_chain)
         proof = b""
     claim = Claim(
         identity.public, name.encode(errors="replace").decode()[:NAME_CHARS_MAX], terms, proof

@@ -94,11 +94,11 @@ class Trust:
         key = chain[-1].key
         amendments = self._membership.amendments
         cached_chain = self.chain(key, now_s)
-        if cached_chain is not None and self._worth(cached_chain) >= self._worth(chain):
+        if cached_chain is not None and self._rank(cached_chain) >= self._rank(chain):
             return
         (self._chains if amendments.holds(chain, now_s) else self._former).renew(key, chain)
 
-    def _worth(self, chain: Chain) -> tuple[int, float, int]:
+    def _rank(self, chain: Chain) -> tuple[int, float, int]:
         """Return a sort key for choosing between two chains for one member. The chain with the
         greater sort key is kept.
 

@@ -86,7 +86,7 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
         # The requests in flight that are slow.
         self._slow: dict[bytes, Contact] = {}
         # For each contact that is not in the routing table, the ids of the peers that reported it.
-        self._named_by: dict[bytes, list[bytes]] = {}
+        self._reporters: dict[bytes, list[bytes]] = {}
         self._changed = trio.Event()
 
     async def find(self) -> list[Contact]:
@@ -117,7 +117,7 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
         false_leads = Counter(
             reporter
             for id_ in (*self.failed, *self._slow)
-            for reporter in self._named_by.get(id_, ())
+            for reporter in self._reporters.get(id_, ())
         )
         if bad_reporters := {
             reporter for reporter, count in false_leads.items() if count >= FALSE_LEADS_MAX
@@ -127,7 +127,7 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
             nodes.sort(
                 key=lambda n: (
                     n.id not in self.answered
-                    and bad_reporters.issuperset(self._named_by.get(n.id, [b""]))
+                    and bad_reporters.issuperset(self._reporters.get(n.id, [b""]))
                 )
             )
         return [n for n in nodes if n.id not in self.failed and n.id not in self._slow][
@@ -166,7 +166,7 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
             self.answered[contact.id] = contact
             for neighbour in neighbours:
                 if self.protocol.router.get(neighbour) is None:
-                    self._named_by.setdefault(neighbour.id, []).append(contact.id)
+                    self._reporters.setdefault(neighbour.id, []).append(contact.id)
             self.nearest.push([c for c in neighbours if c.id not in self.failed])
         finally:
             self._slow_at_s.pop(contact.id, None)
@@ -267,7 +267,7 @@ class Census:
         self._protocol = protocol
         self._waiting: deque[Contact] = deque()
         # The ids of all contacts that were ever queued, and our own, so that none is visited twice.
-        self._named: dict[bytes, None] = {protocol.source_node.id: None}
+        self._seen_ids: dict[bytes, None] = {protocol.source_node.id: None}
         self._members: list[Contact] = []
         self._visits_in_flight = 0
 
@@ -280,8 +280,8 @@ class Census:
     def _take(self, contacts: Iterable[Contact], nursery: trio.Nursery) -> None:
         """Queue the new ones among `contacts`, and start as many visits as may run at once."""
         for contact in contacts:
-            if contact.id not in self._named and len(self._named) < MEMBERS_MAX:
-                self._named[contact.id] = None
+            if contact.id not in self._seen_ids and len(self._seen_ids) < MEMBERS_MAX:
+                self._seen_ids[contact.id] = None
                 self._waiting.append(contact)
         while self._waiting and self._visits_in_flight < CENSUS_ALPHA:
             self._visits_in_flight += 1

@@ -133,7 +133,7 @@ class Link:
         """A read that starts now doesn't give up before this time, even if `DEAD_S` has passed."""
         self._original = channel
         """The connection on which the link started."""
-        self._replies_moving = 0
+        self._replies_in_transit = 0
         """The number of directions in which an answer is being written or read at this moment."""
         self._replied_s = -math.inf
         """The time at which an answer was last written or read completely."""
@@ -245,7 +245,7 @@ class Link:
             while not pending.done.is_set():
                 if (now_s := trio.current_time()) >= until_s:
                     # Our answer may be queued behind others, so their progress extends the wait.
-                    until_s = (now_s if self._replies_moving else self._replied_s) + stalled_s
+                    until_s = (now_s if self._replies_in_transit else self._replied_s) + stalled_s
                     if until_s <= now_s:
                         raise trio.TooSlowError
                 with trio.move_on_at(until_s):
@@ -278,11 +278,11 @@ class Link:
                 if meter is not None:
                     meter.begin()
                 kinds = {frame.kind for frame in frames}
-                self._replies_moving += REPLY in kinds
+                self._replies_in_transit += REPLY in kinds
                 await channel.send(headers, *(frame.payload for frame in frames))
                 self.traffic.sent_bytes += size
                 if REPLY in kinds:
-                    self._reply_moved()
+                    self._reply_transferred()
                 if meter is not None:
                     meter.end(size)
                 if kinds - {PING, PATH_NOTE}:
@@ -300,11 +300,11 @@ class Link:
             while True:
                 batch_has_move = False
                 for kind, number in _HEADER.iter_unpack(await self._receive(channel)):
-                    self._replies_moving += kind == REPLY
+                    self._replies_in_transit += kind == REPLY
                     frame = Frame(kind, number, await self._receive(channel))
                     self.traffic.received_bytes += len(frame.payload)
                     if kind == REPLY:
-                        self._reply_moved()
+                        self._reply_transferred()
                     if kind == MOVE and channel is self._original:
                         batch_has_move = True
                     else:
@@ -319,9 +319,9 @@ class Link:
     async def _receive(self, channel: SecureChannel) -> bytes:
         return await channel.receive(max(DEAD_S, self.tolerated_until_s - trio.current_time()))
 
-    def _reply_moved(self) -> None:
-        """Record that an answer has been written or read. This is unrelated to `move`."""
-        self._replies_moving -= 1
+    def _reply_transferred(self) -> None:
+        """Record that an answer has been written or read."""
+        self._replies_in_transit -= 1
         self._replied_s = trio.current_time()
 
     async def _take(self, frame: Frame) -> None:

@@ -67,15 +67,15 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
 
 
 def state_lines(
-    client: Client, shown: Description, explanation: Explanation, tasks: NotableTasks
+    client: Client, description: Description, explanation: Explanation, tasks: NotableTasks
 ) -> Lines:
     """Say how far a job is and why it waits, or else how it has ended.
 
-    `shown` is the peer's answer to `grid show`.
+    `description` is the peer's answer to `grid show`.
     """
-    if shown.state in LIVE_STATES:
-        return [*_live_lines(shown, explanation), *_warnings(tasks, shown)]
-    return ending_lines(client, shown.id, shown)
+    if description.state in LIVE_STATES:
+        return [*_live_lines(description, explanation), *_warnings(tasks, description)]
+    return ending_lines(client, description.id, description)
 
 
 def _table_rows(notable: NotableTasks) -> tuple[list[TaskRun], list[TaskRun]]:
@@ -106,12 +106,12 @@ def _live_lines(job: Description, explanation: Explanation) -> Iterator[Line]:
         yield [(f"and {plural(len(more), 'more reason')}: grid explain {short(job.id)}", "dim")]
 
 
-def _warnings(found: NotableTasks, shown: Description) -> Iterator[Line]:
+def _warnings(tasks: NotableTasks, description: Description) -> Iterator[Line]:
     """Yield a sentence about the slow tasks, and one about the tasks that have a second copy."""
     # With --in-place, a task with two runs was stopped before it began again, so it has no copy.
-    copied = [] if shown.in_place else found.copied_tasks
+    copied = [] if description.in_place else tasks.copied_tasks
     for keys, remark in (
-        (found.slow_tasks, "run far longer than any finished task, and may be hanging"),
+        (tasks.slow_tasks, "run far longer than any finished task, and may be hanging"),
         (copied, "a second copy on another machine; the first result counts"),
     ):
         if names := [f"{stage}:{index}" for stage, index in keys]:

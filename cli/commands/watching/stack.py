@@ -61,18 +61,18 @@ def stack(job: str = LAST_JOB, json: bool = JSON) -> None:
         console.say_line([(note, "yellow" if lines else "")])
 
 
-def _notes(job: str, answer: Stacked, found: Stacks, attached: list[str]) -> Iterator[str]:
+def _notes(job: str, answer: Stacked, job_stacks: Stacks, attached: list[str]) -> Iterator[str]:
     """Yield a sentence about each thing that can't be shown. `job` is the job's short id.
 
-    `found` has the stacks that arrived. `attached` names the machine, if any, on which the script
-    is the user's own process (`grid.connect()`).
+    `job_stacks` has the stacks that arrived. `attached` names the machine, if any, on which the
+    script is the user's own process (`grid.connect()`).
     """
     state = answer.state
     missing = answer.missing
     if state in FINAL:
         yield f"job {job} has ended ({state}), so nothing of it runs. See: grid show {job}"
         return
-    if state == PENDING and not found.script and not found.tasks and not attached:
+    if state == PENDING and not job_stacks.script and not job_stacks.tasks and not attached:
         yield f"job {job} has not started yet. To see why, type: grid explain {job}"
         return
     if attached:
@@ -80,7 +80,7 @@ def _notes(job: str, answer: Stacked, found: Stacks, attached: list[str]) -> Ite
             f"the script is not shown: it is a process of your own on {attached[0]}, which has "
             "called grid.connect()"
         )
-    elif not found.script and not any(each.leads for each in missing):
+    elif not job_stacks.script and not any(each.leads for each in missing):
         yield f"the script is not running at the moment. To see why, type: grid explain {job}"
     for reason, why in (
         ("silent", "there was no answer"),
@@ -89,18 +89,18 @@ def _notes(job: str, answer: Stacked, found: Stacks, attached: list[str]) -> Ite
         if machines := [each for each in missing if each.reason == reason]:
             what = "the script and the tasks" if any(m.leads for m in machines) else "the tasks"
             yield f"{what} on {listed([m.machine for m in machines], 10)} are not shown: {why}"
-    if found.omitted:
-        yield f"the stacks of {plural(found.omitted, 'task')} are too large to be shown"
-    elif not found.tasks and not missing:
+    if job_stacks.omitted:
+        yield f"the stacks of {plural(job_stacks.omitted, 'task')} are too large to be shown"
+    elif not job_stacks.tasks and not missing:
         yield "no task is running"
 
 
-def _entries(found: Stacks) -> Iterator[Lines]:
+def _entries(job_stacks: Stacks) -> Iterator[Lines]:
     """Yield the lines for the script, and then for each group of tasks with the same stack."""
-    if script := found.script:
+    if script := job_stacks.script:
         yield [[(f"The script, on {script.machine}", "bold")], *_threads(script.threads)]
     groups: dict[object, list[TaskStack]] = {}
-    for row in found.tasks:
+    for row in job_stacks.tasks:
         places = tuple((*thread.frames, thread.waits_for) for thread in row.threads)
         groups.setdefault((row.function, places), []).append(row)
     for rows in groups.values():

@@ -209,13 +209,13 @@ class Releases:
         )
 
 
-def _release(found: Machine) -> Release:
-    version = found.version[:WORD_CHARS_MAX]
-    feature_names = found.features
-    name = found.name[:WORD_CHARS_MAX] or found.id[:8]
-    protocol = PROTOCOL_VERSION if found.protocol is None else found.protocol
+def _release(row: Machine) -> Release:
+    version = row.version[:WORD_CHARS_MAX]
+    feature_names = row.features
+    name = row.name[:WORD_CHARS_MAX] or row.id[:8]
+    protocol = PROTOCOL_VERSION if row.protocol is None else row.protocol
     return Release(
-        found.id,
+        row.id,
         name,
         version,
         release.order(version),
