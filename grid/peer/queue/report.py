@@ -41,8 +41,12 @@ START_S: Final = 5.0
 """The command waits this long for a job that is starting. Installing packages may take longer."""
 CRASH_S: Final = 0.5
 """It then watches a script for this long, in which a mistyped name has usually ended it."""
-LAST_LINE_BYTES_MAX: Final = 300
-"""This much of the end of a failed script's stderr is searched for its error."""
+TAIL_BYTES_MAX: Final = 8 << 10
+"""This much of the end of a failed script's stderr is searched for its error. It must exceed the
+grid's own remarks, which may follow the error.
+"""
+ERROR_CHARS_MAX: Final = 300
+"""The error's line is cut to this length."""
 ANYWHERE: Final = "To let it run on any machine, add: --script-on any"
 
 
@@ -97,11 +101,14 @@ def _ending(held: HostedJob, outcome: Outcome) -> str:
     stderr = held.output.stderr
     lines = []
     with suppress(OSError):
-        tail = stderr.read(max(0, stderr.length - LAST_LINE_BYTES_MAX), LAST_LINE_BYTES_MAX)
+        tail = stderr.read(max(0, stderr.length - TAIL_BYTES_MAX), TAIL_BYTES_MAX)
         lines = tail.decode(errors="replace").strip().splitlines()
-    # The grid's own remarks may follow the script's error.
+    # The grid's own remarks may follow the script's error, and only their prefix marks them. The
+    # log records the positions of the leader's (`JobState.told`), but most are printed by the
+    # script's own process, such as the note on an exception that names the failed task.
     lines = [line for line in lines if not line.startswith("grid: ")] or lines
-    why = outcome.error or ": ".join([f"exit status {outcome.exit_code}", *lines[-1:]])
+    last_line = [line[:ERROR_CHARS_MAX] for line in lines[-1:]]
+    why = outcome.error or ": ".join([f"exit status {outcome.exit_code}", *last_line])
     return f"has failed: {why}"
 
 
