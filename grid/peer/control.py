@@ -163,9 +163,8 @@ class _Client:
                 if self._buffered_bytes > REQUEST_BYTES_MAX:
                     raise frames.FrameError(f"the request is over {REQUEST_BYTES_MAX >> 20} MiB")
             except frames.FrameError as error:
-                await _dismiss(
-                    self._stream, Error("protocol", f"not a request this peer understands: {error}")
-                )
+                text = f"not a request this peer understands: {error}"
+                await _dismiss(self._stream, Error("protocol", text, VERSION_HINT))
                 return
 
     async def _run(self, call: Call, connection: trio.CancelScope) -> None:
@@ -308,8 +307,8 @@ def _as_control_error(method: str, error: BaseException) -> ControlError:
     return ControlError(
         "internal",
         f"{method} failed inside the peer: {type(cause).__name__}: {cause}",
-        "see the peer's log, which is on its terminal, in "
-        "peer.log in its home, or for a service: journalctl --user -u 'peergrid*'",
+        "this is probably a bug of peergrid. To report it, see the peer's log, which is on its "
+        "terminal, in peer.log in its home, or for a service: journalctl --user -u 'peergrid*'",
     )
 
 

@@ -301,7 +301,10 @@ class JobRegistry:
             return False
         try:
             if job is not None and (folder / ALONE).exists():
-                why = "the peer that led the job stopped before the job ended"
+                why = (
+                    "the peer that led the job stopped before the job ended. A job of "
+                    "grid.connect() can't be resumed: run your program again"
+                )
                 self.save_outcome(job, Outcome(FAILED, None, why, code="leader-stopped"))
                 return True
             # The job was never accepted, or only other peers store it.

@@ -51,7 +51,10 @@ async def test_name_means_a_colleagues_job_only_if_one_has_none(jobs: JobList) -
     newer.owner, newer.owner_name = "b0", "bob@ws1"
     assert await jobs.resolve("2b") == Resolved("e9e2e509")
     older.owner = "b0"
-    warning = "you have no job of that name, and 2b (2b77aa00) is bob's"
+    warning = (
+        "you have no job of that name, and 2b (2b77aa00) is bob's. "
+        "If you meant another job, look for it with: grid jobs"
+    )
     assert await jobs.resolve("2b") == Resolved("2b77aa00", warning)
 
 

@@ -17,8 +17,8 @@ from tests.peer.test_pins import submission, submissions
     [
         (5, 5, []),
         (31, 31, []),
-        (32, 31, ["--replicas 32 was lowered to the maximum of 31"]),
-        (99, 31, ["--replicas 99 was lowered to the maximum of 31"]),
+        (32, 31, ["--replicas 32 was lowered to the maximum of 31. No action is needed"]),
+        (99, 31, ["--replicas 99 was lowered to the maximum of 31. No action is needed"]),
     ],
 )
 async def test_too_many_replicas_are_lowered_with_a_note(

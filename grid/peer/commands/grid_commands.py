@@ -256,7 +256,8 @@ class GridCommands:
             await call.note(f"{run.spec.name} is stored only on this machine, so it {end}")
         for run in attached_runs:
             await call.note(
-                f"{run.spec.name} will end, because a process on this machine runs its script"
+                f"{run.spec.name} will end, because a process on this machine runs its script "
+                "with grid.connect(): run that program again when this machine is back"
             )
         await self.hand_over(call.note, forget)
         await call.reply({})

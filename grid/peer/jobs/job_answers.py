@@ -420,7 +420,7 @@ class JobAnswers:
         note = (
             f"task {task} has printed nothing"
             if has_all_prints
-            else f"no output of task {task} is kept"
+            else f"no output of task {task} is kept. To keep such output, have tasks write files"
         )
         return TaskLog(error, note), b""
 

@@ -196,7 +196,10 @@ class JobList:
         warnings = []
         if row.owner != owner:
             label = self.jobs.owners.label(row.owner, row.owner_name)
-            warnings.append(f"you have no job of that name, and {job} is {label}'s")
+            warnings.append(
+                f"you have no job of that name, and {job} is {label}'s. "
+                "If you meant another job, look for it with: grid jobs"
+            )
         # A job's replicas are on several machines, so the answers of most machines are enough.
         if 2 * (answer_count + 1) <= min(self.count_members(), PEERS_ASKED_MAX):
             warnings.append(

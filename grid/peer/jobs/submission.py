@@ -245,7 +245,10 @@ class Submissions:
         notes = [reason.text for reason in self.access.explain(spec)]
         replicas = job_options(submission.get("options") or {}).replicas
         if replicas > REPLICAS_MAX:
-            notes.append(f"--replicas {replicas} was lowered to the maximum of {REPLICAS_MAX}")
+            notes.append(
+                f"--replicas {replicas} was lowered to the maximum of {REPLICAS_MAX}. "
+                "No action is needed"
+            )
         elif replicas < spec.options.replicas:
             notes.append(
                 f"--replicas {replicas} was raised to {spec.options.replicas}, because the script "

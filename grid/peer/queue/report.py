@@ -126,7 +126,8 @@ def _placement_notes(placer: Placer, spec: JobSpec, script_on: str, *, waits: bo
         resources = in_words(queueing.needs_of(spec)) or "a working slot"
         text = (
             f"no machine that may run the script has {resources}, so the script doesn't "
-            "queue and gets no reservation. Only its tasks wait for a machine that fits them"
+            "queue and gets no reservation. Only its tasks wait for a machine that fits them "
+            "(see: grid status JOB)"
         )
         has_choice = any(peer != first_leader(spec) for peer in fitting_if_unrestricted)
         return [warning_note(f"{text}. {ANYWHERE}" if has_choice else text)]

@@ -83,7 +83,10 @@ class Departure:
                 nursery.start_soon(leave_files, _note, strict)
                 await self._until(self.closes_s)
                 nursery.cancel_scope.cancel()
-        log.warning("this machine leaves the grid, because it was only borrowed")
+        log.warning(
+            "this machine leaves the grid, because it was only borrowed (--until). "
+            "No action is needed"
+        )
         rest(Reason("it is leaving"))
         # Files get about half of the remaining time at most, so that the jobs get the rest.
         with trio.move_on_after(min(FILES_S, max(CHECK_S, (self.until_s - self.wall_s()) / 2))):

@@ -73,7 +73,8 @@ def parse_end(text: str, now_s: float, what: str) -> float:
     if end_s is None or end_s > now_s + AHEAD_S_MAX:
         problem = "is not a time, such as 90m, 17:30 or 2030-01-31T17:30"
     elif end_s <= now_s:
-        problem = f"is in the past: it is {time.strftime('%Y-%m-%dT%H:%M', time.localtime(now_s))}"
+        now_text = time.strftime("%Y-%m-%dT%H:%M", time.localtime(now_s))
+        problem = f"is in the past: it is {now_text}. Give a later time, or a duration such as 90m"
     else:
         return end_s
     raise ConfigError("usage", f"{what} {text!r} {problem}", "")

@@ -101,7 +101,8 @@ class ReuseRequests:
         hello = self.queries.mesh.hello(asker)
         # Refuse if the job used `OUTPUTS` (large files stored as blobs) and the asker lacks it.
         if hello and features.OUTPUTS in set(source.describe().needs) - set(hello.features):
-            raise ControlError("refused", "reusing this job needs a later release of peergrid")
+            text = "reusing this job needs a later release of peergrid: update your machine"
+            raise ControlError("refused", text)
         folder = self.jobs.folder / job.hex()
         if hosted_job is not None and hosted_job.replica is not None:
             # The job may have ended so recently that its record for reuse is not written yet.

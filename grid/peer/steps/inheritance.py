@@ -46,7 +46,10 @@ from grid.worker.tarball import members
 SHOWN_MAX: Final = 5
 """A warning names at most this many files."""
 # Each of these warnings has a place for the names of the files that it is about.
-EDITED: Final = "the job uses your version of {}, because it is newer than the earlier job's"
+EDITED: Final = (
+    "the job uses your version of {}, because it is newer than the earlier job's: to use the "
+    "earlier job's, move yours away and submit the job again"
+)
 CONTESTED: Final = (
     "two earlier jobs wrote {}, and neither waited for the other. The job gets the version of the "
     "one that --after names last: give each job its own files"

@@ -58,7 +58,10 @@ async def enforce(replica: Replica, copies: CopyManager, candidates: Candidates)
     if not older:
         return []
     here = candidates.jobs.names([me])
-    lines = [f"{here} now leads the job, so machines before {release.MINIMUM_VERSION} have left it"]
+    lines = [
+        f"{here} now leads the job, so machines before {release.MINIMUM_VERSION} have left it. "
+        "To let them take part again, update peergrid there"
+    ]
     if len(staying) == 1:
         lines.append(f"keep {here} awake until another machine is upgraded (see: grid status)")
     return lines
