@@ -1,6 +1,9 @@
 """Builds the typer application, which prints help, completions and the errors of command lines.
 
-It also runs the commands whose lines `cli.parameters.read` declines.
+typer is slow to import, so `cli.parameters.read` parses plain command lines without it. This module
+gets the other lines, and runs their commands. A command declares its parameters in our own form,
+which `_for_typer` translates. typer's help lacks some settings that we need, so `build` and
+`_Group` change its objects directly, through `vars`.
 """
 
 from __future__ import annotations
@@ -136,6 +139,7 @@ def run(name: str, argv: list[str], loaded: Container[str]) -> int:
 
 def _docstring(command: Command) -> str | None:
     """Return the docstring of a command's function, without running its module."""
+    # A module's constants include its functions' code, whose first constant is the docstring.
     loader = cast(Any, importlib.util.find_spec(command.module)).loader
     codes = filter(inspect.iscode, loader.get_code(command.module).co_consts)
     first_constant = next(code for code in codes if code.co_name == command.function).co_consts[0]

@@ -445,12 +445,8 @@ class _Download:
         an entry is the size of its blob.
         """
         blobs: dict[str, int] = {}
-        large = (each for each in files if _is_staged(each[1]))
-        # Only whole blobs have a hash, so a pack's files are compared with the disk as one group. A
-        # file with its own blob is grouped by its name, since two equal files share that blob.
-        for _, grouped in groupby(
-            large, lambda each: each[0] if each[1].size == each[1].whole else each[1].blob
-        ):
+        large = ((name, file) for name, file in files if _is_staged(file))
+        for _, grouped in groupby(large, _group_key):
             group = dict(grouped)
             file = next(iter(group.values()))
             if _are_in_place(group, into, file.blob):
@@ -475,6 +471,16 @@ class _Download:
         if is_last:
             self._staging.drop(file.blob)
         return is_placed
+
+
+def _group_key(named_file: tuple[str, File]) -> str:
+    """Return the key by which files are grouped for the comparison with the disk.
+
+    Only whole blobs have a hash, so a pack's files form one group. A file with its own blob is
+    grouped by its name, since two equal files share that blob.
+    """
+    name, file = named_file
+    return name if file.size == file.whole else file.blob
 
 
 def _is_staged(file: File) -> bool:

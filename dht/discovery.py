@@ -233,9 +233,8 @@ class Discovery:
                 for host, port in self._node.known + last_contacts
                 if not host.startswith("127.")
             ]
-            ports = sorted(set(known_ports), key=lambda port: (-known_ports.count(port), port))[
-                :PORTS_MAX
-            ]
+            commonest = sorted(set(known_ports), key=lambda port: (-known_ports.count(port), port))
+            ports = commonest[:PORTS_MAX]
             if not ports:
                 continue
             for address in self._neighbourhood(ports):

@@ -5,6 +5,9 @@ the peer is running, the command adds the peer's own checks. Otherwise the comma
 and the sandbox directly.
 
 The checks of the home only read files, and they work even if damage keeps the peer from starting.
+
+Each `Check` becomes one line. Its `ok` is True for "ok", False for "FAIL" and None for "note". Only
+a failure changes the exit status.
 """
 
 from __future__ import annotations

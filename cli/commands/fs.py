@@ -174,6 +174,7 @@ def rm(
             if not force:
                 raise
     for matched_path, files in files_by_match.items():
+        # If the first file lies below the match, the match is a folder.
         if files[0].path != matched_path and not recursive:
             raise ControlError(
                 "folder",
@@ -206,19 +207,18 @@ def mv(
     is_into_folder = len(old_paths) > 1 or (
         not replace and (url.endswith("/") or is_folder(target))
     )
+    # This maps each new path to the old one. Two sources with one name would share an entry.
     moves = {
         f"{target}/{posixpath.basename(old_path)}" if is_into_folder else target: old_path
         for old_path in old_paths
     }
     if len(moves) < len(old_paths):
         raise UsageError("several sources have the same name", "move them into different folders")
-    _report(
-        sum(
-            fs.rename(old_path, new_path, not no_clobber, replace=replace)
-            for new_path, old_path in moves.items()
-        ),
-        "moved",
+    moved_files = sum(
+        fs.rename(old_path, new_path, not no_clobber, replace=replace)
+        for new_path, old_path in moves.items()
     )
+    _report(moved_files, "moved")
 
 
 def _report(files: int, verb: str) -> None:

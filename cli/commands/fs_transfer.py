@@ -177,7 +177,8 @@ def _warn_of_absent(path: str) -> None:
     """Warn the user if too few machines answer to tell what the grid has at `path`."""
     with suppress(FileNotFoundError):
         # The answer is (rows, cursor, whether the rows may be out of date).
-        if fs_link.ask(file_requests.List(path, 1, ""), path)[2]:
+        is_stale = fs_link.ask(file_requests.List(path, 1, ""), path)[2]
+        if is_stale:
             console.alert(
                 "Most machines don't answer, so grid:// may have files that can't be seen from "
                 "here. They are merged in when those machines return: see grid fsck"
@@ -323,16 +324,8 @@ def get(
             for info in matched_files:
                 # If the match is `data/sales`, the file `data/sales/a.csv` goes into a folder as
                 # `DEST/sales/a.csv`. Otherwise `dest` is the match's new name, giving `DEST/a.csv`.
-                local = Path(
-                    dest,
-                    fs.normal(
-                        info.path[
-                            len(
-                                posixpath.dirname(matched_path) if is_into_folder else matched_path
-                            ) :
-                        ]
-                    ),
-                )
+                prefix = posixpath.dirname(matched_path) if is_into_folder else matched_path
+                local = Path(dest, fs.normal(info.path[len(prefix) :]))
                 if files.setdefault(local, info) != info:
                     raise UsageError(
                         f"{files[local].url} and {info.url} would both be saved as {local}",

@@ -118,6 +118,7 @@ def show(job: str = LAST_JOB, json: bool = JSON) -> None:
             _finished_tasks(description),
             remarks,
         )
+        # A blank line separates the parts.
         console.lines([line for part in parts if part for line in ([], *part)][1:])
 
 

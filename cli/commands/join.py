@@ -141,19 +141,20 @@ def _prepare_for_invite(home: Home, invite: str, new_identity: bool) -> None:
     with ExitStack() as stack:
         try:
             stack.enter_context(home.lock())
+        # The running peer holds the lock.
         except ControlError as error:
             saved = read(home, identity_of(home))
             invite_grid = Invite.decode(invite).grid
             if saved is None:
                 raise
-            # `saved` holds this machine's membership and the addresses of other members.
-            if saved[0].grid == invite_grid:
+            membership, _addresses = saved
+            if membership.grid == invite_grid:
                 message = "this machine is in that grid already, and its peer is running"
                 raise ControlError(error.code, message, "see: grid status") from None
             raise ControlError(
                 error.code,
-                f"this home belongs to grid {saved[0].grid.hex()[:8]}, but the invite is for grid "
-                f"{invite_grid.hex()[:8]}",
+                f"this home belongs to grid {membership.grid.hex()[:8]}, but the invite is for "
+                f"grid {invite_grid.hex()[:8]}",
                 "type grid leave --forget, and use the invite again. To be in both: --home DIR",
             ) from None
         forget_if_out(home)

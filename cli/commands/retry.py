@@ -214,9 +214,10 @@ class _Pipeline:
     def _failed_dependency(self, job: Description, repaired: Container[str]) -> Description | None:
         """Return a dependency that still blocks `job` after the `repaired` jobs are retried."""
         dependencies = (self._latest(each.id) for each in job.after or () if each.must_succeed)
-        return next(
-            (s for s in dependencies if s.state in UNSUCCESSFUL and s.id not in repaired), None
+        blocking = (
+            each for each in dependencies if each.state in UNSUCCESSFUL and each.id not in repaired
         )
+        return next(blocking, None)
 
     def _obstacle(self, job: Description, repaired: Container[str]) -> str:
         """Return why a dependent can't be retried along with the `repaired` jobs, or ""."""

@@ -233,9 +233,8 @@ def _run_on_grid(
     try:
         with staging_folder(home.staging) as staging:
             with contextlib.chdir(script.parent):
-                submission = pack_job(
-                    Job(script, [], options, stdin=None, detach=False, output=None), staging
-                ) | {
+                job = Job(script, [], options, stdin=None, detach=False, output=None)
+                submission = pack_job(job, staging) | {
                     # Machines download only the files that their tasks read, instead of all first.
                     "lay_out": False,
                     "kind": JobKind.QUERY,
@@ -250,12 +249,8 @@ def _run_on_grid(
             output_files = output_stream.client.ask(
                 Result, "result", job=output_stream.job, stdout=False
             ).files
-            _deliver(
-                Packs(output_stream.client, output_stream.job).bodies(
-                    next(file for file in output_files if file.name == result_name)
-                ),
-                output,
-            )
+            result_file = next(file for file in output_files if file.name == result_name)
+            _deliver(Packs(output_stream.client, output_stream.job).bodies(result_file), output)
         # If the status is `FAILED`, the script has already printed its own error, so only other
         # kinds of failure need a report.
         elif status != FAILED:

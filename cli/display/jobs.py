@@ -1,4 +1,12 @@
-"""Sorts jobs and builds their rows for the tables of `grid status`, `grid jobs` and `grid top`."""
+"""Sorts jobs and builds their rows for the tables of `grid status`, `grid jobs` and `grid top`.
+
+A terminal gets `job_lines`, which has progress bars and fits the screen:
+
+    JOB             DONE    STATE    WHERE
+    fit.py  ██░░░░  12/40   2m left  desk, laptop
+
+A pipe gets `plain_jobs`, which cuts nothing. `cli.display.text` defines lines and cells.
+"""
 
 from __future__ import annotations
 
@@ -103,6 +111,7 @@ def by_urgency(jobs: Sequence[JobRow], failed_most: int | None = None) -> list[J
 
     def rank(job: JobRow) -> tuple[int, int]:
         group = 0 if job.id in urgent_failures else URGENCIES.get(state_word(job), len(URGENCIES))
+        # `place` is a queued job's position in its owner's queue.
         return group, job.place or 0
 
     return sorted(newest_first, key=rank)
@@ -117,6 +126,7 @@ def job_lines(
     of jobs, in case `jobs` holds only some of them.
     """
     known = max(known, len(jobs))
+    # The titles take one line. If jobs are left out, their count takes another.
     shown_jobs = drop_common_arguments(jobs if known < height else jobs[: height - 2])
     name_counts = Counter(job.name for job in jobs)
     labels = {_fitted_label(job, width) for job in shown_jobs}
@@ -191,6 +201,7 @@ def drop_common_arguments(jobs: Sequence[JobRow]) -> list[JobRow]:
     shortened = {}
     for name, sweep in sweeps.items():
         parts = {arguments: _ARGUMENT.findall(arguments) for arguments in sweep}
+        # Column n has the n-th part of each job's arguments. It is common if all are equal.
         columns = enumerate(zip(*parts.values(), strict=False))
         if common_indexes := {index for index, column in columns if len(set(column)) == 1}:
             for arguments, words in parts.items():

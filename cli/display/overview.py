@@ -216,8 +216,11 @@ def _machines(
     ]
     if len(rows) < height:
         return _machine_table(rows, width, height)
-    # A row is (name, machine, remark), and a remark is (text, style).
-    notable = [row for row in rows if row[2][0] or row[1].id == own][: max(height // 3, 1)]
+    notable = [
+        (name, peer, (remark, style))
+        for name, peer, (remark, style) in rows
+        if remark or peer.id == own
+    ][: max(height // 3, 1)]
     lines = _machine_table(notable, width, height // 2)
     others = [row for row in rows if row not in notable]
     names_width = max(cell_len(name) for name, _, _ in others)

@@ -90,18 +90,9 @@ class Report:
             with contained("the view of the grid"), suppress(ControlError):
                 status = typed(Status, await _ask(home, "status"))
                 width, height = size()
-                console.live(
-                    [
-                        [],
-                        *overview(
-                            status,
-                            width - 1,
-                            max(height - LOG_LINES_LEAST, 8),
-                            news=False,
-                            footer=FOOTER,
-                        ),
-                    ]
-                )
+                room = max(height - LOG_LINES_LEAST, 8)
+                lines = overview(status, width - 1, room, news=False, footer=FOOTER)
+                console.live([[], *lines])
             await trio.sleep(POLL_INTERVAL_S)
 
     def close(self, may_continue: bool) -> None:
@@ -139,7 +130,8 @@ def run_peer(home: Home, options: JoinOptions) -> None:
             # start may be allowed more.
             capacity.pin_to(cores)
             gc.collect()
-            successor = _serve(home, successor[0], report, successor[1])
+            next_options, fallback = successor
+            successor = _serve(home, next_options, report, fallback)
     except BaseException as error:
         leaf = _leaf(error)
         if console.debug or leaf is error:

@@ -26,6 +26,7 @@ def remember(home: Home, job: str, folder: str = os.curdir) -> None:
     ignored.
     """
     with suppress(OSError):
+        # Keep the newest entries, with room for this one.
         folders = dict(list(_folders(home).items())[1 - FOLDERS_MAX :])
         folders[job] = folder and os.path.abspath(folder)
         write_file(home.path / FOLDERS, json.dumps(folders).encode())

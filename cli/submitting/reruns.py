@@ -2,6 +2,10 @@
 
 `grid retry` uses the files that the job already has. The original `grid submit` line with `--reuse`
 sends the user's current files. To print that line, this module saves it at each submission.
+
+For example, after `grid submit fit.py 3` has failed, `offer` prints:
+
+    To resume with your current files: grid submit --reuse 2fe0c454 fit.py 3
 """
 
 from __future__ import annotations
@@ -56,6 +60,7 @@ def remember(
     """
     if "submit" not in typed:
         return
+    # The line is `submit OPTIONS SCRIPT ARGUMENTS`. With `--commands FILE`, it has no script.
     has_script = not (command and command.lines_file)
     options_start = typed.index("submit") + 1
     options_end = len(typed) - argument_count - has_script
@@ -73,6 +78,7 @@ def inherit(home: Home, job: str, earlier: str) -> None:
 
 
 def _save(home: Home, job: str, saved: Offer) -> None:
+    # Keep the newest entries, with room for this one.
     offers = dict(list(_offers(home).items())[1 - OFFERS_MAX :]) | {job: saved}
     with suppress(OSError):
         write_file(home.path / OFFERS, json.dumps(offers).encode())

@@ -40,7 +40,12 @@ class History:
             self._samples[peer].append(sample)
 
     def graph(self, peer: str, width: int, height: int = 1) -> Lines:
-        """Draw all of a machine's samples, the newest on the right. The full height is 100 %."""
+        """Draw all of a machine's samples, the newest on the right. The full height is 100 %.
+
+        Each column is a bar for the mean of one or more samples. A character shows its part of the
+        bar in eighths. With a height of 2, a load of 75 % is a full block below a half block. A
+        character is green if most of its filled part is the grid's load, and otherwise yellow.
+        """
         samples = [*self._samples.get(peer, ())]
         columns = min(width, len(samples))
         lines: Lines = [[(" " * (width - columns), "")] for _ in range(height)]

@@ -3,6 +3,9 @@
 No key waits for the peer. Each screen asks in a thread of its own, with a new connection each time,
 so a restart of the peer needs no handling. An action runs the command that the user could have
 typed, and therefore has that command's rights, checks and messages.
+
+The screens use Textual. A key's binding names an action, such as "confirm('cancel')", and Textual
+calls the method `action_confirm` for it. A subclass of `Page` supplies `parts`, `read` and `show`.
 """
 
 from __future__ import annotations

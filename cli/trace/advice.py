@@ -303,7 +303,7 @@ def _long_transfers(trace: JobTrace, kind: str) -> dict[str, _Transfers]:
     """
     by_helper: dict[str, _Transfers] = defaultdict(list)
     wait_min_us = BACKLOG_MIN_S * 1e6 if kind == kinds.UPLOAD else 0
-    spans = (each for each in trace.spans(kind) if each[1].wait_us >= wait_min_us)
+    spans = ((lane, span) for lane, span in trace.spans(kind) if span.wait_us >= wait_min_us)
     for series in _series(spans, TRANSFER_MIN_S):
         lane, span = series[0]
         by_helper[_sender(lane, span) if kind == kinds.RESULTS else lane.peer] += series
@@ -327,7 +327,8 @@ def _series(transfers: _Spans, least_s: float) -> Iterator[_Transfers]:
         busy_us = sum(span.busy_us for _, span in series)
         # A merged span may consist of short transfers with pauses in between. A dense series must
         # last `least_s` as a whole. In any other, the average transfer must last that long.
-        is_dense = busy_us >= DENSE_SHARE * (series[-1][1].end_us - series[0][1].start_us)
+        (_, first_span), (_, last_span) = series[0], series[-1]
+        is_dense = busy_us >= DENSE_SHARE * (last_span.end_us - first_span.start_us)
         if busy_us >= (1 if is_dense else sum(span.count for _, span in series)) * least_s * 1e6:
             yield series
 
@@ -382,7 +383,8 @@ def _link_advice(job: _Job, peers: list[str], spans: _Transfers) -> Advice:
         key=seconds_by_leader.__getitem__,
         default=None,
     )
-    is_download = spans[0][1].kind == kinds.DOWNLOAD
+    _, first_span = spans[0]
+    is_download = first_span.kind == kinds.DOWNLOAD
     leaders = [leader] if leader else []
     receivers = peers if is_download else leaders
     senders = [
@@ -413,7 +415,8 @@ def _install(job: _Job) -> _Charges:
         others = job.profile(job.trace.spans(kinds.SCRIPT, kinds.DOWNLOAD))
         wait_s = job.total(job.profile(installs), unless=map(max, job.working, others))
         if job.matters(wait_s):
-            peer = max(installs, key=lambda each: each[1].busy_us)[0].peer
+            slowest_lane, _ = max(installs, key=lambda each: each[1].busy_us)
+            peer = slowest_lane.peer
             text = f"installing the job's packages on {job.name(peer)} took {job.share(wait_s)}"
             yield wait_s, Advice("install", text, peer)
 

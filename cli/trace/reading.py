@@ -180,10 +180,9 @@ class TraceReader:
                 self._lanes[packed.key] = packed, trace.unpack(packed.data)
         # Each pair is (packed lane, unpacked lane). A lane's key begins with its peer's id.
         oldest_first = sorted(self._lanes.values(), key=lambda pair: pair[0].began_s)
+        first_began_s = min((packed_lane.began_s for packed_lane, _ in oldest_first), default=0.0)
         lanes = [
-            PlacedLane(
-                packed_lane.key[0].hex(), packed_lane.began_s - oldest_first[0][0].began_s, lane
-            )
+            PlacedLane(packed_lane.key[0].hex(), packed_lane.began_s - first_began_s, lane)
             for packed_lane, lane in oldest_first
         ]
         answer = typed(Traced, stream.result)

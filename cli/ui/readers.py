@@ -96,9 +96,8 @@ class GridReader:
             previous_rows = self._jobs.copy()
             # 1. Fetch the whole list of jobs if it is too old. `_listed_s` and `_status_s` are the
             # times at which the jobs and the machines were last fetched.
-            if now_s >= self._listed_s + max_age_s + min(
-                LIST_S_PER_JOB * len(previous_rows), LIST_S_MAX
-            ):
+            extra_age_s = min(LIST_S_PER_JOB * len(previous_rows), LIST_S_MAX)
+            if now_s >= self._listed_s + max_age_s + extra_age_s:
                 self._read_jobs(client)
                 self._listed_s = now_s
             # 2. Always fetch the pulse, which also updates `_jobs`.

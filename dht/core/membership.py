@@ -130,6 +130,7 @@ class Amendments:
 
     def expiry_s(self, chain: Chain) -> float:
         """Return the Unix time at which the chain expires, taking extensions into account."""
+        # Each certificate ends no later than its signer's, unless it has an extension of its own.
         end_s = math.inf
         for certificate in chain:
             end_s = max(

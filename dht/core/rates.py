@@ -24,6 +24,7 @@ class Buckets:
 
     def __init__(self, per_s: float, burst: int) -> None:
         self._token_s = 1 / per_s
+        # A bucket has a token left if it will be full again within this time.
         self._burst_s = (burst - 1) / per_s
         self._full_at_s = BoundedTable[Hashable, float](BUCKETS_MAX)
 

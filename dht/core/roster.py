@@ -275,11 +275,8 @@ class Roster:
             # admin's own certificate.
             recovery_s = leaf.expires_s if leaf.roles & Role.ADMIN else 0
             latest_expiry_s = max(now_s + CERTIFICATE_LIFETIME_S + CLOCK_SKEW_S, recovery_s)
-            if (
-                not self.amendments.extended.get(leaf.subject, 0)
-                < statement.until_s
-                <= latest_expiry_s
-            ):
+            extended_s = self.amendments.extended.get(leaf.subject, 0)
+            if not extended_s < statement.until_s <= latest_expiry_s:
                 raise MembershipError(
                     "the extension is outdated or reaches too far into the future"
                 )
@@ -313,9 +310,8 @@ class Roster:
         if isinstance(new, Admitted) and new.grant is not None:
             # If the invite allows n uses, a better-ranked admission pushes out the n-th. The slice
             # holds that one, and is empty while the invite has uses left.
-            last_valid_use = self.uses(new.grant.key, new.claim.terms)[
-                new.grant.uses - 1 : new.grant.uses
-            ]
+            ranked_uses = self.uses(new.grant.key, new.claim.terms)
+            last_valid_use = ranked_uses[new.grant.uses - 1 : new.grant.uses]
             return [admission for admission in last_valid_use if _rank(new) < _rank(admission)]
         return []
 

@@ -130,9 +130,8 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
                     and bad_reporters.issuperset(self._reporters.get(n.id, [b""]))
                 )
             )
-        return [n for n in nodes if n.id not in self.failed and n.id not in self._slow][
-            : self.ksize
-        ]
+        responsive = [n for n in nodes if n.id not in self.failed and n.id not in self._slow]
+        return responsive[: self.ksize]
 
     def _launch(self, nursery: trio.Nursery, ask: Ask) -> None:
         """Start requests until `alpha` requests that are not slow are in flight."""

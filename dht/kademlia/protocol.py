@@ -231,9 +231,8 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         bucket = self.router.bucket_of(contact)
         gone_s = float("-inf") if is_fresh else self._gone_s.get(contact.id, float("-inf"))
         # A full bucket that covers our own id has room too, because it can be split.
-        if (len(bucket) < self.router.ksize or bucket.has_in_range(self.source_node)) and (
-            len(self.named) < NAMED_MAX and trio.current_time() > gone_s + GONE_S
-        ):
+        has_room = len(bucket) < self.router.ksize or bucket.has_in_range(self.source_node)
+        if has_room and len(self.named) < NAMED_MAX and trio.current_time() > gone_s + GONE_S:
             self.named.setdefault(contact.id, contact)
 
     def is_missing(self, contact: Contact) -> bool:

@@ -212,12 +212,12 @@ class Rpc:
         answer = self._answer(kind, envelope, sender_address, has_token)
         if answer is None:
             return None
-        datagram = self._signed(
-            answer[0], envelope.packet.id, Contact(envelope.key, address), answer[1], address
-        )
-        # `answer` is (kind, body). `RETRY` and `WHO` go to unproven addresses and to non-members,
-        # so they must not amplify traffic.
-        if answer[0] is not Kind.ANSWER and len(datagram) > len(data):
+        answer_kind, body = answer
+        requester = Contact(envelope.key, address)
+        datagram = self._signed(answer_kind, envelope.packet.id, requester, body, address)
+        # `RETRY` and `WHO` go to unproven addresses and to non-members, so they must not amplify
+        # traffic.
+        if answer_kind is not Kind.ANSWER and len(datagram) > len(data):
             raise Dropped("short_request")
         return datagram
 
@@ -245,11 +245,9 @@ class Rpc:
             # Port 0 marks the tunnel. It has no source address to compare, so the token decides.
             is_tunnelled = address[1] == TUNNEL[1]
             is_at_known_address = has_token if is_tunnelled else state and state.heard_at == address
-            if (
-                self._throttle.allows_member
-                if is_at_known_address
-                else self._throttle.allows_newcomer
-            )(key, has_token, now_s):
+            throttle = self._throttle
+            allows = throttle.allows_member if is_at_known_address else throttle.allows_newcomer
+            if allows(key, has_token, now_s):
                 return True
         return self._throttle.allows_stranger(address, has_token, now_s)
 

@@ -1,6 +1,11 @@
 """Reads ranges of blobs from other peers, over connections that carry nothing else.
 
-Either side may open such a connection, because a firewall may let only one of them dial.
+Messages use another connection, the *control* connection, so they never wait behind a blob. A
+`Remote` holds the connections to one peer, and a `Link` runs requests over one connection.
+
+Either side may open a connection for blobs, because a firewall may let only one of them dial. The
+reader dials first. If that fails or takes `REVERSE_AFTER_S`, it sends `DIAL_ME` over the control
+connection, and the other peer dials too. That is the *reverse* attempt.
 """
 
 from __future__ import annotations
@@ -111,6 +116,8 @@ class BlobReader:
                 remote.blobs_changed.unpark_all()
 
         async with remote.blobs_lock:
+            # First start our own dial, and wait briefly. Then start the reverse attempt, and wait
+            # until there is a connection or no attempt is left.
             for reverse, patience_s in ((False, REVERSE_AFTER_S), (True, math.inf)):
                 if remote.usable_blobs is None and reverse not in remote.blob_attempts:
                     self.nursery().start_soon(attempt, reverse)

@@ -289,7 +289,9 @@ class PlainChannel:
         self._stream = stream
         self._input = accepted[0] if accepted else _Input(stream)
         self._first_message = accepted[1] if accepted else None
+        # On an accepted connection, `respond` has read the caller's preamble and tag already.
         self._preamble_is_due = accepted is None
+        # These two precede the first message that this side sends, and are then cleared.
         self._preamble = _preamble()
         self._tag = b"" if accepted else CODE_TAG
 

@@ -4,6 +4,8 @@
 runs it as a `Link` until it ends.
 
 Two peers have one *control* connection, for messages and requests, and separate ones for blobs.
+A `Remote` is the state of one other peer. `service` passes a link's traffic to the rest of this
+peer, and `paths` tracks which members can be reached through which links.
 """
 
 from __future__ import annotations
@@ -101,6 +103,7 @@ class Connections:
             channel, partial(self.service.read_blob, remote.id, meter), BLOB_SERVED_AT_ONCE, first
         )
         link.meter = meter
+        # Requests for blobs need not wait until the connection has been reported to the handler.
         link.known.set()
         self.paths.attach(link, control=False)
         remote.add_blob_link(link)

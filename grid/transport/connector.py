@@ -3,6 +3,10 @@
 It dials when a caller needs the connection, and reconnects to the peers to which it was told to
 stay connected. Concurrent callers share one attempt. After a failure, the next attempt waits with
 exponential backoff, unless a caller asks for an immediate one with `connect`.
+
+A `Remote` holds one peer's state: its `link` while it is connected, its `dial` while an attempt is
+running, and `retry_at`, the end of the backoff. `dialler` makes the attempt, and `connections` runs
+the resulting connection.
 """
 
 from __future__ import annotations
@@ -70,6 +74,7 @@ class Connector:
 
     def keep_relays(self, relays: Sequence[PeerId]) -> None:
         """Stay connected to `relays`, in place of those of the previous call."""
+        # `of` creates the state of a peer that has none yet.
         for peer in relays:
             self.remotes.of(peer)
         for remote in self.remotes.values():
@@ -81,6 +86,7 @@ class Connector:
         remote = self.remotes.of(peer)
         was_wanted = remote.wanted
         remote.wanted = True
+        # The ping tells the other side not to close the connection when it is idle.
         if remote.link is not None and not was_wanted:
             remote.link.ping()
         self.dial_if_due(remote)
@@ -108,12 +114,10 @@ class Connector:
         self.counters["dials"] += 1
         try:
             with dial.scope:  # This scope is cancelled if the other peer's dial succeeds first.
-                self.connections.adopt(
-                    remote,
-                    await self.dialler.reach(
-                        remote.id, PEER, addresses, dial.prove, relays=self.paths
-                    ),
+                channel = await self.dialler.reach(
+                    remote.id, PEER, addresses, dial.prove, relays=self.paths
                 )
+                self.connections.adopt(remote, channel)
         except Refused as refused:
             why = refused.text
             # The other peer claims that an older process is using our key.

@@ -3,6 +3,9 @@
 An unexpected exception in the handler is logged and affects only the peer that sent the traffic. If
 the handler fails on a message, that peer's connection is closed. If it fails on a request, only
 that request fails.
+
+A `Link` is one connection, and a `Remote` holds the links to one peer. After a reconnection, the
+old link may still have messages, so `dispatch` finishes one link before it starts the next.
 """
 
 from __future__ import annotations
@@ -58,6 +61,7 @@ class Service:
             link = remote.unreported_links[0]
             with self._disconnect_on_error(remote, link, lose):
                 await self.handler.on_up(remote.id, link.channel.hello)
+            # The handler now knows of the link, so its requests and urgent messages may follow.
             link.known.set()
             link.on_urgent = deliver = partial(self._deliver, remote, link, lose)
             while frames := await link.inbox.take():

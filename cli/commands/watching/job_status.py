@@ -2,6 +2,9 @@
 
 It shows the most important parts of `grid show`, `grid explain` and `grid tasks`, and ends with the
 commands that lead further.
+
+A task is named STAGE:INDEX. It may have several *runs*, such as a retry, or a second copy on
+another machine. The runs come from the job's trace, the record of what each machine did.
 """
 
 from __future__ import annotations
@@ -52,18 +55,15 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
     runs, failed = _table_rows(tasks)
     if rows := runs + failed:
         lines += [[], *task_lines(rows, width)]
-    steps = [
+    next_commands = [
         [(f"  {what:<22}", "dim"), (command, "")]
         for what, command in _next_commands(description, runs[:1] + failed[:1])
     ]
     notified = Notified(
         notify_record and notify_record.state, notify_record.failure if notify_record else ""
     )
-    return [OfJob(job), show_answer, explain_answer, findings, tasks, notified], [
-        *lines,
-        [],
-        *steps,
-    ]
+    json_parts = [OfJob(job), show_answer, explain_answer, findings, tasks, notified]
+    return json_parts, [*lines, [], *next_commands]
 
 
 def state_lines(
@@ -79,9 +79,12 @@ def state_lines(
 
 
 def _table_rows(notable: NotableTasks) -> tuple[list[TaskRun], list[TaskRun]]:
-    """Return the runs of the first slow or copied tasks, or else of the longest-running task. Also
-    return the first failures.
+    """Return the rows of the table of tasks, as (runs to watch, failed runs).
+
+    The runs to watch are those of the first slow or copied tasks, or else of the longest-running
+    task. The first failures fill the remaining room, which is always enough for one.
     """
+    # `notable.tasks` has the longest runs first.
     longest = [row.key for row in notable.tasks if row.state == "running"][:1]
     keys = [*dict.fromkeys(notable.slow_tasks + notable.copied_tasks)][:TASKS_MAX] or longest
     runs = [row for key in keys for row in notable.tasks if row.key == key][:TASKS_MAX]

@@ -1,6 +1,8 @@
 """Implements `grid stack`, which prints where a job's script and its running tasks are now.
 
-The peer sends one answer for each machine that responded, and then names the others.
+The peer sends one answer for each machine that responded, and its final reply names the others. An
+answer has the stack traces of the job's processes on that machine. Each process runs one task, or
+else the script itself.
 """
 
 from __future__ import annotations
@@ -36,7 +38,8 @@ def stack(job: str = LAST_JOB, json: bool = JSON) -> None:
         answers = [
             (typed(Place, header), codec.decode(body, MachineStacks)) for _, header, body in stream
         ]
-    job_stacks = Stacks(None, [], sum(answer.omitted for _, answer in answers), [])
+    omitted = sum(answer.omitted for _, answer in answers)
+    job_stacks = Stacks(script=None, tasks=[], omitted=omitted, notes=[])
     for place, answer in answers:
         for process in answer.stacks:
             threads = msgspec.convert(process.threads, list[Thread], from_attributes=True)
@@ -80,6 +83,7 @@ def _notes(job: str, answer: Stacked, job_stacks: Stacks, attached: list[str]) -
             f"the script is not shown: it is a process of your own on {attached[0]}, which has "
             "called grid.connect()"
         )
+    # The script runs on the job's leader. If that machine is missing, the loop below says so.
     elif not job_stacks.script and not any(each.leads for each in missing):
         yield f"the script is not running at the moment. To see why, type: grid explain {job}"
     for reason, why in (

@@ -59,6 +59,7 @@ def tasks(
         state = RUNNING
     else:
         state = ""
+    # An empty `state` selects all rows.
     rows = [row for row in trace.tasks() if state in ("", row.state)]
     if slowest:
         rows.sort(key=lambda row: -row.seconds)
@@ -110,6 +111,7 @@ def _ask_for_errors(client: Client, trace: JobTrace) -> None:
     We then request the output of each task that raised. Only a task that has failed for good has
     a traceback there.
     """
+    # `errors` is unset if the trace has the leader's own record, and filled if the log was read.
     errors = trace.job.errors
     if errors is UNSET or errors or not any(stage.failed for stage in trace.job.stages):
         return
@@ -124,10 +126,11 @@ def _ask_for_errors(client: Client, trace: JobTrace) -> None:
 
 def task_summary(error: str) -> str:
     """Return what follows a traceback's frames, on one line. A message may have several lines."""
-    last_frame = task_notes.split(error)[0].rpartition("\n  File ")
-    # `last_frame` is (earlier text, separator, last frame and message). A frame's lines are
-    # indented, so the message begins at the first line that is not.
-    text = re.split(r"\n(?! )", last_frame[2], maxsplit=1)[-1] if last_frame[1] else last_frame[2]
+    traceback = task_notes.split(error)[0]
+    _, has_frames, tail = traceback.rpartition("\n  File ")
+    # `tail` has the last frame and the message. A frame's lines are indented, so the message begins
+    # at the first line that is not.
+    text = re.split(r"\n(?! )", tail, maxsplit=1)[-1] if has_frames else tail
     return fit(one_line(text), TEXT_CHARS_MAX)
 
 
@@ -150,6 +153,7 @@ def task_lines(rows: list[TaskRun], width: int) -> Lines:
     for row, line in zip(rows, body, strict=True):
         lines.append(line)
         if error := task_summary(row.error):
+            # A line is a list of (text, style) cells. The error starts below the second cell.
             indent = " " * cell_len(line[0][0])
             lines.append([(indent + error, "dim")])
     return [fit_line(line, width) for line in lines] if width else lines

@@ -30,9 +30,8 @@ def for_invite(profile: Profile, node: Node, mesh: Mesh, network: Network) -> tu
     """Return this peer's most useful addresses, followed by one of another member."""
     offered = [address for address in map(parse_address, profile.addresses()) if address]
     own_addresses = useful(offered, len(profile.advertised()), network.is_bridge)
-    fallback = [each for each in _other_members(node, mesh, network) if each not in own_addresses][
-        :1
-    ]
+    others = [each for each in _other_members(node, mesh, network) if each not in own_addresses]
+    fallback = others[:1]
     return tuple(map(format_address, (*own_addresses[: ADDRESSES_MAX - len(fallback)], *fallback)))
 
 
@@ -52,6 +51,7 @@ def useful(
         if not (by_subnet and is_bridge(host)):
             by_subnet.setdefault(_subnet(host), (host, port))
     detected = list(by_subnet.values())
+    # Only an IPv6 host has a colon, so the sort puts IPv4 first.
     return [
         *offered[:advertised],
         *detected[:1],

@@ -66,6 +66,7 @@ class Members:
     home: Home
     membership: Membership
     bootstrap: list[Address]
+    """The other members' addresses that are saved with the membership."""
     profile: Profile
     network: Network
     node: Node
@@ -76,8 +77,11 @@ class Members:
     supervisor: Supervisor
     rng: random.Random
     invite_used: Callable[[], None]
+    """Is called when this peer has admitted a machine with its own `--same-owner` invite."""
     stop_helping: Callable[[JobId], None]
+    """Stops this machine's tasks of a job."""
     stop: Callable[[], None]
+    """Stops this peer."""
 
     def __post_init__(self) -> None:
         home = self.home
@@ -93,6 +97,7 @@ class Members:
             self._changed,
             self._disagrees,
         )
+        # The peers whose disagreement about the members has been reported to the user.
         self._disagreeing: set[PeerId] = set()
         self.admission = Admission(
             member,

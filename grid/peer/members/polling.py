@@ -32,6 +32,12 @@ UPDATE_S: Final = 0.5
 
 @dataclass
 class _Entry(Generic[T]):
+    """One machine's latest answer, and the times of its latest question, on trio's clock.
+
+    A question runs from `asked_s` to `ended_s`. If it brings an answer, `answered_s` becomes equal
+    to `ended_s`. Otherwise the older answer and its time stay.
+    """
+
     answer: T | None = None
     answered_s: float = -math.inf
     asked_s: float = -math.inf

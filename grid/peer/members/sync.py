@@ -72,7 +72,9 @@ class RosterSync:
     """The latest digest from each connected peer."""
     _pulling: set[PeerId] = field(default_factory=set, init=False)
     _sending: set[PeerId] = field(default_factory=set, init=False)
+    """The peers for which a task runs `_follow` or `_send_digest`, so that none gets a second."""
     _heard: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot, init=False)
+    """`spread` waits here for a change of `_peer_digests`."""
 
     def add(self, statement: Statement) -> None:
         """Add, save and announce a statement that this peer has signed.

@@ -7,6 +7,10 @@ member also tests the router, or the cloud provider's firewall.
 A check fails only if machines can't work together. A closed port, a NAT or blocked UDP is a note,
 because relays and the DHT's tunnel make up for it. All tests run at once, and take a few round
 trips, or `CONNECT_S` where a firewall drops packets.
+
+A `Check` is one line of the output, whose `ok` is True, False for a failure, or None for a note.
+`mesh` has this peer's TCP connections, and `node` is its DHT node, which uses UDP. The tunnel
+carries the DHT's datagrams over TCP where UDP is blocked.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ probes those addresses with `Mesh.knock`, which connects, runs the handshake and
 
 Such a probe is also how a revoked machine learns that it was revoked. The DHT ignores such a
 machine, but a peer that refuses its connection sends it the signed revocation.
+
+`mesh` has this peer's TCP connections. `node` is its DHT node, whose *contacts* are the members
+that answer it. `links` diagnoses the members that are known to be running but can't be dialled.
 """
 
 from __future__ import annotations
@@ -60,6 +63,7 @@ class Disconnection:
         """Return why no member is reached, or "" if one is, or if this machine knows of none."""
         if self.mesh.connected():
             return ""
+        # Only the first obstacle is reported.
         for obstacle, peers in self.links.obstacles().items():
             return f"can't reach {self.links.names(peers)}: {obstacle.why}"
         if self.node.contacts() or not self._errors:
@@ -80,7 +84,11 @@ class Disconnection:
         return all(isinstance(error, ConnectionRefusedError) for error in self._errors.values())
 
     async def why_at_start(self) -> str:
-        """Like `why`, for a peer whose DHT has just tried its known addresses once."""
+        """Return why a starting peer reaches no member, or "" if it reaches one.
+
+        Its DHT has just tried the known addresses once. Members that have answered by UDP get
+        `FIRST_LINK_S` to accept a TCP connection too.
+        """
         await self.knock()
         mesh = self.mesh
         contacts = self.node.contacts()[:KNOCKS_MAX]
@@ -102,6 +110,7 @@ class Disconnection:
             return
         addresses = list(dict.fromkeys(self.node.known))
         sample = self.rng.sample(addresses, min(len(addresses), KNOCKS_MAX))
+        # An address keeps this error if its probe has not ended within `KNOCK_S`.
         errors: dict[Address, BaseException] = dict.fromkeys(sample, TimeoutError("no answer"))
 
         async def knock(address: Address) -> None:

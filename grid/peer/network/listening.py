@@ -50,6 +50,8 @@ async def listen(
     rng: random.Random,
 ) -> tuple[Mesh, Node]:
     """Start the mesh and the DHT in `nursery`. Raises ConfigError if no port can be opened."""
+    # The mesh looks peers up in the DHT, and the DHT tunnels through the mesh. `node` is therefore
+    # assigned later, in `serve`, which runs once for each port that is tried.
     node: Node
 
     async def locate(peer: PeerId) -> list[Address]:

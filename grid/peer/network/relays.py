@@ -46,6 +46,7 @@ class Relays:
 
     def __init__(self, network: Network, mesh: Mesh, node: Node) -> None:
         self.chosen: list[PeerId] = []
+        """The current relays, best first. The mesh keeps them connected."""
         self._network = network
         self._mesh = mesh
         self._node = node
@@ -53,6 +54,7 @@ class Relays:
         self._probed_s: dict[PeerId, float] = {}
         """The time of the last test of each contact of the DHT."""
         self._far_relays = 0
+        """The number of far members that this peer has dialled, and that offer to relay."""
 
     def declare(self, wiring: Wiring) -> None:
         """Choose the relays in the background."""

@@ -4,7 +4,8 @@ If A and B can both reach a third member R, each gets one more TCP connection wi
 *leg*. The two legs form a *circuit*. R's *neighbours* are the members connected directly to it.
 
 `Relay` is the relay's side. `open_leg` is used by all three members, since a leg is dialled by
-whichever end also dialled their control connection. That direction is known to work.
+whichever end also dialled their control connection. That direction is known to work. The other end
+waits for the leg in a `Meeting`, and recognizes it by a random ticket (see `tickets.py`).
 
 - A relay serves only members, and connects them only to its own neighbours, which they name by id.
   Nobody can make it connect to an address of their choice.
@@ -161,9 +162,8 @@ class Relay:
                 # makes the target pay for one. Closing that leg also tells it of a failure.
                 with trio.fail_after(2 * CONNECT_S):
                     async with caller_meeting:
-                        caller_leg = (
-                            await open_leg(self._dialler, caller, caller_meeting)
-                        ).unwrap()
+                        caller_channel = await open_leg(self._dialler, caller, caller_meeting)
+                        caller_leg = caller_channel.unwrap()
                         legs.push_async_callback(trio.aclose_forcefully, caller_leg)
                     async with self._tickets.expect(
                         target.channel.peer, caller_meeting.ticket
@@ -171,9 +171,8 @@ class Relay:
                         await target.request(
                             codec.encode(IncomingCircuit(target_meeting.ticket)), PATH_REQUEST
                         )
-                        target_leg = (
-                            await open_leg(self._dialler, target, target_meeting)
-                        ).unwrap()
+                        target_channel = await open_leg(self._dialler, target, target_meeting)
+                        target_leg = target_channel.unwrap()
                         legs.push_async_callback(trio.aclose_forcefully, target_leg)
                 with circuit.scope as scope:
                     scope.deadline = trio.current_time() + SILENT_S
