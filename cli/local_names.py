@@ -171,7 +171,9 @@ class LocalNames:
             substitutes[name] = next(filter(take, _substitutes(name)), "")
             if not substitutes[name]:
                 raise OSError(
-                    errno.EINVAL, "the disk is full, or accepts no name for it", shown_path
+                    errno.EINVAL,
+                    "the disk is full, or accepts no name for it. Make room, or use another disk",
+                    shown_path,
                 )
             self.renamed[os.path.join(os.path.realpath(folder), name)] = substitutes[name]
             self._changes.append(clean(f"{shown_path} to {substitutes[name]}"))

@@ -178,7 +178,7 @@ def _properties(job: Description) -> Lines:
 def _machines(job: Description) -> str:
     """Name the job's leader, and then the other machines that have run its tasks."""
     if not job.leader:
-        return "no machine now. To see why, type: grid explain"
+        return f"no machine now. To see why, type: grid explain {short(job.id)}"
     helpers = [
         name_in(job, peer)
         for peer, tally in job.peers.items()

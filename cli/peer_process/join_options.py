@@ -206,7 +206,9 @@ def checked_until(text: str | None, service: bool) -> float | None:
 
 def checked_name(text: str | None) -> str | None:
     if text is not None and (not text.isprintable() or not 0 < len(text) <= 64):
-        raise UsageError("a machine's name must have 1 to 64 printable characters")
+        raise UsageError(
+            "a machine's name must have 1 to 64 printable characters", "give --name another one"
+        )
     return text
 
 

@@ -76,7 +76,8 @@ def notifying(
             store(path, notification)
         except OSError as error:
             console.warn(
-                f"--notify won't run: {path}: {error.strerror}. The job itself is not affected"
+                f"--notify won't run: {path}: {error.strerror}. The job itself is not affected. "
+                f"To wait for its end: grid wait {job[:8]}"
             )
             return
         stack.callback(_report, home, job, is_local_grid)

@@ -192,7 +192,9 @@ class SubmitFlags(Flags, frozen=True):
         self._check_commands()
         self._check_in_place()
         if self.seed is not None and not 0 <= self.seed <= SEED_MAX:
-            raise UsageError(f"--seed {self.seed} is not between 0 and {SEED_MAX}")
+            raise UsageError(
+                f"--seed {self.seed} is not between 0 and {SEED_MAX}", "choose a seed in that range"
+            )
         if self.script_on not in (None, "here", "any"):
             raise UsageError(f"--script-on {self.script_on} is unknown", "write here or any")
         if self.script_on == "any" and not self.detach:

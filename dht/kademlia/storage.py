@@ -111,14 +111,20 @@ class Storage:
             share.bytes + added_bytes > ISSUER_BYTES_MAX
             or (old is None and share.records >= ISSUER_RECORDS_MAX)
         ):
-            raise RecordError("the record would exceed the issuer's share of the storage")
+            raise RecordError(
+                "the record would exceed the issuer's share of the storage: "
+                f"it has {share.records} records of {share.bytes} bytes"
+            )
         if old is None:
             if len(slots) >= RECORDS_PER_KEY_MAX:
                 self.cull(record.key)
             if len(slots) >= RECORDS_PER_KEY_MAX:
-                raise RecordError("too many records under this key")
+                raise RecordError(f"too many records under this key: it has {len(slots)}")
             if sum(issuer == record.issuer for issuer, _ in slots) >= ISSUER_KINDS_PER_KEY_MAX:
-                raise RecordError("the issuer has too many kinds of records under this key")
+                raise RecordError(
+                    "the issuer has too many kinds of records under this key: "
+                    f"the limit is {ISSUER_KINDS_PER_KEY_MAX}"
+                )
         if self._is_full(record.key, added_bytes):
             self.cull()
         while self._is_full(record.key, added_bytes):

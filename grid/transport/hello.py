@@ -208,7 +208,7 @@ class Credentials:
     def read(self, payload: bytes, remote_static: bytes) -> Hello:
         """Decode a hello and verify its signatures over `remote_static`. Raises HandshakeError."""
         if len(payload) > HELLO_BYTES_MAX:
-            raise HandshakeError("the other end's hello is too long")
+            raise HandshakeError(f"the other end's hello is too long: {len(payload)} bytes")
         try:
             hello = codec.decode(payload, Hello)
             verify(hello.public, STATIC_DOMAIN, remote_static, hello.signature)

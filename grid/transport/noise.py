@@ -200,7 +200,7 @@ class HandshakeState:
         # This is undone only on success, so any exception below ends the handshake.
         self._dead = True
         if len(message) > MESSAGE_BYTES_MAX:
-            raise NoiseError("a handshake message is too long")
+            raise NoiseError(f"a handshake message is too long: {len(message)} bytes")
         for token in tokens:
             if token == "e":
                 self._re, message = self._take(message, KEY_BYTES)

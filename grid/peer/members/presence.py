@@ -198,7 +198,9 @@ class Presence:
                     f"{entry.spec.name}{self._progress(job)} continues {where}"
                 )
         if len(changed) > CHANGES_REPORTED_MAX:
-            self.tell(f"{len(changed) - CHANGES_REPORTED_MAX} more jobs began or ended")
+            self.tell(
+                f"{len(changed) - CHANGES_REPORTED_MAX} more jobs began or ended. See: grid jobs"
+            )
         return moves_by_old_leader
 
     def _ended(self, job: JobId, entry: Entry) -> str:

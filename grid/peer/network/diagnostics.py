@@ -47,8 +47,8 @@ WITNESSES_MAX: Final = 2
 TESTED_MAX: Final = 16
 """The number of unconnected members that are dialled. Doubtful members come first."""
 REJOIN: Final = (
-    "start the other machines' peers. If they are running, get an invite from one of them and "
-    "type: grid join -d - <<<INVITE"
+    "start the other machines' peers. If they are running, give the current address of one: "
+    "grid set --via HOST[:PORT]"
 )
 
 

@@ -55,7 +55,11 @@ def explain(errors: Sequence[tuple[Address, Exception]], network: Network) -> Jo
     for address, error in errors:
         if isinstance(error, NotAMember):
             where = format_address(address)
-            return JoinError("refused", f"the peer at {where} did not admit this machine: {error}")
+            return JoinError(
+                "refused",
+                f"the peer at {where} did not admit this machine: {error}. "
+                "Give another member's address with --via, or ask for a new invite",
+            )
     if not errors:
         return JoinError("unreachable", "this invite names no address")
     is_foreign = all(isinstance(error, WrongGrid) for _, error in errors)
