@@ -76,7 +76,10 @@ def test_exact_spelling_decides_between_columns() -> None:
         ("SELECT day FROM orders o, orders p, paid WHERE price > 1", "ambiguous.* as in o.price"),
         ("SELECT prise FROM orders", "Did you mean Price"),
         ("SELECT random() r FROM orders WHERE r < 1", "r is random"),
-        ("SELECT (SELECT day FROM paid p WHERE p.id >= o.id) FROM orders o", "^a sub.* one row$"),
+        (
+            "SELECT (SELECT day FROM paid p WHERE p.id >= o.id) FROM orders o",
+            "^a sub.* one row. Use",
+        ),
     ],
 )
 def test_query_without_one_meaning_is_refused(query: str, message: str) -> None:
@@ -134,6 +137,8 @@ def test_narrow_integers_are_widened(kind: str) -> None:
         ("uint64", 1, "x - (x + x)"),
         ("int64", 1, "x << 63"),
         ("int64", 64, "1 << x"),
+        ("int64", 1 << 62, "1 | x << 2"),
+        ("int64", 1 << 62, "x << 2 & 3"),
         ("int64", BIGINT_MAX, "sum(CAST(x AS DECIMAL(38)) * x)"),
     ],
 )
@@ -145,6 +150,8 @@ def test_overflow_is_an_error(kind: str, value: int, item: str) -> None:
 def test_bit_operators_keep_their_values_and_their_precedence() -> None:
     query = "SELECT x << 2, -x << 61, x << 8 | 1, 1 | x << 1, (x << 2) & 4 FROM t"
     assert rows(query, t={"x": [3]}) == [(12, -3 << 61, 769, 7, 4)]
+    query = "SELECT 1 | 2 & x << 2, 1 | 8 >> 1 << x, 1 | x << 3 & 2 FROM t"
+    assert rows(query, t={"x": [3]}) == [(1 | ((2 & 3) << 2), 1 | (4 << 3), 1 | (3 << 2))]
 
 
 def test_integers_that_are_held_in_decimals_divide_as_integers() -> None:

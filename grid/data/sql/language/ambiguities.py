@@ -35,6 +35,7 @@ from grid.data.sql.language.numbers import exact, has_literal_fraction, is_whole
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.scopes import item_behind
 from grid.data.sql.language.tree import (
+    BIT_PRECEDENCE,
     COMPARISONS,
     branches,
     is_call,
@@ -137,14 +138,6 @@ _FLOAT_PLACES: Final = 15
 """The number of places that DataFusion gives a float when it needs a decimal."""
 _OPAQUE: Final = exp.Cast, exp.Predicate, exp.Where, exp.Ordered
 """The nodes whose operands have no effect on the type of the expression around them."""
-_BINDING: Final[dict[type, int]] = {
-    exp.BitwiseOr: 0,
-    exp.BitwiseXor: 1,
-    exp.BitwiseLeftShift: 1,
-    exp.BitwiseRightShift: 1,
-    exp.BitwiseAnd: 2,
-}
-"""The precedence of each bit operator in DataFusion. DuckDB evaluates them from left to right."""
 
 
 @rule(exp.Div)
@@ -180,15 +173,14 @@ def _places_kept(node: exp.Expr) -> int | Decimal | None:
     return None
 
 
-@rule(*_BINDING)
+@rule(*BIT_PRECEDENCE)
 def _bit_operator(node: exp.Expr, context: Context) -> None:
     if isinstance(node, exp.BitwiseXor):
         if any(is_a(each, "number") and not is_whole(each) for each in node.iter_expressions()):
             raise context.error("^ is the exclusive or. For a power, write a ** b", node)
         context.doubt(CARET)
-    # Our parser groups from the left, as DuckDB does. If the next operator (the parent) binds more
-    # tightly in DataFusion, as in `a | b & c`, the two engines group differently.
-    if _BINDING.get(type(node.parent), 0) > _BINDING[type(node)]:
+    # DuckDB groups from the left, so it never takes `b & c` for the right operand in `a | b & c`.
+    if type(node.parent) in BIT_PRECEDENCE and node.arg_key == "expression":
         context.doubt(BITS)
 
 

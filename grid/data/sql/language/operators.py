@@ -85,13 +85,8 @@ def _negation(node: exp.Expr, context: Context) -> Replacement:
 
 @rule(exp.BitwiseLeftShift)
 def _shift(node: exp.Expr, context: Context) -> Replacement:
-    """Compute `a << n` as a product, which is checked for overflow.
-
-    Without brackets, DataFusion groups a chain of different bit operators in another way than our
-    parser does. Such a chain is left alone, so that it keeps its meaning.
-    """
-    is_chain = isinstance(node.this, exp.BitwiseOr) or isinstance(node.parent, exp.BitwiseAnd)
-    if is_chain or not is_a(node.this, "integer") or not is_a(node.expression, "integer"):
+    """Compute `a << n` as a product, which is checked for overflow."""
+    if not is_a(node.this, "integer") or not is_a(node.expression, "integer"):
         return None
     kind = "BIGINT UNSIGNED" if is_a(node, "uint64") else "BIGINT"
     product = "CAST($1 AS DECIMAL(38, 0)) * CAST(power(2.0, $2) AS DECIMAL(38, 0))"

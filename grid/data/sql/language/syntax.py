@@ -23,7 +23,13 @@ from grid.data.sql.language.dialect import (
     write,
 )
 from grid.data.sql.language.functions.calls import AGGREGATES
-from grid.data.sql.language.tree import is_aggregate, own_nodes, whole_call, with_filter
+from grid.data.sql.language.tree import (
+    BIT_PRECEDENCE,
+    is_aggregate,
+    own_nodes,
+    whole_call,
+    with_filter,
+)
 
 TYPES = {
     "BYTE": "TINYINT",
@@ -95,6 +101,15 @@ def _call(node: exp.Expr) -> None:
 def _refuse_lambda(node: exp.Expr) -> None:
     message = "lambda functions are not supported. Turn the list into rows with unnest()"
     raise _RefusedError(message, "")
+
+
+def _bit_operator(node: exp.Expr) -> None:
+    """Regroup `a | b << n` as DataFusion reads it. The parser has made it `(a | b) << n`."""
+    precedence = BIT_PRECEDENCE[type(node)]
+    while BIT_PRECEDENCE.get(type(left := node.this), precedence) < precedence:
+        node.replace(left)
+        node.set("this", left.expression)
+        left.set("expression", node)
 
 
 def _in(node: exp.Expr) -> None:
@@ -328,6 +343,7 @@ def _unnest(node: exp.Expr) -> None:
 
 
 _REWRITES: dict[type[exp.Expr], Callable[[exp.Expr], None]] = {
+    **dict.fromkeys(BIT_PRECEDENCE, _bit_operator),
     exp.Anonymous: _call,
     exp.DataType: _type,
     exp.Fetch: _limit,

@@ -21,6 +21,14 @@ ORDERINGS = (exp.GT, exp.GTE, exp.LT, exp.LTE, exp.Between)
 COMPARISONS = (exp.EQ, exp.NEQ, *ORDERINGS, exp.In)
 """The comparisons that may yield null."""
 ALL_COMPARISONS = (*COMPARISONS, exp.NullSafeEQ, exp.NullSafeNEQ)
+BIT_PRECEDENCE: dict[type[exp.Expr], int] = {
+    exp.BitwiseOr: 0,
+    exp.BitwiseXor: 1,
+    exp.BitwiseLeftShift: 1,
+    exp.BitwiseRightShift: 1,
+    exp.BitwiseAnd: 2,
+}
+"""The precedence of each bit operator in DataFusion. DuckDB evaluates them from left to right."""
 
 
 def own_nodes(root: exp.Expr) -> Iterator[exp.Expr]:
