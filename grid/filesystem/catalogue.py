@@ -16,7 +16,8 @@ merge must know whether that side created the file or the other side removed it.
 observed-remove sets do, without tombstones (Bieniusa et al., 2012):
 
 - Each file carries a *dot*, which identifies the log entry that wrote the file. A dot consists of
-  the entry's history, Raft term and index.
+  the entry's history, Raft term and index. The first two are stored as one byte string, which
+  the code calls `term`.
 - Each catalogue has a *clock*, a version vector that summarises all the dots that it has seen.
 
 If the other side lacks a file although its clock covers the file's dot, that side removed the file.
@@ -168,9 +169,10 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
             case Confirmed():
                 self.awaited = ()
         self.table.close()
-        # Record the dot as seen if the event affected files. `dot` is (history and term, index).
+        # Record the dot as seen if the event affected files.
         if outcome.files:
-            self.clock[dot[0]] = max(dot[1], self.clock.get(dot[0], 0))
+            term, index = dot
+            self.clock[term] = max(index, self.clock.get(term, 0))
         self.outcomes[event.id] = outcome
         if len(self.outcomes) > OUTCOMES_MAX:
             del self.outcomes[next(iter(self.outcomes))]
@@ -330,7 +332,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         exist yet. No existing file is changed. The outcome's `path` is `CONFLICTS`.
         """
         files = (each for entry in other.table.entries() for each in files_of(*entry))
-        unseen = (each for each in files if not covers(self.clock, [each[1].dot]))
+        unseen = ((path, file) for path, file in files if not covers(self.clock, [file.dot]))
         new_files = dict(islice(unseen, BYTES_MAX // FILE_BYTES))
         # An untrusted catalogue must not use up the space that other writers need.
         if self.table.bytes + sum(map(cost, new_files)) > BYTES_MAX // 2:
@@ -344,9 +346,8 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         """Add a file below `CONFLICTS`, under a name made from its path and its hash."""
         new_path = f"{CONFLICTS}/{path}.{file.blob.hex()[:12]}"
         # If that name is unusable or has other content, use a name in the root folder instead.
-        if self._obstacle(new_path, overwrite=True) or _content(
-            self.table.get(new_path) or file
-        ) != _content(file):
+        is_usable = not self._obstacle(new_path, overwrite=True)
+        if not is_usable or _content(self.table.get(new_path) or file) != _content(file):
             new_path = f"{CONFLICTS}.{_content(file)}"
         self.table.link(new_path, replace(file, dot=dot))
 
@@ -474,13 +475,14 @@ def _claims_future_entries(clock: Clock, dot: Dot) -> bool:
     Such entries do not exist yet. Once they do, they may write files. If we accepted the clock,
     later merges would treat those files as removed.
     """
+    our_term, our_index = dot
     # The term is in decimal, so lengths are compared first: "10" must come after "9".
     claimed_entries = (
         (len(term), term, index)
         for term, index in clock.items()
-        if term[:HISTORY_BYTES] == dot[0][:HISTORY_BYTES]
+        if term[:HISTORY_BYTES] == our_term[:HISTORY_BYTES]
     )
-    return any(each > (len(dot[0]), *dot) for each in claimed_entries)
+    return any(each > (len(our_term), our_term, our_index) for each in claimed_entries)
 
 
 def _parents(path: str) -> Iterator[str]:

@@ -265,11 +265,12 @@ class CatalogueClient:
         elif credible_standings:
             # There are replicas but no leader. Settle for stale answers if the wait is over, or if
             # no group has a reachable majority that could elect one.
-            if not patient or not any(
+            awaits_election = patient and any(
                 2 * sum(each.node in group_view.members for each in all_standings)
                 > len(group_view.members)
                 for group_view in credible_standings
-            ):
+            )
+            if not awaits_election:
                 # Prefer the history (the version of the catalogue after a network split) with the
                 # most replicas, and within it the most up-to-date log.
                 replica_counts = Counter(each.history for each in credible_standings)

@@ -66,9 +66,11 @@ def believed(statuses: Mapping[PeerId, Status], may_submit: PeerPredicate) -> li
         if standing.leader == peer:
             supporters = followers[standing.history][peer]
             follower_lists = followers[standing.history].values()
-            if len(supporters) < max(map(len, follower_lists)) or not (
+            has_most_followers = len(supporters) >= max(map(len, follower_lists))
+            is_credible = has_most_followers and (
                 2 * len(supporters) > largest_group or any(map(may_submit, supporters))
-            ):
+            )
+            if not is_credible:
                 doubted_peers.update(supporters)
     return [standing for peer, standing in standings.items() if peer not in doubted_peers]
 

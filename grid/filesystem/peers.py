@@ -143,8 +143,9 @@ class Peers:
                 self._silent[peer] = now_s + 4 * SURVEY_S
 
         await each(sorted(self.reachable()), ask)
-        self._last = now_s, connected, dict(sorted(statuses.items()))
-        return self._last[2]
+        sorted_statuses = dict(sorted(statuses.items()))
+        self._last = now_s, connected, sorted_statuses
+        return sorted_statuses
 
     async def recent(self) -> Statuses:
         """Return the last survey, or run a new one if it is old or the connections changed."""
@@ -197,7 +198,8 @@ class Peers:
                 "To find out what would help, type: grid doctor"
             )
         relevant_peers = self.members.all() if among is None else among
-        absent = [peer for peer in relevant_peers if peer not in self._last[2]]
+        _, _, last_statuses = self._last
+        absent = [peer for peer in relevant_peers if peer not in last_statuses]
         return f"There is no answer from {self.names(absent)}. {otherwise}" if absent else otherwise
 
 

@@ -76,6 +76,8 @@ class Scrubber:
         while True:
             began_s = boot_time_s()
             self._wake = trio.Event()
+            # A copy is hashed if its ctime (`stamp`) has changed, or if its last check was before
+            # the latest `check_all` or more than `SCRUB_S` ago.
             since_s = max(self._asked_s, began_s - SCRUB_S)
             copies = list(holdings.copies.items())
             stamps = await holdings.store.disk.run(

@@ -108,7 +108,11 @@ Entry: TypeAlias = "File | Block"
 
 
 class Table:
-    """An index over `files` and `blocks`, through which all changes to them are made."""
+    """An index over `files` and `blocks`, through which all changes to them are made.
+
+    `_keys` is the sorted list of the keys of both dictionaries. The entries of a folder are
+    therefore adjacent in it, and bisection finds them.
+    """
 
     def __init__(self, files: dict[str, File], blocks: dict[str, Block]) -> None:
         self.links: Counter[BlobId] = Counter()
@@ -173,10 +177,12 @@ class Table:
 
     def _block_around(self, path: str) -> str | None:
         """Return the key of the block whose range of paths includes `path`, if there is one."""
-        if index := bisect_right(self._keys, path) if self._blocks else 0:
-            block = self._blocks.get(self._keys[index - 1])
+        # Only the last entry that starts at or before `path` can be that block.
+        if self._blocks and (index := bisect_right(self._keys, path)):
+            key = self._keys[index - 1]
+            block = self._blocks.get(key)
             if block is not None and path <= block.last:
-                return self._keys[index - 1]
+                return key
         return None
 
     def _next_in_block(self, path: str) -> tuple[str, File | None]:
@@ -211,7 +217,8 @@ class Table:
 
     def unlink_block(self, key: str) -> None:
         """Remove the block whose first path is `key`."""
-        self._cut(at := bisect_left(self._keys, key), at + 1)
+        index = bisect_left(self._keys, key)
+        self._cut(index, index + 1)
 
     def moved(self, source: str, target: str, dot: Dot) -> dict[str, Entry]:
         """Return the entries that a file or folder would have under the name `target`.
@@ -244,13 +251,12 @@ class Table:
             # Split evenly: 201 files give blocks of 100 and 101, and not of 200 and 1.
             block_count = -(-len(run) // BLOCK_FILES_MAX)
             for number in range(block_count):
-                block_paths = run[
-                    len(run) * number // block_count : len(run) * (number + 1) // block_count
-                ]
+                start = len(run) * number // block_count
+                end = len(run) * (number + 1) // block_count
+                block_paths = run[start:end]
                 block = _compress(block_paths, [self._files.pop(path) for path in block_paths])  # type: ignore[misc]
-                del self._keys[
-                    (index := bisect_left(self._keys, block_paths[0])) : index + len(block_paths)
-                ]
+                index = bisect_left(self._keys, block_paths[0])
+                del self._keys[index : index + len(block_paths)]
                 self.link(block_paths[0], block)
 
     def _isolate(self, path: str) -> Range:
@@ -259,7 +265,8 @@ class Table:
         """
         if self.get(path) is not None:
             self._open(path)
-            return (at := bisect_left(self._keys, path)), at + 1
+            index = bisect_left(self._keys, path)
+            return index, index + 1
         # These two keys are the bounds of the folder (see `_span`).
         self._open(path + "/")
         self._open(path + "0")
@@ -336,16 +343,17 @@ def files_of(key: str, entry: Entry) -> Sequence[tuple[str, File]]:
 
 def _compress(paths: list[str], files: list[PackedFile]) -> Block:
     prefix_length = len(shared_start(paths[0], paths[-1]))
-    # Each (pack, time, dot) maps to [position in `origins`, number of files, total size].
-    totals: dict[tuple[BlobId, float, Dot], list[int]] = {}
+    # Each (pack, time, dot) maps to (position in `origins`, number of files, total size).
+    totals: dict[tuple[BlobId, float, Dot], tuple[int, int, int]] = {}
     origin_indexes = []
     gaps = []
     end = 0
     for file in files:
         offset, size = file.part
-        origin = totals.setdefault((file.blob, file.modified_s, file.dot), [len(totals), 0, 0])
-        origin[1:] = origin[1] + 1, origin[2] + size
-        origin_indexes.append(origin[0])
+        origin = file.blob, file.modified_s, file.dot
+        position, count, total_bytes = totals.get(origin, (len(totals), 0, 0))
+        totals[origin] = position, count + 1, total_bytes + size
+        origin_indexes.append(position)
         gaps.append(offset - end)
         end = offset + size
     columns = (

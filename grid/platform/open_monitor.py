@@ -387,6 +387,7 @@ class _Process:
         if shared_path in self._shared and not _only_reads(call):
             # Earlier readers got the shared copy, and must be redirected once the stub is filled.
             call.outdates = shared_path
+        # In an overlay, the stub may still be the lower one, which all workers share.
         self._table.adopt(file)
         if call.flags & os.O_TRUNC and not call.flags & O_PATH:
             # The old content is not needed.

@@ -32,6 +32,7 @@ class Pipes:
         epoll = features.optional(select, "epoll") if is_ordered else None
         self._poll = stack.enter_context(epoll()) if epoll else select.poll()
         self._events = select.POLLIN | (select.EPOLLET if epoll else 0)  # type: ignore[attr-defined, unused-ignore]
+        # epoll takes its timeout in seconds, and poll in milliseconds.
         self._ticks_per_s = 1 if epoll else 1000
         pairs = [os.pipe2(os.O_DIRECT | os.O_CLOEXEC) if epoll else os.pipe() for _ in range(2)]  # type: ignore[attr-defined, unused-ignore]
         self.writers = [stack.enter_context(FileIO(end, "w")) for _, end in pairs]
@@ -42,6 +43,7 @@ class Pipes:
             stack.enter_context(FileIO(end))
             self._poll.register(end, self._events)
             if epoll:
+                # The kernel rounds this capacity up to one page.
                 fcntl.fcntl(end, fcntl.F_SETPIPE_SZ, 1)  # type: ignore[attr-defined, unused-ignore]
 
     def read(self, timeout_s: float) -> Iterator[tuple[int, bytes]]:

@@ -59,6 +59,7 @@ def _counters(root: int, processes: int) -> list[bytes]:
     """Return the page faults and the processor times of a process and its descendants."""
     pids = [root]
     counters = []
+    # `pids` grows during the loop. The slice runs from minflt to cstime in proc(5).
     for pid in pids:
         counters += read_kernel_file(f"/proc/{pid}/stat").rpartition(b") ")[2].split()[7:15]
         pids += children(pid)[: processes - len(pids)]

@@ -654,6 +654,7 @@ class CopyPlan:
             if peer_state is None or peer in blob.holders or peer in blob.asked or peer in seen:
                 continue
             seen.add(peer)
+            # This is subtracted from `missing_copies` below, as 1 or 0.
             copy_counts = peer not in blob.uncounted
             # Don't transfer a copy that would not count, unless it is required.
             if has_source and not (

@@ -39,6 +39,8 @@ blob has been deleted, so that such links cannot pile up.
 
 @dataclass(slots=True)
 class _Link:
+    """A linked blob: the path and inode of its file in the store, and its extra links' names."""
+
     source: Path
     inode: int
     names: list[str] = field(default_factory=list)
@@ -58,7 +60,9 @@ class HardLinks:
         self.folder = folder
         self._relinked = relinked
         self._links: OrderedDict[bytes, _Link] = OrderedDict()
+        """The linked blobs, in the order in which they are next checked for deletion."""
         self._names = 0
+        """The number of extra links that `name` has made, for all blobs together."""
         self._lock = trio.Lock()
 
     async def expose(self, source: Path) -> Path:

@@ -197,6 +197,7 @@ class JobData:
         self._find = find
         self._requests = 0
         # These are the sizes of the blobs that the job's processes have stored on this peer.
+        # `_stored_bytes` is their sum, and `_reserved_bytes` covers the requests in progress.
         self._sizes: dict[bytes, int] = {}
         self._stored_bytes = self._reserved_bytes = 0
         self._exceeded_quota = False

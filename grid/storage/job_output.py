@@ -57,6 +57,8 @@ class JobLog:
         self.length = path.stat().st_size if path.exists() else 0
         self._sidecar = path.with_name(path.name + ".missing")
         self._missing = self._load_missing()
+        # `sync` flushes only if these two counts differ. Existing content counts as one write,
+        # because an earlier process may not have flushed it.
         self._writes = int(self.length > 0)
         self._synced_writes = 0
 
@@ -155,6 +157,7 @@ class Prints:
         self._lines: deque[_Print] = deque()
         self._bytes = 0
         self.next = 0
+        """The number that the next print will get."""
         self.whole = True
         """True as long as no print has been dropped."""
 
@@ -164,7 +167,8 @@ class Prints:
         self._bytes += len(data) + PRINT_ENTRY_BYTES
         self.next += 1
         while self._bytes > limits.PRINT_BYTES_MAX and len(self._lines) > 1:
-            self._bytes -= len(self._lines.popleft()[4]) + PRINT_ENTRY_BYTES
+            *_, oldest_data = self._lines.popleft()
+            self._bytes -= len(oldest_data) + PRINT_ENTRY_BYTES
             self.whole = False
 
     def after(self, number: int, size: int) -> tuple[list[_Print], int]:
@@ -177,9 +181,10 @@ class Prints:
         start = max(number, first)
         entries: list[_Print] = []
         for entry in islice(self._lines, start - first, None):
-            if entries and size < len(entry[4]):
+            *_, data = entry
+            if entries and size < len(data):
                 break
-            size -= len(entry[4])
+            size -= len(data)
             entries.append(entry)
         return entries, start + len(entries)
 
@@ -212,6 +217,7 @@ class JobOutput:
         branch. Otherwise it is None.
         """
         self.version = 0
+        """A counter that `changed` increments, by which a poll notices progress."""
 
     @property
     def life(self) -> Life:
@@ -343,4 +349,4 @@ class JobOutput:
         )
         if self.outcome is not None:
             answer.exit_code, answer.error = self.outcome.exit_code, self.outcome.error
-        return answer, out + err + b"".join(entry[4] for entry in lines)
+        return answer, out + err + b"".join(data for *_, data in lines)

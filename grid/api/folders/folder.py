@@ -112,6 +112,11 @@ class Folder:
     - The module `opens` knows what inotify doesn't, such as whether a file was opened to append. It
       uses absolute paths, which `path[root_length:]` turns into names.
 
+    Three attributes describe the applied layers. `_layers` and `_layer_names` have one entry for
+    each layer. `_layered` has, for each name, a stack with its versions from those layers. Undoing
+    a layer pops the stack of each of its names, and recreates the file from the version below, or
+    else from the base snapshot. `_at_start` holds the metadata of the resulting files.
+
     This class also reports to `touches`, which records the files that the worker's results depend
     on. A restarted script uses that to decide which results are still valid.
     """

@@ -19,8 +19,10 @@ A script may make a call after writing each of a million files, so the cost of a
 with the size of the folder. When there are too many layers, only the newest ones are merged, as in
 a log-structured merge tree. We find the oldest layer that has no more files than all later layers
 together, and merge it with those later layers. Large layers are therefore seldom sent again, and
-workers that have applied them can keep them. Throughout this file, a name is a path relative to the
-job's folder.
+workers that have applied them can keep them. For example, if layers with 5,000, 200, 150 and 100
+files are followed by many with one file each, all but the first are merged.
+
+Throughout this file, a name is a path relative to the job's folder.
 """
 
 from __future__ import annotations
@@ -101,7 +103,16 @@ class _LayerFacts:
 
 
 class LayerBuilder:
-    """Turns the changes in this process's copy of the job's folder into layers."""
+    """Turns the changes in this process's copy of the job's folder into layers.
+
+    `_layers` and `_layer_facts` describe the stored layers, and the two `_pending_*` attributes the
+    one that is being built. `_states` describes the folder as all these layers leave it, so the
+    next layer is the difference between `_states` and the disk.
+
+    There are two sets of fingerprints. `_own_fingerprints` covers this process's own writes, and
+    its XOR goes into `Layers`. `_all_fingerprints` also covers the files that tasks have returned,
+    and its XORs go into `contents`.
+    """
 
     def __init__(self, copy: LocalCopy) -> None:
         self._copy = copy

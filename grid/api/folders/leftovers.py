@@ -279,12 +279,10 @@ class Leftovers:
         reported after the time `changed_ns`.
         """
         while name:
-            if (
-                (removal := self._removals.get(name))
-                and removal[0] >= call
-                and removal[1] > changed_ns
-            ):
-                return True
+            if removal := self._removals.get(name):
+                removal_call, reported_ns = removal
+                if removal_call >= call and reported_ns > changed_ns:
+                    return True
             name = name.rpartition("/")[0]
         return False
 

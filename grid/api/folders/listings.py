@@ -28,7 +28,9 @@ class Listings:
         """The peer's walks in progress, each identified by the watch on its marker file."""
         self._root = root
         self._new: set[str] = set()
+        """The folders that were listed in the current batch of events."""
         self._expected: set[str] = set()
+        """The folders whose listings in the current batch don't count."""
         self._has_read_module = False
 
     def expect(self, path: str) -> None:
@@ -45,7 +47,7 @@ class Listings:
         """Add the listings that were noted since the last call to `found`."""
         names, self._new, self._expected = self._new - self._expected, set(), set()
         if self._has_read_module:
-            # Looking for modules lists the folders once more.
+            # `_has_modules` lists these folders itself, which will show up in the next batch.
             self._expected = names
             self._has_read_module = False
             names = {name for name in names if not self._has_modules(name)}

@@ -87,6 +87,7 @@ _MODE_FLAGS: Final = {
     "x": os.O_WRONLY | os.O_CREAT | os.O_EXCL,
     "+": os.O_RDWR,
 }
+"""The flags for each letter of a mode. They are added up, so "w+" has both `O_ACCMODE` bits."""
 
 _handlers: dict[Action, tuple[list[Handler], list[Handler]]] = {}
 """The handlers of each action: those that run before the call, and those that run after it."""

@@ -13,6 +13,11 @@ The kernel's reports arrive in a log file, of which each process has one. `grid.
 defines its kinds of entry. A worker collects its Python calls in memory, adds the log to them after
 a task (`complete`), and then clears everything (`forget`).
 
+For example, a task runs `echo x >> log.txt` in a shell, and the file doesn't exist yet. The log
+gets an entry of the kind `APPENDED`, whose number is the file's size, here `ABSENT`. `complete`
+copies that to `seen[APPENDED, path]`, and adds `O_APPEND`, `WAS_EMPTY` and `NOT_BY_PYTHON` to
+`opened[path]`. From these two tables, `merging/kinds.py` concludes that the task has appended.
+
 The script's process instead writes its Python calls to its log. The peer learns from that log which
 output files may build on a file that was not uploaded.
 """
@@ -214,8 +219,10 @@ def _before_open(event: Event) -> None:
     elif path.startswith(_root) and _script_log is None:
         if path not in opened and len(read_first) < PATHS_MAX:
             read_first.add(path)
-        elif path in read_first and opened.get(path, (0, 0))[0] & os.O_APPEND:
-            on_reread(path)
+        elif path in read_first:
+            first_flags, _ = opened.get(path, (0, 0))
+            if first_flags & os.O_APPEND:
+                on_reread(path)
 
 
 def _after_open(event: Event) -> None:
@@ -306,8 +313,11 @@ def _take(entry: Entry) -> None:
 
 def is_by_program(path: str) -> bool:
     """Return True if another program may have written a file that Python did not open first."""
+    if not has_run_programs:
+        return False
     # A path that is not in `opened` has no recorded open by Python, hence the default.
-    return has_run_programs and bool(opened.get(path, (NOT_BY_PYTHON,))[0] & NOT_BY_PYTHON)
+    first_flags, _ = opened.get(path, (NOT_BY_PYTHON, 0))
+    return bool(first_flags & NOT_BY_PYTHON)
 
 
 def pass_on_appends() -> None:

@@ -243,18 +243,21 @@ class _Unsent:
             return list(json.load(file))
 
     @functools.cached_property
-    def _lists(self) -> tuple[_Names, _Names]:
-        """The names whose lookup by the job's own code is an error [0], and all unsent names [1].
+    def _refused(self) -> _Names:
+        """The unsent names whose lookup by the job's own code is an error."""
+        lenient_prefixes = "./", patterns.LINKED
+        names = (name for name in self.entries if not name.startswith(lenient_prefixes))
+        return _Names(self._setup.code, names)
 
-        An entry that begins with "./" is only in the second list, so it causes at most a warning.
-        """
-        names = [name for name in self.entries if not name.startswith(patterns.LINKED)]
-        refused = _Names(self._setup.code, (name for name in names if not name.startswith("./")))
-        return refused, _Names(self._setup.code, (name.removeprefix("./") for name in names))
+    @functools.cached_property
+    def _known(self) -> _Names:
+        """All unsent names, including those with the prefix "./", which cause at most a warning."""
+        names = (name for name in self.entries if not name.startswith(patterns.LINKED))
+        return _Names(self._setup.code, (name.removeprefix("./") for name in names))
 
     def lacked(self) -> list[str]:
         """Return the unsent names that are listed one by one and still don't exist here."""
-        names = self._lists[1]
+        names = self._known
         return [name for name in names.all() if not name.endswith("/") and names.is_absent(name)]
 
     def _relative(self, path: str) -> str:
@@ -264,7 +267,7 @@ class _Unsent:
 
     def review(self, path: str, is_pattern: bool) -> None:
         """Warn if a path that was missing, or a pattern that was listed, means an unsent file."""
-        names = self._lists[1]
+        names = self._known
         name = self._relative(path)
         if not name or len(self._told) >= TOLD_MAX:
             return
@@ -285,7 +288,7 @@ class _Unsent:
 
     def _refuse(self, name: str) -> None:
         """Raise the GridError that tells the user how to send `name`."""
-        path = os.path.join(self._setup.code, self._lists[0].outermost(name))
+        path = os.path.join(self._setup.code, self._refused.outermost(name))
         raise unsent_messages.error(path, self._setup) from None
 
     def guard(self) -> None:
@@ -301,7 +304,7 @@ class _Unsent:
         if not (event.is_missing and (name := self._relative(event.path))):
             return
         if _is_asked_by_job(event.call, self._setup):
-            if self._lists[0].lacks(name):
+            if self._refused.lacks(name):
                 self._refuse(name)
             opens.note_missing(event.path)
         elif _is_asked_by_library(event.call):
@@ -311,8 +314,7 @@ class _Unsent:
         if not (name := self._relative(event.path)):
             return
         if _is_asked_by_job(event.call, self._setup):
-            refused = self._lists[0]
-            if refused.lacks(name) or refused.matching(f"{glob.escape(name)}/*"):
+            if self._refused.lacks(name) or self._refused.matching(f"{glob.escape(name)}/*"):
                 self._refuse(name)
             opens.record(open_log.LISTED, event.path)
         # Many libraries list the import path in search of plugins.
@@ -322,7 +324,7 @@ class _Unsent:
     def _before_matching(self, event: Event) -> None:
         if not (pattern := self._relative(event.path)):
             return
-        if _is_asked_by_job(event.call, self._setup) and self._lists[0].matching(pattern):
+        if _is_asked_by_job(event.call, self._setup) and self._refused.matching(pattern):
             self._refuse(pattern)
         opens.record(open_log.MATCHED, event.path)
 
@@ -331,7 +333,7 @@ class _Unsent:
         those files to be missing.
         """
         if folder := self._relative(event.path):
-            if self._lists[1].lacks(folder):
+            if self._known.lacks(folder):
                 opens.record(open_log.REMOVED, event.path)
-            for names in self._lists:
+            for names in self._refused, self._known:
                 names.forget(folder)

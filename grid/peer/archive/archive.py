@@ -151,10 +151,8 @@ class Archive(Mapping[JobId, ArchivedJob]):
             contents = self._read(self._path(job)) if job in self else None
             if contents is None:
                 raise KeyError(job)
-            # `contents` is (id, spec, outcome, description).
-            archived_job = ArchivedJob(
-                job, contents[1], contents[2], self._folder / job.hex(), contents[3]
-            )
+            _, spec, outcome, description = contents
+            archived_job = ArchivedJob(job, spec, outcome, self._folder / job.hex(), description)
         self._cache(archived_job)
         return archived_job
 

@@ -140,8 +140,8 @@ async def whole(kept: Kept, job: bytes, store: BlobStore) -> bytes:
     """
     if kept.sealed is None:
         return kept.earlier
-    state = decode_state(kept.sealed[0])
-    epochs = kept.sealed[1]
+    snapshot, epochs = kept.sealed
+    state = decode_state(snapshot)
     paths = [
         (each, await store.path(BlobId(each.blob))) for each in state.compacted_history.volumes
     ]

@@ -230,8 +230,8 @@ class Repair:
         # This is the part of `census.states` that misses the goal, by job. The innermost
         # dictionaries are shared with `census`, which thus sees what `_send` enters.
         lacking: dict[JobId, dict[Part, dict[PeerId, int]]] = {}
-        for part in goal.unmet(census):
-            lacking.setdefault(part[0], {})[part] = census.states[part]
+        for job, name in goal.unmet(census):
+            lacking.setdefault(job, {})[job, name] = census.states[job, name]
         for job, states in lacking.items():
             if (ended := self.jobs.archived.get(job)) is None:
                 continue
@@ -261,13 +261,13 @@ class Repair:
         plan.set_departing([] if me in counted else [me])
         for peer in counted:
             plan.up(peer)
-        for part in goal.unmet(census):
-            # `part[1]` is the part's name. Its present holders enter the plan as unconfirmed, so
-            # they count only once `_send` has reported them. `spread` marks an output file, and
-            # `vital` exempts it from the plan's limit on the number of blobs.
-            size = self.adoption.size_of(ended, part[1])
-            sources = census.states[part]
-            plan.add(part[1], size, goal.copies, vital=True, spread=True, unconfirmed=sources)
+        for _, name in goal.unmet(census):
+            # The part's present holders enter the plan as unconfirmed, so they count only once
+            # `_send` has reported them. `spread` marks an output file, and `vital` exempts it from
+            # the plan's limit on the number of blobs.
+            size = self.adoption.size_of(ended, name)
+            sources = census.states[job, name]
+            plan.add(name, size, goal.copies, vital=True, spread=True, unconfirmed=sources)
         # The plan is always given the time 0, so its retry delays never expire, and a machine that
         # has refused a part is not asked again. A negative `wake_s` means that the plan has not
         # scanned all parts yet.

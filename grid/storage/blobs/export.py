@@ -41,6 +41,7 @@ class Export(Writer):
     """A writer whose finished file becomes `target`. The constructor blocks, and raises OSError."""
 
     def __init__(self, disk: Disk, target: Path, blob: BlobId, size: int) -> None:
+        # This `Room` has no sources of space, so a full disk evicts nothing from the store.
         super().__init__(
             disk,
             Room(target.parent, size, ()),

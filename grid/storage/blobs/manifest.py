@@ -234,6 +234,7 @@ def _checked(row: _Row) -> InputFile:
         raise ValueError(f"input file {row.name!r} has an invalid size or offset")
     mode = 0o444
     changed_s = 0.0
+    # If the row has a state, the pattern binds `mode` and `changed_s` in place of the defaults.
     match row.state:
         case [int(mode), int() | float() as changed_s]:
             if not 0 <= changed_s < TIME_MAX:

@@ -25,8 +25,11 @@ class Pins:
 
     def __init__(self) -> None:
         self._owners: dict[str, dict[BlobId, int]] = {}
+        """Each owner's pinned blobs, with the size that each counts for in `bytes_of`."""
         self._counts = defaultdict[BlobId, int](int)
+        """The number of owners that have pinned each blob."""
         self._sizes: dict[BlobId, int] = {}
+        """The size of each pinned blob. Their sum is `total_bytes`."""
         self.bytes_of = defaultdict[str, int](int)
         """The number of bytes that each owner has pinned. A blob counts only if it was in the store
         when the owner last pinned it.

@@ -58,6 +58,7 @@ class SmallBlobs:
         self._memory_bytes_max = memory_bytes_max
         self._memory: OrderedDict[BlobId, bytes] = OrderedDict()
         self._spilled: dict[BlobId, _SpillFile] = {}
+        """The file of each spilled blob. A blob is either here or in `_memory`, never in both."""
         self._files: dict[Path, _SpillFile] = {}
         self._numbers = itertools.count()
         self.memory_bytes = 0

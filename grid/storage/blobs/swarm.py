@@ -148,11 +148,10 @@ class Source:
     def learn(self, found: Chunks) -> bool:
         """Record a partial source's report of its chunks, and return whether they have changed."""
         assert self.chunks is not None
-        old_bitmap, self._stored_bitmap, self._requested_bitmap = (
-            self._stored_bitmap.ljust(len(found.here), b"\0"),
-            found.here,
-            found.coming,
-        )
+        old_bitmap = self._stored_bitmap.ljust(len(found.here), b"\0")
+        self._stored_bitmap = found.here
+        self._requested_bitmap = found.coming
+        # Bit i stands for chunk i. `chunks.add` returns the part that is new, which is on offer.
         for byte, (old, new) in enumerate(zip(old_bitmap, found.here, strict=False)):
             if new != old:
                 for index in range(8 * byte, 8 * byte + 8):

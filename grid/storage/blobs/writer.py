@@ -103,6 +103,7 @@ class Writer:
         self._room = room
         self._path = path
         self._publish = publish
+        """Adds the finished file at a path to the store, and pins it for an owner."""
         self._ended = ended
         """Called once when the file is closed, with the flags `published` and `kept`."""
         self._known = known

@@ -14,7 +14,9 @@ Python's own calls, so another program is assumed to have looked.
 The evidence comes from two tables. `opens.opened[path]` holds the flags of the task's first open
 for writing, and the union of the flags of all such opens. `opens.seen[kind, path]` holds a number
 for each kind of event in `grid.platform.open_log`. For `APPENDED` and `KEPT` (any other open that
-keeps the contents), that is the file's size at the first such open.
+keeps the contents), that is the file's size at the first such open. A task has *looked* for a file
+if its own code found the file missing, as with `os.path.exists`, or if an attempt to read it
+failed.
 """
 
 from __future__ import annotations
@@ -165,7 +167,8 @@ def _is_unsure(path: str, is_moved: bool) -> bool:
     if we couldn't observe the open, unless the file was renamed into place, which always replaces.
     """
     if path in opens.opened:
-        return bool(opens.opened[path][0] & opens.WAS_EMPTY)
+        first_flags, _ = opens.opened[path]
+        return bool(first_flags & opens.WAS_EMPTY)
     return _was_touched(path) or not (opens.sees_programs or is_moved)
 
 
@@ -180,8 +183,9 @@ def compared(change: FileChange, path: str, is_sure: bool) -> FileChange:
         return change
     old_data = memoryview(changes.read(path))
     data = memoryview(change.data)
+    first_flags, _ = opens.opened.get(path, (0, 0))
+    is_appended = bool(first_flags & os.O_APPEND)
     # A program that keeps the old contents must have opened the file while it had the old size.
-    is_appended = bool(opens.opened.get(path, (0, 0))[0] & os.O_APPEND)
     is_appended |= opens.seen.get((open_log.APPENDED, path)) == old_data.nbytes
     # Every file begins with the contents of an empty one, so that alone proves no append.
     is_kept = 0 < old_data.nbytes == opens.seen.get((open_log.KEPT, path))

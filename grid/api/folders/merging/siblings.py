@@ -8,6 +8,11 @@ changed. Results arrive in any order, so the check is made for whichever of the 
 
 A *call* is one map or submit. A task's `Key` is (the call's number, the task's index in it). Uses
 are recorded under a *place*: a file's name, a folder's name with a final slash, or `ANY_FILE`.
+
+For example, the result of task (5, 0) creates `out/a.csv`. The task is recorded as a writer of the
+places "out/a.csv" and "out/", with a number that is above those of all calls so far, say 7. Any
+other task of the calls 5 and 6 that has listed "out/*" now causes a warning. A task of call 8
+doesn't, because that call was made after the file had arrived.
 """
 
 from __future__ import annotations
@@ -64,7 +69,8 @@ class _Uses:
 
     def add(self, place: str, use: _Use) -> None:
         bucket = self._bucket(place)
-        # An earlier use with the same key and name is replaced.
+        # An earlier use with the same key and name is replaced. Inserting the place anew moves it
+        # to the end, so a full bucket drops the place that was used least recently.
         uses = [each for each in bucket.pop(place, ()) if each[:2] != use[:2]]
         bucket[place] = [*uses[1 - USES_MAX :], tuple(use)]
         if len(bucket) > BUCKET_NAMES_MAX:
