@@ -77,6 +77,7 @@ def placed(found: InputPaths) -> Sizes:
 
 def has_place(name: str) -> bool:
     """Return whether the input file with this name has a location relative to the script."""
+    # The name of the file /data/a is "@/data/a" (see `patterns.manifest_name`).
     return not name.startswith(("@/", patterns.STDLIB))
 
 

@@ -76,11 +76,15 @@ def _read(path: Path) -> _Needs:
     # pyelftools raises many kinds of errors for damaged files.
     except Exception:
         tags = []
-    names, rpath, runpath = (
+    names, rpath_texts, runpath_texts = (
         [getattr(tag, name) for tag in tags if hasattr(tag, name)]
         for name in ("needed", "rpath", "runpath")
     )
-    return _Needs(names, *([*filter(None, ":".join(each).split(":"))] for each in (rpath, runpath)))
+    # Each text lists folders, separated by colons.
+    rpath, runpath = (
+        [*filter(None, ":".join(texts).split(":"))] for texts in (rpath_texts, runpath_texts)
+    )
+    return _Needs(names, rpath, runpath)
 
 
 def _place(text: str, needer: Path, cwd: Path) -> _Place:

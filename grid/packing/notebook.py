@@ -218,7 +218,7 @@ def _add_folder(modules: NamedFiles, folder: Path, notes: Notes) -> None:
         try:
             files = imports.module_files(folder, top) if entry.is_dir() else [entry]
         except PackError as error:
-            notes.append(error.message)
+            notes.append(f"{error.message}, so other peers don't get it: move data out of it")
             continue
         modules.update({file.relative_to(folder).as_posix(): file for file in files})
 
@@ -249,12 +249,8 @@ def _add_editable(modules: NamedFiles, finder: Path) -> None:
             # With {"a.b": "/p/src"}, the file /p/src/x.py is packed as a/b/x.py.
             top = name.replace(".", "/")
             files = imports.module_files(path.parent, path.stem)
-            modules.update(
-                {
-                    f"{top}{file.as_posix()[len(str(path.with_suffix(''))) :]}": file
-                    for file in files
-                }
-            )
+            prefix_length = len(str(path.with_suffix("")))
+            modules.update({top + file.as_posix()[prefix_length:]: file for file in files})
 
 
 def _add_libraries(modules: NamedFiles, notes: Notes) -> None:
@@ -272,7 +268,10 @@ def _add_libraries(modules: NamedFiles, notes: Notes) -> None:
             if library.startswith(folder):
                 modules.setdefault(library.removeprefix(folder), Path(library))
             else:
-                notes.append(f"{library} is not sent to other peers: it lies outside {folder}")
+                notes.append(
+                    f"{library} is not sent to other peers: it lies outside {folder}; "
+                    "move it into that folder, or install it on each machine"
+                )
 
 
 def _write(modules: NamedFiles, target: Path, notes: Notes) -> None:

@@ -79,6 +79,7 @@ def describe(
     is_whole_project = "as-is" in submission.options
     ignored_suffixes = () if submission.kind is JobKind.COMMANDS else SCRIPTS
     parts = [f"sent with the job: {', '.join(sent)}"] if sent and not is_whole_project else []
+    # `count` is the number of unsent files that matter. `ranks` has the paths to suggest for them.
     ranks: dict[str, _Rank] = {}
     count = 0
     is_count_partial = False
@@ -111,6 +112,7 @@ def _ranked(scan: unsent.Scan, collector: FileCollector) -> Iterator[tuple[str, 
     dotfiles count.
     """
     script = collector.script
+    # `OF_TOOLS` is sought only below `top`, because the project may itself lie in such a folder.
     top = os.path.commonpath(collector.bases)
     main_folders = f"{collector.cwd}/", f"{collector.cwd if collector.module else script.parent}/"
     input_stems = {_stem(path) for path in scan.sent - {str(script)} if not path.endswith(".py")}

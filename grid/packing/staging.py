@@ -190,9 +190,8 @@ def _write_manifest(path: Path, packs: list[_Pack], staging_prefix: str) -> None
     # Cut the JSON text into one piece for each name: "[row", ",row", ",row]". An empty manifest is
     # the single piece "[]".
     names = sorted(rows)
-    texts = [f"{',' if index else '['}{rows.pop(name)}" for index, name in enumerate(names)] or [
-        "["
-    ]
+    texts = [f"{',' if index else '['}{rows.pop(name)}" for index, name in enumerate(names)]
+    texts = texts or ["["]
     texts[-1] += "]"
     # Padding between the pieces lets a machine download only the chunks that have changed.
     borders.write_aligned(path, names or [""], texts)
@@ -255,7 +254,11 @@ class _Copier:
         path.replace(self._folder / pack.blob.hex())
 
     def _append(self, pack: _Pack, path: str, target: int, hashers: list[blake3]) -> FileState:
-        """Copy a file to the end of `target`, and return the state in which it was copied."""
+        """Copy a file to the end of `target`, and return the state in which it was copied.
+
+        `target` is the descriptor of the pack, and `start` below is the file's offset in it. The
+        copied bytes are read back from the pack, and passed to each of the `hashers`.
+        """
         start = pack.copied
         with open(path, "rb", buffering=0) as file:
             refuse_key(source := file.fileno(), path)

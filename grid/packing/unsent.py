@@ -5,9 +5,9 @@ machine it would find nothing, and might silently compute a wrong result. Every 
 carries the names of such files. Names that begin with a dot are never listed, and neither are
 virtual environments, peers' homes, and the logs and folders that earlier jobs have left.
 
-The list covers all that lies below the base folders, such as the working folder. It also covers the
-entries of any other folder that the job's copy has, except for the tarball's root. It is a JSON
-list of paths in the tarball:
+`grid submit` writes the list. It covers all that lies below the *base folders*: the working folder,
+the script's, and those of the user's other code. It also covers the entries of any other folder
+that the job's copy has, except for the tarball's root. It is a JSON list of paths in the tarball:
 
     "desk/a.csv"    This file or folder is not sent.
     "desk/data/"    Any path that the job lacks in this folder may exist on the user's machine.

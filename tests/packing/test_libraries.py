@@ -133,7 +133,8 @@ def test_session_brings_the_libraries_within_its_folder(desk: Path) -> None:
     front(desk / "far.so", core(desk.parent / "far"), "-Wl,-rpath,$ORIGIN/../far")
     _, notes = notebook.pack([str(desk)], "3.11", tar := desk.parent / "session.tar", alone=True)
     outside = desk.parent / "far/libcore.so.1"
-    assert notes == [f"{outside} is not sent to other peers: it lies outside {desk}/"]
+    remedy = "move it into that folder, or install it on each machine"
+    assert notes == [f"{outside} is not sent to other peers: it lies outside {desk}/; {remedy}"]
     unpack(tar, folder := desk.parent / "elsewhere")
     command = [sys.executable, "-c", LOADS]
     assert subprocess.check_output(command, cwd=folder / notebook.FOLDER) == b"7\n"

@@ -3,6 +3,10 @@
 The *plan* is the file that lists the commands, one on each line (see `plan.py`). A command's *item*
 is the value for which it runs, such as `a.txt` in `grid submit --each '*.txt' -- gzip {}`.
 
+Each command is a task, and runs in a copy of the job's folder. The files that it has changed come
+back with its result, and are merged into this script's folder. Two commands *conflict* if their
+changes to one file can't be merged.
+
 Everything that this script prints follows from the plan and the tasks' results, in the order of the
 items. When another machine takes the job over, its run therefore prints the same bytes.
 """
@@ -99,6 +103,7 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
             f"{removed:,} of the input files were removed, but only from the job's copies. "
             "Your originals are unchanged"
         )
+    # Only a mixture of systems is worth a note.
     if 0 < (on_macos := outside_writes.current.macos_results) < stage.returned:
         tell(
             f"{on_macos:,} of the commands ran on macOS and the others on Linux, where programs "

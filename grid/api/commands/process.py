@@ -92,9 +92,9 @@ class _Child:
     def reap(self) -> bool:
         """Reap all children that have ended, and return True if the command itself has."""
         while ended := processes.reap(lambda _: None):
-            # `ended` is (process id, exit status).
-            if ended[0] == self.pid:
-                self.status = ended[1]
+            pid, status = ended
+            if pid == self.pid:
+                self.status = status
         return self.status is not None
 
     def kill_all(self) -> None:
@@ -111,7 +111,11 @@ class _Child:
 
 
 class _Limit:
-    """Sends a command the signals that belong to its time limit."""
+    """Sends a command the signals that belong to its time limit.
+
+    The `notice`, if any, is sent once, some time before the limit. SIGTERM follows at the limit.
+    `steps` returns the process groups of the command's running Slurm steps.
+    """
 
     def __init__(
         self, pid: int, timeout_s: float, notice: Notice | None, steps: Callable[[], list[int]]
@@ -148,7 +152,11 @@ class _Limit:
 
 
 class _Capture:
-    """The bytes that a command has written to its stdout (`fd` 1) or its stderr (`fd` 2)."""
+    """The bytes that a command has written to its stdout (`fd` 1) or its stderr (`fd` 2).
+
+    They collect in `_head`, whose first `_shown` bytes `show` has dealt with. Once they outgrow
+    `MEMORY_BYTES_MAX`, `_file` holds all of them. `log` gets a copy as they arrive.
+    """
 
     def __init__(self, fd: int, stack: contextlib.ExitStack, log: IO[bytes] | None) -> None:
         self._fd = fd
@@ -180,6 +188,7 @@ class _Capture:
         self._shown = len(self._head)
 
     def take(self) -> Any:
+        """Return all that was written, as bytes or as another buffer."""
         if self._file is None:
             return bytes(self._head)
         self._file.flush()

@@ -4,6 +4,9 @@ This runs in the script of a batch job, such as `grid submit --each '*.txt' -- g
 plan (`plan.py`) has one line for each command. Its `Pace` says how many commands may run at once
 (`--jobs`), and whether a failure stops the job (`--fail-fast`).
 
+The base class `MapStage` implements `grid.map`. Its `results` calls `_take` for each batch of
+results, unpickles the batch, and yields its values. We override `_take` to reorder the batches.
+
 The problem: A failed command is an ordinary result, because an exception can't carry all of its
 output and files. The leader never unpickles results, so only the script can tell that a command has
 failed. An ordered map would show it the failure only after all earlier commands have ended.
@@ -120,6 +123,7 @@ class CommandStage(MapStage):
         while self._next not in self._held and not self._is_stopped:
             if (arrived := super()._take(deadline)) is None:
                 break
+            # An entry from `on_cancelled` has none of these.
             if arrived.body or arrived.path or arrived.error:
                 self._hold(arrived)
             if not self._is_stopped:
@@ -140,6 +144,7 @@ class CommandStage(MapStage):
             self.add_failures(0)
         else:
             self.returned += arrived.tasks
+            # The pickled results are in a file or in memory. The first `skip` aren't this batch's.
             data = serialize.map_file(arrived.path) if arrived.path else arrived.body
             results = serialize.load_results(data, arrived.skip, arrived.skip + arrived.tasks)
             if failure_count := sum(result.ended.status != 0 for result in results):

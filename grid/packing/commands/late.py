@@ -149,7 +149,8 @@ def _calls(recipe: Recipe, sample: plan.Call) -> Iterator[plan.Call]:
         program, all_items.rows, headings=all_items.headings if recipe.has_columns else None
     )
     template = Template(program.words, command.headings)
-    has_shell_lines = recipe.sources[0][0].option == "--commands"
+    first_source, _ = recipe.sources[0]
+    has_shell_lines = first_source.option == "--commands"
     # `unsent` has the files that stayed on the user's machine. Their names are relative to the root
     # of the unpacked tarball, `setup.code`.
     working_folder = os.path.relpath(os.getcwd(), current().setup.code)

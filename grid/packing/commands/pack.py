@@ -553,7 +553,9 @@ def runnable_copy(program: Program, staging: Path, notes: Notes) -> Path | None:
         copy.write_bytes(text.replace(b"\r\n", b"\n"))
         shutil.copystat(program.file, copy)
         name = os.path.relpath(program.file)
-        notes.append(f"{name} has Windows line ends: the job's copy has Unix ones")
+        notes.append(
+            f"{name} has Windows line ends: the job's copy has Unix ones, so no action is needed"
+        )
     else:
         return None
     return copy

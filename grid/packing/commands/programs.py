@@ -75,13 +75,21 @@ def is_marked(path: str) -> bool:
 
 
 def program_of(words: Words) -> Program:
-    """Return the way to start the command that consists of `words`."""
+    """Return the way to start the command that consists of `words`.
+
+    typed            `interpreter`   `file` is sent   `required`
+    gzip a.txt       none            no               gzip
+    python fit.py    JOB_PYTHON      yes              nothing
+    ./sim            none            yes              the platform that it is compiled for
+    job.sh           its #! line     yes              that interpreter
+    """
     executable, *arguments = words
     # `python [-u] FILE` runs with the job's Python, and not with the one on a machine's PATH.
     if executable in ("python", "python3"):
         flags = [word for word in arguments[:1] if word in ("-u", "-O", "-OO", "-B")]
-        if os.path.isfile(script := "".join(arguments[len(flags) :][:1])):
-            return _sent(script, arguments[len(flags) + 1 :], [JOB_PYTHON, *flags])
+        script, *script_arguments = arguments[len(flags) :] or [""]
+        if os.path.isfile(script):
+            return _sent(script, script_arguments, [JOB_PYTHON, *flags])
     line = first_line(executable)
     if not os.path.isfile(executable) or _is_installed(executable, line):
         return Program(words, required=[executable])

@@ -20,7 +20,9 @@ from grid.packing.commands.programs import DEFAULT_SHELL, Program
 from grid.packing.commands.sources import Source
 
 QUOTED: Final = re.compile(r"""'([^']*)'|"([^"]*)"|\\(.)""")
+"""Matches text in quotes, or a character after a backslash. One group has it without them."""
 WORD: Final = re.compile(rf"(?:{QUOTED.pattern}|[^\s;|&<>()=`])+")
+"""Matches one word of a shell command, whose quoted parts may contain spaces."""
 EXPANSION: Final = re.compile(r"\$?\{[^{}]*\}|\$\w+")
 """Matches the variables and the lists in braces that a shell replaces within a word."""
 

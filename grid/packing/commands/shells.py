@@ -27,7 +27,8 @@ CSH_EXAMPLE: Final = "tcsh -c 'PROGRAM $2:q' _"
 FISH_EXAMPLE: Final = "fish -c 'PROGRAM $argv[2]' _"
 """In tcsh and fish, `_` is the first argument. It keeps the next word from being an option."""
 
-# Each match of these patterns in an option stands for one value among the following words.
+# Each match of these patterns in an option stands for one value among the following words. In
+# `bash -eo pipefail -c SCRIPT`, `SH_VALUES` matches the "o", so `pipefail` doesn't end the options.
 SH_VALUES: Final = re.compile(r"^-(rcfile|init-file)$|^--(rc|init|pro|emu)[^=]*$|[oO]")
 KSH_VALUES: Final = re.compile(r"[oRT]")
 CSH_VALUES: Final = re.compile(r"c")
@@ -43,7 +44,11 @@ WRAPPER_OPTION: Final = re.compile(r"(?:-[a-zA-Z]*?c|--(?:c|se)[a-z-]*)(.*)", re
 
 
 def scripts(words: Words) -> dict[str, str]:
-    """Map each word that a shell may run as code to an example of safe use for that shell."""
+    """Map each word that a shell may run as code to an example of safe use for that shell.
+
+    For `timeout 5 sh -c 'wc {}' _ a.txt`, the keys are "-c" and "wc {}". A shell's options count
+    too, because some of them hold code, as fish's `--command=SCRIPT` does.
+    """
     example_by_script: dict[str, str] = {}
     for next_index, word in enumerate(words, 1):
         name = os.path.basename(word)

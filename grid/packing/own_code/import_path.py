@@ -110,12 +110,12 @@ class ImportPath:
             name for name in names if name not in self._known and not self._is_declared(name)
         ]
         self._known |= dict.fromkeys(unlocated_names, Location())
-        # A source doesn't know a name if both fields of its `Location` are empty or false.
+        # Each source is asked for the names that the earlier ones didn't know.
         for source in self._sources() if unlocated_names else ():
             locations = {
                 name: location
                 for name, location in source(unlocated_names).items()
-                if any(location)
+                if location.own or location.is_installed
             }
             self._known |= locations
             if not (unlocated_names := [name for name in unlocated_names if name not in locations]):

@@ -3,6 +3,10 @@
 Many packages begin with `__version__ = importlib.metadata.version(...)`, or load their plugins
 through entry points. A job gets a `.dist-info` folder for that, with only the files `METADATA` and
 `entry_points.txt`. The other files of an installed project describe this machine.
+
+`imports.py` calls this module during `grid submit`. For the project my-lib 1.0, `files` returns the
+texts of "my_lib-1.0.dist-info/METADATA" and "my_lib-1.0.dist-info/entry_points.txt". The other
+public functions examine such a result.
 """
 
 from __future__ import annotations
@@ -23,6 +27,7 @@ from grid.worker.processes.indexes import without_credentials
 
 ENTRY_POINTS: Final = "entry_points.txt"
 ENTRY_MODULE: Final = re.compile(r"(?m)^[^\[=\n]+=\s*([\w.]+)")
+"""Matches an entry point such as `csv = lib.formats:load`. The group is its module."""
 PROGRAMS: Final = re.compile(r"(?ms)^\[(?:console|gui)_scripts\].*?(?=^\[|\Z)")
 """Matches the groups of entry points that become programs."""
 REQUIRED: Final = re.compile(r"(?m)^Requires-Dist: *([\w.-]+)(?!.*\bextra *==)")
@@ -96,7 +101,11 @@ def plugins(path: ImportPath, texts: Texts) -> ImportSites:
 def _projects(
     path: ImportPath, code: Collection[Path], folders: Collection[Path]
 ) -> Iterator[tuple[str, str, str, str]]:
-    """Yield (name, version, metadata, entry points), in the order of precedence."""
+    """Yield (name, version, metadata, entry points) for each project that has a file of `code`.
+
+    A project may come several times, and the first wins: as an editable install, from metadata
+    beside its code, and from its `pyproject.toml`.
+    """
 
     def has_code(root: Path) -> bool:
         return not is_peergrid(root) and any(file.is_relative_to(root) for file in code)

@@ -262,9 +262,8 @@ class _Chooser:
         # their imports is `eager` (sure to be executed). We then add no packages.
         may_run = not is_certain and absent.keys().isdisjoint(self._imports.eager)
         # Rules 3 and 4: search the surroundings for the absent modules.
-        for modules in (
-            self._module_sets_to_try(absent) if absent and not header.exists and not may_run else ()
-        ):
+        must_search = absent and not header.exists and not may_run
+        for modules in self._module_sets_to_try(absent) if must_search else ():
             if modules and (providers := self._from_surroundings(modules, is_certain)):
                 packages = (
                     self._add_named(providers, keep_all=True) if names_packages else providers
@@ -310,7 +309,8 @@ class _Chooser:
         header = self._wanted.header
         table = header.tool.uv if header.exists else None
         uv_settings = settings.combined(self._project, table, self._script.parent)
-        # A version that the user asks for beats the project's limits.
+        # A version that the user asks for beats the project's constraints and overrides. A script
+        # with a header doesn't inherit those.
         for name in settings.LIMITS if table is None else ():
             if isinstance(limits := uv_settings.get(name), list):
                 uv_settings[name] = [
@@ -392,6 +392,7 @@ class _Chooser:
         """
         for environment in filter(_is_users_environment, self._environments):
             versions = {each.name: each.version for each in environment.versions()}
+            # These are installed at a version that the user accepts, and that equals any pin.
             names = {
                 name
                 for name in map(name_of, self._declared)

@@ -127,6 +127,7 @@ def read(paths: Sequence[Path]) -> Declared:
         for line in (line.strip() for section in sections for line in section):
             # An editable install would only point to its folder, which is not sent.
             line = re.sub(r"^(-e|--editable)[\s=]*", "", line)
+            # The path after an option such as `-r` is relative to the environment file.
             option = None if "://" in line else _PATH_OPTION.match(line)
             if option and option[1] in ("-r", "--requirement"):
                 declared.pip_files.append(path.parent / line[option.end() :])
@@ -237,7 +238,10 @@ def _solve_platform(
     platform: str,
     limits: list[str],
 ) -> _Records:
-    """Solve for one platform, or return the cached solution. Raises PackError."""
+    """Solve for one platform, or return the cached solution. Raises PackError.
+
+    `limits` are further constraints for the solver, such as "python 3.12.*".
+    """
     entries = list(declared.channels)
     if "nodefaults" not in declared.channels:
         entries += channels.channels

@@ -108,6 +108,7 @@ def _ship_python_packages(choice: Choice, staging: Path, peers_index: PeersIndex
     packages = choice.packages
     if not packages:
         return Shipment(resolver.python, notes=choice.notes)
+    # Divide the packages into public and private ones, as the module's docstring says.
     public = [each for each in packages if resolver.is_default(each)]
     on_pypi = [each for each in public if each.index == PYPI]
     if public != on_pypi and peers_index and peers_index() != resolver.fingerprint:
@@ -118,7 +119,8 @@ def _ship_python_packages(choice: Choice, staging: Path, peers_index: PeersIndex
     wheels_by_name |= _built_from_source(
         resolver, [each for each in public if "wheels" not in each.entry]
     )
-    shipment = Shipment(resolver.python, "", notes=list(choice.notes))
+    # Copy the wheels into `staging`, and add their hashes to their packages' lines of the lock.
+    shipment = Shipment(resolver.python, lock="", notes=list(choice.notes))
     lines = []
     for package in sorted(packages, key=lambda each: (each.name, each.version)):
         # A package may be listed with one version for each platform.
@@ -149,6 +151,7 @@ def _collect_wheels(resolver: Resolver, packages: Sequence[Package]) -> _Wheels:
     wheels_by_name: _Wheels = {}
     to_fetch = []
     for package in packages:
+        # A wheel exists if it was made from installed files, or if the user has named its file.
         path = package.entry.get("archive", {}).get("path", "")
         if wheel := package.wheel or (path.endswith(".whl") and Path(path)):
             wheels_by_name.setdefault(package.name, []).append(wheel)

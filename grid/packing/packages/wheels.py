@@ -107,6 +107,7 @@ def zipped(files: NamedFiles, resolver: Resolver) -> Path:
     if not os.access(cache, os.W_OK):
         cache = resolver.temporary / "wheels"
     try:
+        # The cache's key changes whenever one of the files does.
         stamps = [
             (name, str(path), path.stat().st_size, path.stat().st_mtime_ns)
             for name, path in sorted(files.items())
@@ -116,8 +117,9 @@ def zipped(files: NamedFiles, resolver: Resolver) -> Path:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         os.utime(folder)
         if not wheel.exists():
+            total = sum(size for _, _, size, _ in stamps)
             with replacing(wheel) as file:
-                _write(file, files, _Bar(wheel, sum(row[2] for row in stamps), resolver.show).add)
+                _write(file, files, _Bar(wheel, total, resolver.show).add)
     except OSError as error:
         raise PackError(
             f"{error.filename or cache} can't be packed: {error.strerror}",

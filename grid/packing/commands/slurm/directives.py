@@ -163,9 +163,9 @@ class Directives:
             try:
                 if len(matches) != 1:
                     raise PackError("sbatch has no such option", "correct or remove it")
-                if (name := NAMES[matches[0]]) and (
-                    parsed_value := READERS[name](value)
-                ) is not None:
+                name = NAMES[matches[0]]
+                parsed_value = READERS[name](value) if name else None
+                if parsed_value is not None:
                     self.values[name], self._places[name] = parsed_value, f"{place}: {written}"
                 else:
                     self.ignored.append(written)
@@ -183,6 +183,7 @@ def _options(words: Words) -> Iterator[tuple[str, str, str]]:
             words.insert(0, f"-{written[2:]}")
             written = written[:2]
         is_short = re.match("-[^-]", written)
+        # The value may be in the same word, as in `-n2` and `--ntasks=2`.
         spelling, value = (written[:2], written[2:]) if is_short else written.partition("=")[::2]
         # The next word is the value, unless it is an option. The -1 of `--time -1` is a value.
         if spelling == written and words and not re.match("-[^0-9]", words[0]):

@@ -4,6 +4,9 @@ A *run* is one execution of the script, such as one element of an array. It stay
 its cores are those of all of Slurm's tasks together. A request for GPUs or memory that no machine
 can meet is dropped with a warning, because the job would wait for ever. If the same request is made
 on the command line, the job does wait for a suitable machine.
+
+For example, `--ntasks=2 --cpus-per-task=4 --mem-per-cpu=1G` gives each run 8 cores and 8 GiB, and
+variables such as SLURM_NTASKS=2, SLURM_CPUS_ON_NODE=8 and SLURM_MEM_PER_CPU=1024.
 """
 
 from __future__ import annotations
@@ -50,19 +53,16 @@ def request(
     gpu_option = _last(
         sbatch_values, "gres", "gpus", "gpus-per-node", "gpus-per-socket", "gpus-per-task"
     )
-    gpus = given.get(
-        "gpus", sbatch_values.get(gpu_option, 0) * (tasks if gpu_option == "gpus-per-task" else 1)
-    )
+    gpu_factor = tasks if gpu_option == "gpus-per-task" else 1
+    gpus = given.get("gpus", sbatch_values.get(gpu_option, 0) * gpu_factor)
     cpus_per_task = sbatch_values.get("cpus-per-task")
     cpus = max(tasks * (cpus_per_task or 1), int(gpus * sbatch_values.get("cpus-per-gpu", 0)))
     if "cpus" in given:
         cpus = given["cpus"]
         cpus_per_task = max(1, given["cpus"] // tasks)
     memory_option = _last(sbatch_values, "mem", "mem-per-cpu", "mem-per-gpu")
-    mebibytes = int(
-        sbatch_values.get(memory_option, 0)
-        * {"mem-per-cpu": cpus, "mem-per-gpu": gpus}.get(memory_option, 1)
-    )
+    memory_factor = {"mem-per-cpu": cpus, "mem-per-gpu": gpus}.get(memory_option, 1)
+    mebibytes = int(sbatch_values.get(memory_option, 0) * memory_factor)
 
     # Drop a request for GPUs or memory that no machine can meet. Too many cores only get a warning.
     if gpu_machines := [machine for machine in machines if len(machine.gpus or ()) >= gpus]:
@@ -75,7 +75,7 @@ def request(
         )
         gpus = 0
     memory_sizes = [machine.memory_bytes for machine in machines if machine.memory_bytes] or [0]
-    memory = mebibytes and max(mebibytes * MIB, MEMORY_BYTES_MIN)
+    memory = max(mebibytes * MIB, MEMORY_BYTES_MIN) if mebibytes else 0
     if sbatch_values.get(memory_option) == 0:
         # This asks for all of a node's memory. The smallest machine's lets every machine take part.
         memory = min(memory_sizes)
@@ -86,14 +86,17 @@ def request(
             f"{format_size(max(memory_sizes))}: add --memory with the size that the script needs",
         )
         memory = 0
-    if cpus > (most_slots := max((machine.slots.total for machine in machines), default=cpus)):
+    most_slots = max((machine.slots.total for machine in machines), default=cpus)
+    if cpus > most_slots:
+        # No single option is to blame, so the warning names only the script.
         lines.warn(
             "",
             f"asks for {cpus} cores, but no machine has more than {plural(most_slots, 'slot')}: "
             f"each run takes a whole machine. To tell the script so, add --cpus {most_slots}",
         )
 
-    # Express the result as the grid's options, and as the variables that Slurm would set.
+    # Express the result as the grid's options, and as the variables that Slurm would set. An option
+    # with the value 0 is left out at the end, and so keeps its default.
     options = {"cpus": min(cpus, CPUS_MAX) if cpus > 1 else 0, "memory": memory, "gpus": gpus}
     options["task-timeout"] = float(sbatch_values.get("time", 0))
     variables = {
@@ -111,9 +114,8 @@ def request(
     if "memory" in given:
         variables["MEM_PER_NODE"] = given["memory"] // MIB
     elif sbatch_values.get(memory_option):
-        variables[
-            "MEM_PER_NODE" if memory_option == "mem" else memory_option.upper().replace("-", "_")
-        ] = sbatch_values[memory_option]
+        key = "mem-per-node" if memory_option == "mem" else memory_option
+        variables[key.upper().replace("-", "_")] = sbatch_values[memory_option]
     return {key: value for key, value in options.items() if value}, variables
 
 

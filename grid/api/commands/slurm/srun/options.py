@@ -69,6 +69,7 @@ def read(words: list[str]) -> tuple[dict[str, str], list[str]]:
             name = SHORT.get(option_text[1:2], "")
             has_value = option_text[2:]
             value = option_text[2:]
+        # In `-n 2` and `--ntasks 2`, the value is the next word.
         if words and not has_value and name not in FLAGS:
             value = words.pop(0)
             option_text += f" {value}"
