@@ -54,7 +54,12 @@ Request = TaskResume | TaskCheckpoint
 
 @dataclass(slots=True, eq=False)
 class _Run:
-    """One run of a task that has called `grid.resume`."""
+    """One run of a task that has called `grid.resume`.
+
+    It is in `CheckpointCourier._runs` while the task runs, and is cancelled if the task succeeds.
+    If the task stops without a result, the run moves to `_stopped` until `_serve` has sent its last
+    checkpoint, or `LAST_S` has passed.
+    """
 
     task: Task
     """The task's (stage, index)."""
@@ -65,6 +70,7 @@ class _Run:
     newest: tuple[Payload, tuple[bytes, ...]] | None = None
     """The checkpoint that waits to be sent, with the stored objects that it refers to."""
     warning: str = ""
+    """The reason why checkpoints are not being saved, which the worker shows to the user."""
     is_discarded: bool = False
     then: Callable[[], None] | None = None
     """The function to call after the last checkpoint. It is None while the task runs."""
@@ -119,7 +125,8 @@ class CheckpointCourier:
         if run.newest is not None:
             payloads.release(run.newest[0])
         refs = tuple(ref for ref in message.refs[:TASK_REFS_MAX] if len(ref) == 32)
-        run.newest, run.count = (body, refs), run.count + 1
+        run.newest = body, refs
+        run.count += 1
         run.wake.unpark_all()
         worker.post(wire.Reply(message.id, warning=run.warning))
 
@@ -139,7 +146,8 @@ class CheckpointCourier:
             then()
             return
         del self._runs[worker]
-        self._stopped[run], run.then = None, then
+        self._stopped[run] = None
+        run.then = then
         run.scope.deadline = trio.current_time() + (LAST_S if run.call else 0.0)
         run.stopped.set()
         run.wake.unpark_all()
@@ -226,14 +234,19 @@ class CheckpointCourier:
         with trio.move_on_after(PAUSE_S):
             await run.stopped.wait()
         assert run.newest is not None, f"task {run.task} has no checkpoint to send"
-        (body, refs), count, run.newest = run.newest, run.count, None
+        body, refs = run.newest
+        count = run.count
+        run.newest = None
         try:
             if isinstance(body, FileSlice):
                 blob = await self._data.put(body.file.path, b"")
             else:
                 blob = await self._data.put("", body)
         except (BlobLostError, OSError) as error:
-            run.warning = f"it can't be stored on the task's machine: {in_one_line(error)}"
+            run.warning = (
+                f"it can't be stored on the task's machine: {in_one_line(error)}. "
+                "Check the free space on that machine's disk"
+            )
             return
         finally:
             payloads.release(body)

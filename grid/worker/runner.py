@@ -180,6 +180,7 @@ class TaskRunner:
 
     def _is_loading(self, worker: WorkerHandle, bundle: Bundle) -> bool:
         """Return True if the worker has taken a repeatable bundle, but has begun no task of it."""
+        # The position is (bundle, running task), with -1 for no task.
         has_claimed = worker.child.position() == (bundle.number, -1)
         return has_claimed and self._may_repeat(self.store.stages[bundle.stage])
 
@@ -438,8 +439,8 @@ class TaskRunner:
             for bundle in worker.bundles.values()
             if stages[bundle.stage].options.per_machine == pool
         }
-        # `pool` is (the pool's number, its limit for each machine).
-        return pool[1] - len(busy)
+        _pool_number, workers_max = pool
+        return workers_max - len(busy)
 
     def has_gpus_for(self, demand: Demand) -> bool:
         """Return True if one of the workers has the GPUs for a task, or a new one can get them."""

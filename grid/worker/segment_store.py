@@ -100,11 +100,9 @@ class HeldStage:
         """Return an `end` of at most `hi` such that the tasks [at, end) share an attempt number."""
         if not self.attempts:
             return hi
-        return (
-            at + 1
-            if at in self.attempts
-            else min((i for i in self.attempts if at < i < hi), default=hi)
-        )
+        if at in self.attempts:
+            return at + 1
+        return min((index for index in self.attempts if at < index < hi), default=hi)
 
 
 class SegmentStore:
@@ -152,9 +150,11 @@ class SegmentStore:
             pace = Pace(
                 earlier_pace, has_new_values=earlier_pace is not None and not function.was_called
             )
-            self._paces[key], function.was_called = pace, True
+            self._paces[key] = pace
+            function.was_called = True
             stage = HeldStage(index, options, options.needs, function, pace, name)
-            self.stages[index], self.needs[stage.needs] = stage, None
+            self.stages[index] = stage
+            self.needs[stage.needs] = None
         return stage
 
     def hold(

@@ -102,7 +102,9 @@ class TaskQueue:
         """Remove and return tasks from the tail. Together they make up about `share` of the queued
         run time.
 
-        At least one task is taken if any can be stolen.
+        At least one task is taken if any can be stolen. For example, the head has 100 tasks of 1 s,
+        and the tail has 10 tasks of 5 s. A share of 0.5 is then 75 s, so the thief gets the 10 slow
+        tasks and the last 25 quick ones.
 
         - `seconds_of(stage)` estimates the duration of one task. If the thief can't run the stage,
           the function returns None and the stage is ignored.

@@ -32,7 +32,12 @@ Opener = Callable[[JobData, trio.Nursery], AbstractAsyncContextManager["Workspac
 
 
 class Tenancy:
-    """One workspace, which begins to open at once. Its first tenant must `enter` it."""
+    """One workspace, which begins to open at once. Its first tenant must `enter` it.
+
+    `_keep_open` is the trio task that owns the workspace, and `_scope` cancels it. `_opened`,
+    `_closing` and `closed` mark the workspace's progress. `_tenant_scope` and `_tenant_left` belong
+    to the current tenant's block, and each `enter` replaces them.
+    """
 
     place: Workspace
     """The workspace. This attribute is set by the time that `opened` returns."""

@@ -102,15 +102,14 @@ class Throttle:
                 continue
             # Commands never count as pure, but they work in copies of the files unless in place.
             is_pure = stage.options.pure or self.runner.runs_commands
+            earlier_task = previous_tasks.get(worker)
             self.tasks[worker] = memory.Task(
                 self,
                 stage.name,
                 began_s,
                 worker.memory_bytes or self.share_bytes * worker.cpus,
                 has_effects=self.runner.is_exclusive or not is_pure,
-                inherited_bytes=previous_tasks[worker].used_bytes
-                if worker in previous_tasks
-                else 0,
+                inherited_bytes=earlier_task.used_bytes if earlier_task else 0,
             )
         # `previous_tasks` is left with the tasks that have ended or begun to wait. Record the peaks
         # of the ended ones. Only the latest peaks are kept, so the largest is added last.

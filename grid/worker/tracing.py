@@ -79,7 +79,8 @@ class WorkerTracer:
         if beside is not None:
             self._sharing = beside._sharing
             self._sharing.append(self)
-        self.lane, sharing = lane, self._sharing
+        self.lane = lane
+        sharing = self._sharing
         lane.running = lambda: [task for each in sharing for task in each._running_tasks()]
 
     def started(self, worker: WorkerHandle) -> None:
@@ -121,18 +122,22 @@ class WorkerTracer:
         elapsed_us = _clamp(report.elapsed_us)
         end = bundle.at
         peak_bytes = max(state.peak_bytes, state.last_bytes, _clamp(report.peak_bytes))
+        # 1. One span covers all of the report's tasks, and ends now.
         span = Span(trace.TASKS, state.row % ROWS_MAX, now_us - elapsed_us, now_us, elapsed_us)
         span.count, span.size, span.cpu_us = end - first, peak_bytes, _clamp(report.cpu_us)
         span.wait_us = _clamp(int((time.monotonic() - bundle.arrived_s) * 1e6) - elapsed_us)
         span.function = lane.function(self._store.stages[bundle.stage].name)
         span.stage = bundle.stage
         span.first = first
+        # 2. A task that has raised an exception gets a record of its own.
         if isinstance(report, wire.Failed):
             task = state.ended.pop(first, None) or self._task(state, bundle, first, elapsed_us)
             task.state, task.error, task.peak_bytes = trace.RAISED, headline(report), peak_bytes
             lane.add_task(task)
             state.current = None
             span.failed = 1
+        # 3. So does each reported task that the worker has described. It may have failed although
+        # it has returned a result, as a shell command does whose exit status is not 0.
         for index in [index for index in state.ended if index < end] if state.ended else ():
             task = state.ended.pop(index)
             task.state = trace.FAILED if task.error else trace.DONE
@@ -166,7 +171,10 @@ class WorkerTracer:
         self._sharing.remove(self)
 
     def measured(self) -> None:
-        """Record the workers' memory, which the pool has just measured."""
+        """Record the workers' memory, which the pool has just measured.
+
+        The time since the last measurement gets one span, which names the largest running task.
+        """
         largest: Task | None = None
         size = 0
         for worker, state in self._seen.items():

@@ -231,7 +231,8 @@ class WorkerHandle:
             assert function.body is not None, f"stage {stage.index} has no function yet"
             self.post(wire.Function(function.number), payloads.read(function.body))
         path, data, shared = self._arguments(bundle, held, spool)
-        bundle.attempt, timed = stage.attempts.get(bundle.lo, 0), bool(options.task_timeout_s)
+        bundle.attempt = stage.attempts.get(bundle.lo, 0)
+        timed = bool(options.task_timeout_s)
         leading_fields = (
             bundle.number,
             bundle.stage,
@@ -335,6 +336,7 @@ class WorkerHandle:
 
         `failure` is the error that the task raised, or None if the worker died while running it.
         """
+        # A worker's first task has inherited no leak, and an overdue one was killed for its time.
         if (bundle.number, index) in (self._first_task, self._overdue):
             return False
         # The kernel refuses an allocation only if the task declares a memory limit. After such a

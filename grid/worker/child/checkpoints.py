@@ -79,7 +79,7 @@ class WorkerAttempt(Attempt):
                 # The earlier attempt may have read any file, and this worker has not seen which.
                 touches.current.give_up()
                 # The file holds (random bytes, loops), as `_send` wrote it.
-                loops = pickle.loads(serialize.map_file(reply.path, private=False))[1]
+                _, loops = pickle.loads(serialize.map_file(reply.path, private=False))
                 self.saved = {number: LoopCheckpoint(*loop) for number, loop in loops}
                 session.requests.unlink(reply.path)
 
@@ -227,13 +227,13 @@ class _LoopFiles:
             if state == state_at_resume and (state is None or state.changed_ns < self._began_ns):
                 continue
             flags = opens.opened.get(path)
-            # If the task has only appended to the file, saving the new bytes is enough. `flags[1]`
-            # is the union of the flags of its opens. If none is recorded, we ask the open stream.
-            appends = (
-                flags[1] & (os.O_APPEND | os.O_TRUNC | os.O_RDWR) == os.O_APPEND
-                if flags
-                else path in streams and "a" in streams[path].mode
-            )
+            # If the task has only appended to the file, saving the new bytes is enough. The flags
+            # of its opens tell that. If none are recorded, we ask the open stream.
+            if flags:
+                _, all_flags = flags
+                appends = all_flags & (os.O_APPEND | os.O_TRUNC | os.O_RDWR) == os.O_APPEND
+            else:
+                appends = path in streams and "a" in streams[path].mode
             was_read = bool(self._folder.copy.since_task.get(name, 0) & watcher.READ_FIRST)
             change = self._change(name, path, state, state_at_resume if appends else None)
             inside.append(tuple(_File(change, flags, path in opens.missing, was_read)))

@@ -39,6 +39,7 @@ def format_traceback(error: BaseException, frames: TracebackType | None) -> str:
 
 
 def _lines(error: BaseException, frames: TracebackType | None) -> list[str]:
+    """Do what `traceback.format_exception` does, with a cached stack for a simple exception."""
     is_chained = error.__cause__ is not None or error.__context__ is not None
     if is_chained or isinstance(error, BaseExceptionGroup) or not (stack := _stack(frames)):
         return traceback.format_exception(type(error), error, frames)
@@ -47,6 +48,7 @@ def _lines(error: BaseException, frames: TracebackType | None) -> list[str]:
 
 
 def _stack(frames: TracebackType | None) -> list[str]:
+    """Format a traceback's frames, or reuse the text of one that passed the same instructions."""
     places = []
     entry = frames
     while entry is not None:

@@ -73,11 +73,14 @@ class InPlaceChannel(Channel):
     def receive(self) -> tuple[Any, bytearray]:
         """Wait for the next message, and for the files that it may refer to."""
         if not self._fresh:
-            self._fresh.append(super().receive())
-            if self._is_nfs and self._follows_writes(self._fresh[0][0]):
+            message, body = super().receive()
+            self._fresh.append((message, body))
+            if self._is_nfs and self._follows_writes(message):
+                # Take all other messages that have arrived, since the same walk serves them too.
                 while super().ready():
-                    self._fresh.append(super().receive())
-                    self._follows_writes(self._fresh[-1][0])
+                    message, body = super().receive()
+                    self._fresh.append((message, body))
+                    self._follows_writes(message)
                 self._refresh()
         return self._fresh.popleft()
 

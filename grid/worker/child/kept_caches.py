@@ -11,6 +11,9 @@ global function, and puts it in the place of a new one if all of these are uncha
 - The files that the worker has looked at (see `grid.api.folders.touches`). Under `python job.py`
   nothing observes files, so those that the function names are compared.
 
+For example, a script calls `grid.map(partial(score, rate), rows)` for ten rates, and `score` calls
+a cached `load_model()`. A worker then gets ten task functions, but loads the model only once.
+
 Here a *cache* is the wrapper that `functools.cache` returns. Keeping one raises two problems:
 
 - Its misses must be computed with the globals of the task function that is running, but a cache's

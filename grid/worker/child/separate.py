@@ -50,6 +50,7 @@ class SeparateReporter(Reporter):
         with self._lock:
             self.take_prints(index)
             set_namespace(f"{self._session.setup.job}/{self._run.stage}/{index}")
+            # `item` becomes the value's pickle, and `table` collects the classes that it contains.
             item, table = None, ClassTable()
             # If pickling fails, `Reporter.add_result` tries again and reports the error.
             with contextlib.suppress(BaseException):
@@ -62,6 +63,7 @@ class SeparateReporter(Reporter):
             if needs_own_segment:
                 self.flush()
                 self._writer = ResultWriter(table=table)
+            # A disputed task runs under a `Probe`. The flags say which varying inputs it has read.
             self._writer.flags = PROBED | self._probe.reads if self._probe else 0
             if item is not None:
                 self._writer.add_pickled(item)

@@ -16,6 +16,10 @@ A task in a group of its own is therefore announced before it starts, as often a
 A retried task and a worker's first task are always announced, which covers the reruns that follow a
 crash or a lack of memory. So is the task that follows a slow one.
 
+For example, tasks 100 to 163 form a group, and task 120 takes a second. The samples find 120 in the
+cell, and describe it once it has run for `SLOW_NS`. When it has ended, it is described again with
+its whole time. The other 63 tasks cause no message.
+
 Both threads call this class. The lock of the `Reporter` may be held when they do.
 """
 
@@ -54,7 +58,11 @@ class Stopwatch:
     """The timer of the tasks that one worker runs."""
 
     def __init__(self, cell: memoryview, send: Callable[[wire.Slow], None] | None = None) -> None:
-        """`cell` is the progress cell. `send` is None if the peer keeps no traces."""
+        """`send` is None if the peer keeps no traces.
+
+        `cell` is the progress cell, which the worker shares with the peer. `cell[0]` is the index
+        of the running task, and `cell[1]` is its start time.
+        """
         self._send = send
         self._cell = cell
         self._lock = threading.RLock()

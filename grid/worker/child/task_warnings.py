@@ -42,7 +42,8 @@ class TaskWarnings:
                 return
             print(
                 "grid: a task has issued too many warnings to send them all to the script, "
-                "so its further warnings are printed here",
+                "so its further warnings are printed here. No action is needed, unless the script "
+                "must capture them all",
                 file=sys.stderr,
             )
         print_warning(warning)

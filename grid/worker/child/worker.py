@@ -118,14 +118,16 @@ class Worker:
         if not self._tasks.claim(number):
             self._channel.send(wire.Returned(number))
             return
+        run, body = queued
         loader = self._tasks.loader
         loader.forked = False
         self._running = number
-        self._expected_s = queued[0].expected_us / 1e6
-        self._tasks.run(*queued)
+        self._expected_s = run.expected_us / 1e6
+        self._tasks.run(run, body)
         self._running = None
         self._expected_s = 0.0
-        if queued[0].shared:
+        # The arguments were in shared memory, which may be reused once this process has let go.
+        if run.shared:
             self._channel.send(wire.Unmapped(number, loader.unmap()))
 
     def _take(self, message: Any, body: Any) -> None:

@@ -198,7 +198,9 @@ class Marker:
                 f"the folder {path} can't be used: {error.strerror}. "
                 "Check that it is mounted, and that the peer's user can write to it"
             ) from None
-        raise Interruption(f"the file server of {path} {SILENT} {ANSWER_S:g} s")
+        raise Interruption(
+            f"the file server of {path} {SILENT} {ANSWER_S:g} s: check that server and its network"
+        )
 
     @contextmanager
     def _open_job_folder(self) -> Iterator[int]:

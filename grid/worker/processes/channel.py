@@ -159,6 +159,7 @@ class ChildChannel:
             else:
                 self._receive()
         message, body = self._frames.popleft()
+        # Forget the stage of a bundle that has ended, or that the worker has handed back whole.
         if type(message) in _ENDS and message.final:
             self._finished = message.bundle, self._stages.pop(message.bundle, -1)
         elif type(message) is wire.Returned and message.lo < 0:
@@ -208,7 +209,8 @@ class ChildChannel:
         if self._cell is None:
             return -1, -1
         index, _, bundle, last = wire.PROGRESS.unpack_from(self._cell)
-        stage = self._finished[1] if bundle == self._finished[0] else self._stages.get(bundle, -1)
+        finished_bundle, finished_stage = self._finished
+        stage = finished_stage if bundle == finished_bundle else self._stages.get(bundle, -1)
         return stage, index if index >= 0 else last
 
     def position(self) -> tuple[int, int]:

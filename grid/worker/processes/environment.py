@@ -256,7 +256,10 @@ async def ensure(
     # The version string is untrusted and is passed to uv. If it were a path, uv would execute that
     # file.
     if not re.fullmatch(r"3\.[0-9]{1,2}", python):
-        raise EnvironmentFailed(f"{python[:40]!r} is not a valid version of Python")
+        raise EnvironmentFailed(
+            f"{python[:40]!r} is not a valid version of Python. "
+            "If peergrid packed this job, report that as a bug"
+        )
     if lock_text.startswith(REFUSED):
         raise EnvironmentFailed(lock_text.removeprefix(REFUSED).strip())
     # These imports are late because they would slow down every start of the peer.
@@ -289,12 +292,12 @@ async def ensure(
         if solution is not None:
             from grid.worker.processes.conda import prefix
 
-            # These hold the conda prefix, the shared downloads and temporary files.
-            folders = cache_dir / f"{key}.conda", cache_dir / _DOWNLOADS, venv.parent
+            conda_folder = cache_dir / f"{key}.conda"
+            downloads = cache_dir / _DOWNLOADS
             conda_prefix = await prefix.install(
-                solution, rattler_env.prefix, job_installer, *folders
+                solution, rattler_env.prefix, job_installer, conda_folder, downloads, venv.parent
             )
-            (folders[0] / _CONDA_RECORD).write_bytes(msgspec.json.encode(conda_prefix))
+            (conda_folder / _CONDA_RECORD).write_bytes(msgspec.json.encode(conda_prefix))
             # The conda packages include a Python, so the other packages are installed for it.
             if conda_prefix.version:
                 await prefix.add_packages(

@@ -50,6 +50,9 @@ CHANNEL_BUFFER_BYTES = 1 << 20
 a few system calls.
 """
 BOOTSTRAP = Path(__file__).parents[1] / "child" / "bootstrap.py"
+DOCTOR_HINT = "To check that machine, type there: grid doctor"
+STUCK_HINT = "Check that machine's load and its disks, and run the job again"
+RETRY_HINT = "Run the job again. If this recurs, type on that machine: grid doctor"
 
 
 class WorkerStartError(PeerError):
@@ -101,6 +104,7 @@ class ForkServer:
         self._groups: dict[int, int] = {}
         """The process group of each running child, by child number. It is unused with a sandbox."""
         self._kills_due_s: dict[int, float] = {}
+        """The deadline for the report of each killed child's exit (see `KILL_S_MAX`)."""
         self._waiting = trio.CancelScope()
         """The scope of the wait for reports. `kill` cancels it, so that a new deadline applies."""
         self._closed = False
@@ -156,7 +160,7 @@ class ForkServer:
             ours.close()
             os.close(stderr)
             raise WorkerStartError(
-                f"can't start {environment.python}: {error.strerror or error}"
+                f"can't start {environment.python}: {error.strerror or error}. {DOCTOR_HINT}"
             ) from error
         finally:
             starting.close()
@@ -186,10 +190,13 @@ class ForkServer:
         await while_progressing(self.pid, self.ready.wait)
         if not self.ready.is_set():
             self.close()
-            raise WorkerStartError(f"the job's Python did not start: it {progress.STUCK}")
+            raise WorkerStartError(
+                f"the job's Python did not start: it {progress.STUCK}. {STUCK_HINT}"
+            )
         if self.gone.is_set() or self._closed:
             raise WorkerStartError(
-                f"the job's Python could not start: {self.last_error_line()}{replaced_note()}"
+                f"the job's Python could not start: {self.last_error_line()}"
+                + (replaced_note() or f". {DOCTOR_HINT}")
             )
 
     def last_error_line(self) -> str:
@@ -228,7 +235,7 @@ class ForkServer:
             self._on_exit.pop(number, None)
             self._forks.pop(number, None)
             raise WorkerStartError(
-                f"the job's fork server is gone: {self.last_error_line()}"
+                f"the job's fork server is gone: {self.last_error_line()}. {RETRY_HINT}"
             ) from error
         try:
             await self._await_answer(forked)
@@ -241,11 +248,10 @@ class ForkServer:
             raise WorkerStartError(
                 answer[0].error
                 if answer
-                else f"the job's fork server ended: {self.last_error_line()}"
+                else f"the job's fork server ended: {self.last_error_line()}. {RETRY_HINT}"
             )
-        return number, answer[0].pid if self.sandbox_spec is None else self._outer_pid(
-            answer[0].pid
-        )
+        pid = answer[0].pid
+        return number, (pid if self.sandbox_spec is None else self._outer_pid(pid))
 
     async def missing(self, programs: tuple[str, ...], path: str) -> list[str]:
         """Return those of the programs that the fork server's children can't run with this PATH.
@@ -259,7 +265,9 @@ class ForkServer:
             orders.send_order(self._socket, orders.Find(programs, path), [])
             await self._await_answer(self._found)
         if len(self._programs_present) != len(programs):
-            raise WorkerStartError(f"the job's fork server ended: {self.last_error_line()}")
+            raise WorkerStartError(
+                f"the job's fork server ended: {self.last_error_line()}. {RETRY_HINT}"
+            )
         return [name for index, name in enumerate(programs) if not self._programs_present[index]]
 
     async def _await_answer(self, answered: trio.Event) -> None:
@@ -360,8 +368,9 @@ class ForkServer:
                 self._groups[report.child] = report.pid
             pending_fork = self._forks.get(report.child)
             if pending_fork is not None:
-                pending_fork[1].append(report)
-                pending_fork[0].set()
+                forked, answer = pending_fork
+                answer.append(report)
+                forked.set()
         else:
             self._groups.pop(report.child, None)
             on_exit = self._on_exit.pop(report.child, None)

@@ -44,6 +44,6 @@ async def _follow(pid: int, exited: trio.Event) -> None:
             await exited.wait()
         if exited.is_set():
             return
-        # A list is used because `any` would skip the processes after the first failure.
-        if [each for each in resources.tree(pid) if not priority.lower(each)]:
+        not_lowered = [each for each in resources.tree(pid) if not priority.lower(each)]
+        if not_lowered:
             backoff.reset()

@@ -38,6 +38,8 @@ from grid.worker.processes.channel import ChildGone, shared_cell
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.fork_server import (
     CHANNEL_BUFFER_BYTES,
+    RETRY_HINT,
+    STUCK_HINT,
     ForkServer,
     WorkerStartError,
     while_progressing,
@@ -583,14 +585,17 @@ class JobProcesses:
                         return
 
         if not await while_progressing(child.pid, greet):
-            raise WorkerStartError(f"a {child.role} of the job did not start: it {progress.STUCK}")
+            raise WorkerStartError(
+                f"a {child.role} of the job did not start: it {progress.STUCK}. {STUCK_HINT}"
+            )
         # `greet` also returns if the child exits. Only `Ready` sets the version.
         if child.python:
             return
         lines = output.decode(errors="replace").strip().splitlines()
         last = f": {lines[-1]}" if lines else ""
         raise WorkerStartError(
-            f"a {child.role} of the job exited during startup{last}{replaced_note()}"
+            f"a {child.role} of the job exited during startup{last}"
+            + (replaced_note() or f". {RETRY_HINT}")
         )
 
     def _on_exit(self, child: Child, status: int | None) -> None:

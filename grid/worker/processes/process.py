@@ -162,6 +162,7 @@ class Child(ChildChannel):
         # Users who ask at the same time share one dump, so that none of them has to wait longer.
         is_first = not self._stack_lock.locked()
         async with self._stack_lock:
+            # An answer reaches the inner `break`. Otherwise the next way of asking is tried.
             for ask in (partial(self.post, DumpStack()), partial(self._signal, DUMP_SIGNAL)):
                 if not is_first or self.closed:
                     break

@@ -118,24 +118,32 @@ class StackFile:
 
 
 def _parse(text: str) -> list[Thread]:
-    """Return the threads of the first dump in `text`, with all their frames."""
-    stacks: list[tuple[Thread, list[Frame]]] = []
+    """Return the threads of the first dump in `text`, with all their frames, the oldest first.
+
+    A thread looks like this in the dump. Its name is optional, and "  ..." stands for more frames:
+
+        Thread 0x7f3a [MainThread] (most recent call first):
+          File "/work/job.py", line 7 in fit
+    """
+    threads: list[Thread] = []
+    frames_by_thread: list[list[Frame]] = []
     lines = text.partition(END)[0].split("\n")
     for line in lines:
         if header := _THREAD.fullmatch(line):
-            stacks.append((Thread(_printable(_unescaped(header[1] or "")), ()), []))
-        elif stacks and (call := _FRAME.fullmatch(line)):
+            threads.append(Thread(_printable(_unescaped(header[1] or "")), ()))
+            frames_by_thread.append([])
+        elif threads and (call := _FRAME.fullmatch(line)):
             line_number = int(call[2]) if call[2].isdigit() and len(call[2]) < 10 else 0
             function = _printable(_unescaped(call[3]))
-            stacks[-1][1].append(Frame(_unescaped(call[1]), line_number, function, ""))
-        elif stacks and line == "  ...":
-            stacks[-1][0].is_cut = True
-    for thread, frames in stacks:
+            frames_by_thread[-1].append(Frame(_unescaped(call[1]), line_number, function, ""))
+        elif threads and line == "  ...":
+            threads[-1].is_cut = True
+    for thread, frames in zip(threads, frames_by_thread, strict=True):
         thread.frames = tuple(reversed(frames))
     # `faulthandler` puts the main thread last, or writes "..." if there are too many threads.
-    if stacks and stacks[0][0].name != MAIN and "..." not in lines:
-        stacks[-1][0].name = MAIN
-    return [thread for thread, _ in stacks]
+    if threads and threads[0].name != MAIN and "..." not in lines:
+        threads[-1].name = MAIN
+    return threads
 
 
 def _hide_own_frames(thread: Thread) -> bool:
@@ -145,6 +153,7 @@ def _hide_own_frames(thread: Thread) -> bool:
         frame.file.removeprefix(_OWN_CODE) for frame in frames if _is_peergrid_frame(frame)
     ]
     calls = [(frame.file, frame.function) for frame in frames]
+    # Of a thread that waits for the grid, show the calls up to the wait, and what it waits for.
     if _WAIT in calls:
         frames = frames[: calls.index(_WAIT)]
         thread.waits_for = next(

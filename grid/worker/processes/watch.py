@@ -214,10 +214,11 @@ class Watch:
         self._folder = folder
         self._free = usage.free_bytes(folder)
         """The disk's free bytes at the last poll, as (by blocks, by inodes)."""
-        self._disk_free_min = min(FREE_BYTES_MIN, self._free[0] // 20)
-        self._disk_max = limits.scratch_bytes or max(
-            WRITTEN_BYTES_MAX, int(DISK_SHARE * self._free[0])
-        )
+        free_bytes, _ = self._free
+        self._disk_free_min = min(FREE_BYTES_MIN, free_bytes // 20)
+        """The disk counts as nearly full if it has less than this free."""
+        default_disk_max = max(WRITTEN_BYTES_MAX, int(DISK_SHARE * free_bytes))
+        self._disk_max = limits.scratch_bytes or default_disk_max
         self._memory_max = _job_bytes(limits.memory_bytes)
         self._threads_max = limits.threads_max
         # The kernel's limits are set a little higher than ours. The watch then usually notices an

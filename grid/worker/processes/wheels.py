@@ -75,7 +75,8 @@ def requirements(lock_text: str, local_files: bool = False) -> list[Pin]:
         if not match or ((match["scheme"] or "").lower() == "file" and not local_files):
             raise EnvironmentFailed(
                 f"{CANT_BUILD}{line[:80]!r} is not a valid requirement: expected a package "
-                "with a pinned version or an http(s) URL, followed by a hash"
+                "with a pinned version or an http(s) URL, followed by a hash. "
+                "If peergrid packed this job, report that as a bug"
             )
         name = canonicalize_name(match["name"])
         pins.append(Pin(line, name, match["version"] or "", match["marker"] or ""))
@@ -95,7 +96,10 @@ class Wheel:
 
     def __post_init__(self) -> None:
         if not WHEEL_NAME.fullmatch(self.name):
-            raise EnvironmentFailed(f"{CANT_BUILD}{self.name[:80]!r} is not the name of a wheel")
+            raise EnvironmentFailed(
+                f"{CANT_BUILD}{self.name[:80]!r} is not the name of a wheel: "
+                "give the file its standard name, such as tool-1.0-py3-none-any.whl"
+            )
 
     @classmethod
     def local(cls, path: Path) -> Wheel:

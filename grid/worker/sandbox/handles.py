@@ -74,6 +74,7 @@ class Handles:
         self._size_by_inode: dict[int, int] = {}
         self._ends: dict[int, int] = {}
         """The highest mapped offset of each file whose size can't be read, by inode."""
+        # These are the three parts of `buffer_bytes`, which explains them.
         self._kernel_bytes = self._charged_bytes = self._unread_bytes = 0
         self.unix_sockets = 0
         self.missed = False
@@ -196,6 +197,7 @@ class Handles:
 
     def _count_mappings(self, process: Path) -> None:
         """Count the unnamed files that a process has mapped. `process` is its folder in /proc."""
+        # The [mount point, options] of each of the process's mounts. They are read when needed.
         mounts: list[list[bytes]] = []
         for *numbers, inode, path in self._removed(process):
             start, end, offset, major, minor = (int(number, 16) for number in numbers)
@@ -210,6 +212,7 @@ class Handles:
                 # counted. It is probably a library that was replaced by an upgrade.
                 if _is_read_only(path, mounts):
                     continue
+            # Only root may follow this link. Anybody else has to estimate the file's size.
             try:
                 self._count_once((process / f"map_files/{start:x}-{end:x}").stat())
             except OSError:

@@ -151,6 +151,7 @@ def plan_mounts(mounts: Iterable[Mount], unanswered: Sequence[str] = ()) -> Moun
         [mount.path for mount in planned.values() if mount.kind is kind]
         for kind in (Kind.HIDDEN, Kind.PRIVATE)
     )
+    # `mount_guard.py` gets each mount as a letter for its rights and a path, such as "r/usr".
     guarded = [_guard_letter(mount) + mount.path for mount in planned.values()]
     # Then find the outermost mounts that must wait for a file server.
     silent = [path for path in planned if any(is_within(path, share) for share in unanswered)]

@@ -33,6 +33,7 @@ async def mount(bwrap: int, setup: wire.Setup) -> None:
         return
     with suppress(OSError, trees.TooDeepError):
         size, _ = usage.disk(Path(setup.base_snapshot), {}, COPIED_BYTES_MAX, ())
+        # bubblewrap's child is the sandbox's first process. `setup.code` is the worker's folder.
         if size > COPIED_BYTES_MAX and (inner := processes.children(bwrap)):
             command = [sys.executable, "-I", "-S", str(SCRIPT), str(inner[0])]
             command += setup.base_snapshot, setup.code, f"{setup.code}.staging"

@@ -110,9 +110,9 @@ def ownerless_bytes() -> tuple[int, int]:
     non_kernel = sum(
         meminfo.get(key, 0) for key in ("MemFree", "Active", "Inactive", "Unevictable", "Hugetlb")
     )
-    return meminfo["Shmem"] + meminfo["SwapTotal"] - meminfo["SwapFree"], max(
-        0, meminfo["MemTotal"] - non_kernel - meminfo.get("SReclaimable", 0)
-    )
+    shared = meminfo["Shmem"] + meminfo["SwapTotal"] - meminfo["SwapFree"]
+    kernel = max(0, meminfo["MemTotal"] - non_kernel - meminfo.get("SReclaimable", 0))
+    return shared, kernel
 
 
 class Memory:
@@ -141,13 +141,10 @@ class Memory:
         - `buffers`: the job's part of the kernel memory, mainly in pipes and sockets.
         """
         proc_folders = [f"/proc/{thread}" for _, thread in living(threads)]
-        process_bytes = (
-            sum(
-                total(f"{folder}/status", b"RssAnon", b"VmSwap", b"VmPTE")
-                for folder in proc_folders
-            )
-            << 10
+        process_kib = sum(
+            total(f"{folder}/status", b"RssAnon", b"VmSwap", b"VmPTE") for folder in proc_folders
         )
+        process_bytes = process_kib << 10
         shared, kernel = ownerless_bytes()
         # Other programs can't have more than the whole machine has, so follow any decrease.
         self._others_shared, self._others_kernel = (
@@ -161,22 +158,16 @@ class Memory:
         # A memfd of our own reveals the device on which the job's memfds lie.
         with open(anonymous_file("probe"), "rb") as probe:
             handles = _handles(threads, {os.fstat(probe.fileno()).st_dev}, HANDLES_S_MAX)
-        file_bytes = _dev_shm_bytes(proc_folders) + min(
-            shared, handles.file_bytes + handles.mapped_bytes
-        )
+        unnamed_bytes = min(shared, handles.file_bytes + handles.mapped_bytes)
+        file_bytes = _dev_shm_bytes(proc_folders) + unnamed_bytes
         buffers = handles.buffer_bytes
         if network and not handles.overdue:
             # All sockets in the job's own network namespace are the job's. Each one that the scan
             # didn't find is assumed to be full, up to the machine's total of kernel memory. Sockets
             # may have opened or closed during the scan, so we use the smaller of two counts.
             unseen_sockets = max(0, min(sockets, _unix_sockets(network)) - handles.unix_sockets)
-            buffers = max(
-                buffers,
-                min(
-                    kernel,
-                    buffers + unseen_sockets * _socket_bytes_max() + _unowned_tcp_bytes(network),
-                ),
-            )
+            unseen_bytes = unseen_sockets * _socket_bytes_max() + _unowned_tcp_bytes(network)
+            buffers = max(buffers, min(kernel, buffers + unseen_bytes))
         # After a complete scan, whatever was not found belongs to other programs. After an
         # incomplete one, their part stays as it was, and the job is charged with the rest.
         if not handles.missed:
@@ -246,9 +237,8 @@ def _dev_shm_bytes(folders: list[str]) -> int:
         with suppress(OSError):
             if not os.path.samefile(f"{folder}/root/dev/shm", "/dev/shm"):
                 shm = os.statvfs(f"{folder}/root/dev/shm")
-                return (shm.f_blocks - shm.f_bfree) * shm.f_frsize + (
-                    (shm.f_files - shm.f_ffree) << 10
-                )
+                file_count = shm.f_files - shm.f_ffree
+                return (shm.f_blocks - shm.f_bfree) * shm.f_frsize + (file_count << 10)
     return 0
 
 

@@ -79,6 +79,7 @@ class Gpus:
     def room(self) -> float:
         """The most GPUs that one task could get now, or once idle workers have exited."""
         free_parts = [1.0 - load for load in self._loads(self._in_use()).values()]
+        # A task gets whole devices, or else a part of a single one.
         return free_parts.count(1.0) or max([0.0, *free_parts])
 
     def has_room(self, amount: float) -> bool:

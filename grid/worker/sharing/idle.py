@@ -63,7 +63,8 @@ def make_room(jobs: Sequence[Sequence[Worker]], slots: int, bytes_max: int, now_
         for worker in _long_idle(job, now_s):
             if not worker.has_worked or _shares_gpus(worker, job, jobs):
                 worker.end("idle")
-    for worker in _long_idle(workers, now_s)[::-1][LONG_IDLE_PER_SLOT_MAX * slots :]:
+    most_recent_first = _long_idle(workers, now_s)[::-1]
+    for worker in most_recent_first[LONG_IDLE_PER_SLOT_MAX * slots :]:
         worker.end("idle")
     if bytes_max:
         free(workers, sum(worker.held_bytes for worker in workers) - bytes_max)

@@ -118,7 +118,11 @@ class Reservations:
         """Return the demands of the pending reservations that compete for what is free.
 
         `starved` are the jobs that run nothing here, although they have tasks that would fit.
+
+        For example, two slots are free, and one owner's jobs A, B and C need 4, 1 and 1 slots. Only
+        B competes. Once A has been overtaken `OVERTAKES_MAX` times, it competes too.
         """
+        # Leave out the jobs whose owner has too many starved jobs of at least the same priority.
         pending = []
         for each in sorted(self.in_state(State.PENDING), key=lambda each: each.rank):
             starved_by_owner = Counter(

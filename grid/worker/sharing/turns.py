@@ -128,8 +128,9 @@ class Turns:
         `fits` returns True if enough of the resource is free for one task of a demand. Among equal
         demands, the earlier one wins.
         """
-        # `blocked` is the lowest standing of a demand that didn't fit. The resource is held back
-        # for it, so only a demand with a still lower standing may go first.
+        # A demand's standing is its rank without the present holdings. `blocked` is the lowest
+        # standing of a demand that didn't fit. The resource is held back for it, so only a demand
+        # with a still lower standing may go first.
         blocked: tuple[float, int, float] | None = None
         for demand in sorted(demands, key=self._rank):
             _, service, priority, _, job_service = self._rank(demand)
@@ -141,6 +142,7 @@ class Turns:
         return None
 
     def _rank(self, demand: Demand) -> tuple[float, float, int, float, float]:
+        """Return the key by which demands take turns. The lowest goes first."""
         owner, job, priority = demand.party
         owners = self._owners
         jobs = self._jobs[owner, priority]

@@ -125,6 +125,7 @@ class CompletionQueue:
         those that were first sent to a previous leader.
         """
         self.session = int(self.last_exchange_s * 1e6)
+        """The number of the current session. An acknowledgement for any other is ignored."""
 
     # ---- adding results ----
 
@@ -179,16 +180,10 @@ class CompletionQueue:
 
         These tasks are either not in a batch yet, or were first reported to a previous leader.
         """
-        return self._ranges(
-            [
-                *self._to_resend,
-                *(
-                    batch
-                    for number, batch in self._sent.items()
-                    if number <= self._last_repeat_number
-                ),
-            ]
-        )
+        repeated = [
+            batch for number, batch in self._sent.items() if number <= self._last_repeat_number
+        ]
+        return self._ranges([*self._to_resend, *repeated])
 
     def _ranges(self, batches: list[_Batch]) -> Iterator[StageRange]:
         for stage, ranges in self._waiting.items():

@@ -254,20 +254,16 @@ class Granter:
                 return None
             # The thief needs the current leader's declaration, either from us or from before. A
             # stage that has not been timed gives 0, which still allows stealing.
-            return (
-                held_stage.pace.per_task_s or 0.0
-                if self._declared(stage) or _knows(steal, stage)
-                else None
-            )
+            if not (self._declared(stage) or _knows(steal, stage)):
+                return None
+            return held_stage.pace.per_task_s or 0.0
 
         stolen = self._trim_to_room(
             runner.queue.steal_tail(share, seconds_of, self._boundary), dict(room)
         )
-        return stolen or (
-            runner.fetches.take(steal.slots, lambda stage: seconds_of(stage) is not None)
-            if steal.bare
-            else []
-        )
+        if stolen or not steal.bare:
+            return stolen
+        return runner.fetches.take(steal.slots, lambda stage: seconds_of(stage) is not None)
 
     def _trim_to_room(self, works: list[TaskRange], room: dict[int, int]) -> list[TaskRange]:
         """Return the last tasks of `works` that fit into `room`, and queue the others again."""
@@ -297,9 +293,8 @@ class Granter:
                 size += STAGE_BYTES + min(payloads.size_of(body), limits.SEGMENT_INLINE_BYTES)
             for segment, part in self._runner.pieces(work):
                 segment_count += 1
-                size += min(segment.size, limits.SEGMENT_INLINE_BYTES) + REF_BYTES * len(
-                    segment.refs
-                )
+                size += min(segment.size, limits.SEGMENT_INLINE_BYTES)
+                size += REF_BYTES * len(segment.refs)
                 if segment_count > SEGMENTS_MAX or (size > limits.GRANT_BYTES_MAX and kept):
                     return joined(kept), [
                         TaskRange(work.stage, part.lo, work.hi),
@@ -338,8 +333,9 @@ class Granter:
                     ref_and_bytes = await self._segment(work.stage, segment, steal.bare)
                     packed[key] = ref_and_bytes is not None
                     if ref_and_bytes is not None:
-                        refs.append(ref_and_bytes[0])
-                        inline.append(ref_and_bytes[1])
+                        ref, data = ref_and_bytes
+                        refs.append(ref)
+                        inline.append(data)
                 if packed[key]:
                     works.append(part)
         if not works or number not in self._given:

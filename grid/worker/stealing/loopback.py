@@ -28,7 +28,9 @@ class Loopback(OutgoingQueue):
         """The handler of messages to this peer itself. `JobMessages` assigns it, because that
         object is created after both the helper and the leader's side.
         """
-        self._me, self._outgoing, self.divert = me, outgoing, self._receive
+        self._me = me
+        self._outgoing = outgoing
+        self.divert = self._receive
 
     def post(self, peer: PeerId, item: Item) -> None:
         if peer == self._me:

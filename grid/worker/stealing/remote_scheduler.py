@@ -638,9 +638,8 @@ class RemoteScheduler:
         self._claimed_s = trio.current_time()
         own_tasks = self.held()
         self.intake.chains.keep(own_tasks)
-        self._release(
-            own_tasks, [TaskRange(stage, 0, limits.TASKS_MAX) for stage in self.runner.store.stages]
-        )
+        all_tasks = [TaskRange(stage, 0, limits.TASKS_MAX) for stage in self.runner.store.stages]
+        self._release(own_tasks, all_tasks)
         claimed_ranges = tuple(
             (stage, tuple(ranges)) for stage, ranges in self._with_siblings(own_tasks).items()
         )

@@ -221,7 +221,9 @@ def test_proxies_and_certificates_come_from_condarc(server: Server, home: Path) 
     found = Channels.configured().variables()
     assert (found["HTTPS_PROXY"], found["SSL_CERT_FILE"]) == ("http://p:1", str(home / "ca.pem"))
     (home / ".condarc").write_text("channels: {secret")
-    with pytest.raises(EnvironmentFailed, match=r"\.condarc is not a valid \.condarc$"):
+    with pytest.raises(
+        EnvironmentFailed, match=r"\.condarc is not a valid \.condarc: correct or remove it$"
+    ):
         Channels.configured()
 
 

@@ -94,7 +94,9 @@ class Channels(msgspec.Struct):
                 msgspec.convert(settings, cls)
             # The parser's message is left out, because it may quote a password.
             except (OSError, yaml.YAMLError, AttributeError, msgspec.ValidationError):
-                raise EnvironmentFailed(f"{CANT_BUILD}{path} is not a valid .condarc") from None
+                raise EnvironmentFailed(
+                    f"{CANT_BUILD}{path} is not a valid .condarc: correct or remove it"
+                ) from None
         for key in ("channel_alias", "ssl_verify", "channel_priority"):
             if value := os.environ.get(f"CONDA_{key.upper()}"):
                 settings[key] = value
@@ -106,7 +108,15 @@ class Channels(msgspec.Struct):
         return [self._url(each) for each in groups.get(channel, [channel])]
 
     def name(self, url: str, public_text: str = "") -> str:
-        """Return what a lock calls the channel at `url`. `public_text` is the environment file."""
+        """Return what a lock calls the channel at `url`. `public_text` is the environment file.
+
+        That is the first of these that applies:
+
+        1. The name that the settings or conda's defaults give to the URL, such as "pkgs/main".
+        2. Its path below `channel_alias` or anaconda.org, such as "conda-forge".
+        3. The URL without credentials, if the environment file has it.
+        4. Its host and its hash, as in "repo.example.org#" followed by 16 hex digits.
+        """
         bare = _without_secrets(url)
         for name, channel_url in (*self._places.items(), *_default_urls_by_name(DEFAULTS).items()):
             if bare == _without_secrets(os.path.expandvars(channel_url)):

@@ -142,7 +142,10 @@ async def download(files: dict[str, str], system: list[str], checks_tls: bool, s
         record = rattler.PackageRecord(name, this_system.get(name, "0"), _build(), 0, "noarch")
         if name not in this_system or not spec.matches(record):
             has = f"has {this_system[name]}" if name in this_system else "has none"
-            raise ValueError(f"its conda packages need {str(spec)[2:]}, but this machine {has}")
+            raise ValueError(
+                f"its conda packages need {str(spec)[2:]}, but this machine {has}. "
+                "To use this machine, submit the job from one of its kind"
+            )
     client = _client(checks_tls)
     for sha256, url in files.items():
         try:
@@ -151,7 +154,9 @@ async def download(files: dict[str, str], system: list[str], checks_tls: bool, s
             else:
                 await package_streaming.download_to_path(client, url, "download")
         except Exception as error:
-            raise ValueError(f"{url} can't be downloaded: {error}") from None
+            raise ValueError(
+                f"{url} can't be downloaded: {error}. Check that this machine reaches the channel"
+            ) from None
         with open("download", "rb") as file:
             if hashlib.file_digest(file, "sha256").hexdigest() != sha256:
                 raise ValueError(
