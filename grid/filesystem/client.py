@@ -217,7 +217,7 @@ class CatalogueClient:
         raise OSError(
             errno.ETIMEDOUT,
             "the machines that store the catalogue of grid:// did not agree in time. "
-            + self._peers.explain("See: grid status"),
+            + self._peers.explain("Start any machine that is off, and try again. See: grid status"),
         )
 
     def _is_too_old(self, leader: PeerId, request: object) -> bool:

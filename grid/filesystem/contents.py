@@ -220,7 +220,8 @@ class Contents:
             return await self._store.path(blob) or await self._fetch(
                 blob, size, offset, length, into, everybody
             )
-        raise OSError(errno.EIO, UNAVAILABLE + node.peers.explain("See: grid fsck", holders))
+        advice = "Start any machine that is off. To count the unreadable files, type: grid fsck"
+        raise OSError(errno.EIO, UNAVAILABLE + node.peers.explain(advice, holders))
 
     def relinked(self, name: bytes, before_ns: int, after_ns: int) -> None:
         """Record that a blob's ctime has changed only because this peer added or removed a hard

@@ -258,7 +258,8 @@ class FileNode:
             return Outcome(Errno.E2BIG)
         if isinstance(operation, Merge) and outcome.files:
             log.warning(
-                "%s changed files during a network split: see grid ls grid://%s",
+                "%s changed files during a network split. "
+                "To check the conflicting versions that were kept, type: grid ls grid://%s",
                 self.peers.members.name(peer),
                 CONFLICTS,
             )

@@ -48,7 +48,7 @@ def waits(
     while (now_s := time.monotonic()) < min(last_progress_s + STILL_S, began_s + TOTAL_S_MAX):
         if now_s > began_s + NOTICE_S and not has_told_user:
             has_told_user = True
-            tell(f"{what} is still starting, because this machine is slow or busy")
+            tell(f"{what} is still starting, because this machine is slow or busy: please wait")
         yield LOOK_S
         if (counters := _counters(pid, processes)) != last_counters:
             last_counters = counters

@@ -51,7 +51,8 @@ def blame_disk(folder: Path, store: BlobStore, failure: str) -> DiskError | None
             write_file(folder / "probe", b"probe")
             (folder / "probe").unlink()
     except OSError as error:
-        return DiskError(f"the disk can't be written: {error.strerror or error}")
+        why = error.strerror or error
+        return DiskError(f"the disk can't be written: {why}; check it with grid doctor")
     if free < FULL_BYTES:
         return DiskError(FULL)
     credible_phrases = NO_SPACE if free < TIGHT_BYTES else ()

@@ -230,7 +230,10 @@ class JobData:
         if path is not None:
             return path
         if self._fetcher is None:
-            raise FileNotFoundError(f"no peer holds blob {short_hash(blob)}")
+            raise FileNotFoundError(
+                f"no peer holds blob {short_hash(blob)}: use a stored file or object only in the "
+                "job that stored it, and before grid.discard"
+            )
         sources = list(holders) or list(await self._find(blob))
         # The trace names the sender only if there is a single candidate.
         sender = sources[0] if len(set(sources)) == 1 else b""

@@ -74,7 +74,7 @@ class Relays:
         if len(queue) < WAITING_MAX:
             queue.append(message)
         else:
-            self._lose(key, "too many of the task's messages are waiting for a download")
+            self._lose(key, f"over {WAITING_MAX} of the task's messages are waiting for a download")
 
     def forget(self, peer: PeerId, token: int) -> None:
         """Drop the queued frames of a task that has ended."""

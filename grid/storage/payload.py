@@ -229,7 +229,10 @@ class Spool:
         `pid` is its process id as the peer sees it. Raises OSError.
         """
         if path in self._shared or len(self._shared) >= BLOCKS_MAX:
-            raise OSError(errno.EMFILE, "the script shares too many blocks of memory")
+            raise OSError(
+                errno.EMFILE,
+                f"the script shares {path} twice, or more than {BLOCKS_MAX} blocks of memory",
+            )
 
         def end(reusable: bool) -> None:
             del self._shared[path]

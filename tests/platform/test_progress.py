@@ -20,7 +20,7 @@ def waited_s(monkeypatch, counters, told):
 def test_a_start_is_given_up_once_it_has_stood_still(monkeypatch, looks):
     counters, told = itertools.chain(range(looks), itertools.repeat(looks - 1)), []
     assert waited_s(monkeypatch, counters, told) == looks * progress.LOOK_S + progress.STILL_S
-    assert told == ["the peer is still starting, because this machine is slow or busy"]
+    assert told == ["the peer is still starting, because this machine is slow or busy: please wait"]
 
 
 def test_an_endless_loop_is_given_up_too(monkeypatch):

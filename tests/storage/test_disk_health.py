@@ -38,7 +38,8 @@ def test_an_io_error_is_blamed_only_on_a_disk_that_still_fails(tmp_path, monkeyp
     assert blame_disk(tmp_path, ROOMY, failure) is None
     assert not list(tmp_path.iterdir())
     monkeypatch.setattr(disk_health, "write_file", Mock(side_effect=OSError(errno.EIO, "broken")))
-    assert str(blame_disk(tmp_path, ROOMY, failure)) == "the disk can't be written: broken"
+    message = str(blame_disk(tmp_path, ROOMY, failure))
+    assert message == "the disk can't be written: broken; check it with grid doctor"
 
 
 async def test_only_the_store_that_has_refused_a_blob_is_blamed(tmp_path):

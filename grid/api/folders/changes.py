@@ -390,7 +390,7 @@ def path_of(root: str, name: str) -> str:
         raise GridError(
             f"a task wrote a file whose name leads out of the job's folder: {name!r}. "
             "The file is refused. If a folder in that name is a symbolic link, write to a real "
-            "folder instead; otherwise the fault is the grid's or that machine's"
+            "folder instead; otherwise that task's machine is faulty, or this is a bug to report"
         )
     return path
 

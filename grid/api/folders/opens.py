@@ -132,7 +132,10 @@ def watch(setup: wire.Setup) -> int:
         copy_bytes_max = min(setup.worker_copy_bytes, large_files.COPY_BYTES_MAX)
         large_files.share_bytes = large_files.COPY_BYTES_MAX // setup.slots
     if setup.defers_inputs and not setup.placeholders:
-        raise OSError("the peer runs an earlier release than is installed: restart the peer")
+        raise OSError(
+            "the peer runs an earlier release than is installed: restart the peer with "
+            "grid set --restart"
+        )
     if setup.base_snapshot:
         _root, _log = setup.code, open_log.path_for(setup.code)
     # 2. Install the filter that reports opens for writing. A signal can interrupt a system call
@@ -167,7 +170,7 @@ def watch(setup: wire.Setup) -> int:
     elif setup.defers_inputs and not open_filter.widen(open_filter.AT_START):
         raise OSError(
             "the kernel refuses the seccomp filter that fetches the job's input files: "
-            "see 'Missing kernel features' in docs/reference/details.md"
+            "restart the peer with grid set --restart. If that doesn't help, report it as a bug"
         )
     return copy_bytes_max
 

@@ -347,7 +347,7 @@ def line(notice: Notice) -> str:
         return f"grid: {notice.text}"
     return (
         f"grid: what tasks wrote to {notice.text} stays on {notice.machine}: "
-        "only files with relative paths are returned"
+        "only files with relative paths are returned. If you need those files, use such a path"
     )
 
 

@@ -159,7 +159,10 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
         )
     given_path = os.fsdecode(name)
     if _is_program(error, given_path):
-        return f"there is no program {given_path} on peer {setup.name}"
+        return (
+            f"there is no program {given_path} on peer {setup.name}: "
+            "check its name, or install it there"
+        )
     path = os.path.relpath(os.path.join(setup.workdir, given_path), setup.workdir)
     if os.path.isabs(given_path) and not os.path.abspath(given_path).startswith(
         os.path.abspath(setup.code or setup.workdir) + "/"

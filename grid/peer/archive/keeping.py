@@ -125,7 +125,8 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
     except OSError as error:
         log.warning(
             "the results of %s can't be kept for --reuse: %s. "
-            "Unless another machine keeps them, their tasks would have to run again",
+            "Unless another machine keeps them, their tasks would have to run again. "
+            "To check the disk: grid doctor",
             spec.name,
             error,
         )

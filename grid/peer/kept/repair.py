@@ -185,7 +185,10 @@ class Repair:
                 "machine that has room for them, or lose them with: grid leave --forget --force"
             )
             raise ControlError("results-here", text, hint)
-        await note(f"{text}, so those files leave with this machine")
+        await note(
+            f"{text}, so those files leave with this machine. "
+            "They can't be downloaded until a machine that has them is back"
+        )
 
     async def _meet(
         self,

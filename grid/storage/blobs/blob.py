@@ -79,7 +79,7 @@ class BlobUnavailable(Exception):
         reasons = "; ".join(f"{name(PeerId(peer))}: {why}" for peer, why in self.tried.items())
         return (
             f"blob {short_hash(self.blob)} is not available from any peer "
-            f"({reasons or 'no holder is known'})"
+            f"({reasons or 'no holder is known'}): start any machine that is off, and try again"
         )
 
 

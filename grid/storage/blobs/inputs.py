@@ -229,7 +229,8 @@ class InputTree:
                 raise StoreFull(
                     self.folder,
                     size,
-                    "the job's input files exceed its disk limit: see grid set --scratch",
+                    "the job's input files exceed its disk limit: on that machine, free some space "
+                    "or raise the limit with grid set --scratch",
                 )
             # Count the bytes before the download, so that concurrent calls see them as taken.
             self._used_bytes += size

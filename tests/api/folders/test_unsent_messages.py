@@ -45,7 +45,7 @@ OPEN = "; if the script writes it: close it before the call"
         ),
         (
             lambda: subprocess.run(["nosuchprogram"]),
-            "there is no program nosuchprogram on peer red",
+            "there is no program nosuchprogram on peer red: check its name, or install it there",
         ),
         (
             lambda: importlib.import_module("nosuch.part"),
