@@ -39,6 +39,7 @@ class AsIsBackend(_RunOwner, LokyBackend):  # type: ignore[misc]
     """joblib's default backend, which starts its own processes only for calls that stay local."""
 
     _is_local = False
+    """True once a batch could not be sent. All later batches of this `Parallel` then stay local."""
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **given: Any) -> int:
         """Give `parallel` a backend of its own, because several `Parallel`s may run at once."""
@@ -81,9 +82,12 @@ class AsIsBackend(_RunOwner, LokyBackend):  # type: ignore[misc]
         if self._run is None:
             if self._shares_arrays:
                 raise StaysLocal("its calls share arrays through mmap_mode")
+            # Bring the record of the script's changes to its modules up to date, and ask for it.
             MODULES.check_tracked()
             if MODULES.capture() is not None:
                 raise StaysLocal("the script has changed a module that its processes import afresh")
+            # `_scan.code` gathers the functions and classes that the calls contain, and
+            # `_checked` is their number at the last full check.
             self._scan, self._checked = Scan(), -1
             self._scan.collect(self._initializer)
             calls = grid.Executor(None, *self._initializer, options=per_machine(self._size))
@@ -93,6 +97,7 @@ class AsIsBackend(_RunOwner, LokyBackend):  # type: ignore[misc]
         if len(self._scan.code) > self._checked:
             self._checked = len(self._scan.code)
             self._scan.collect_call(batch.items)
+            # Only the side effect matters: this raises if the code depends on what can't be sent.
             checksums(self._scan.code.values())
         self._run.add(batch, callback)
 

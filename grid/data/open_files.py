@@ -23,7 +23,10 @@ def _version(info: fs.Info) -> tuple[Any, ...]:
     A packed file shares its blob with other small files, so it needs further fields that locate it
     there. A release without packs fails on those fields, instead of reading the wrong bytes.
     """
-    return info._replace(modified_s=0.0, holders=())[1:] if info.pack_size else info[1:3]
+    if not info.pack_size:
+        return info.size, info.blob
+    # These are all fields but the path. The time and the holders don't identify the content.
+    return info._replace(modified_s=0.0, holders=())[1:]
 
 
 class Reader(io.BufferedReader):

@@ -99,9 +99,12 @@ class Sharing:
     """
 
     def __init__(self) -> None:
+        # Both tables are keyed by `id`. Each holds on to its values, so that no id is reused.
         self._small: dict[int, Any] = {}
         self._large: OrderedDict[int, tuple[Any, Stored]] = OrderedDict()
+        """The stored values with their proxies, the least recently used first."""
         self._bytes = 0
+        """The total stored size of the values in `_large`."""
 
     def share(self, value: Any, depth: int = 0) -> Any:
         """Return a proxy if `value` is large or contains large values, or else `value` itself.
@@ -133,7 +136,8 @@ class Sharing:
         self._large[key] = value, stored
         self._bytes += stored.ref.size
         while self._bytes > KNOWN_BYTES_MAX and len(self._large) > KNOWN_MIN:
-            self._bytes -= self._large.popitem(last=False)[1][1].ref.size
+            _, (_, oldest) = self._large.popitem(last=False)
+            self._bytes -= oldest.ref.size
         return stored
 
 

@@ -3,6 +3,9 @@
 A large result is stored on the grid, and the script holds only a reference to it. Several keys can
 share one reference, so references are counted. A stored result is discarded after its last key has
 been deleted.
+
+A large result arrives as a `Stored`, and a collection with large items as `Parts` (see
+`grid.data.sharing`). Both contain `grid.Ref`s.
 """
 
 from __future__ import annotations
@@ -37,7 +40,9 @@ class Results(dict[Any, Any]):
         # alive, so that no new `Ref` can get the same `id` and inherit the count.
         self._loaded: list[grid.Ref[Any]] = []
         self._free: list[grid.Ref[Any]] = []
+        """The `Ref`s that no key has any more, and that wait to be discarded in a batch."""
         self._shuffled: dict[int, Written] = {}
+        """The blobs of each writer of a shuffle, by the list's `id`. Only `close` discards them."""
 
     def __setitem__(self, key: Any, value: Any) -> None:
         super().__setitem__(key, value)

@@ -21,6 +21,7 @@ _CLOSING: Final = "._finalize_store"
 
 
 def writes_into_script(node: Any, graph: Mapping[Any, Any]) -> bool:
+    """Return whether `node` of `graph` writes to a target of which a task would get only a copy."""
     return not all(map(_is_safe, _targets(node, graph)))
 
 
@@ -39,9 +40,11 @@ def _targets(node: Any, scope: Mapping[Any, Any]) -> Iterator[Any]:
         return
     name = function_name(node)
     if name == _STORE or name.endswith(_CLOSING):
+        # Both functions take the target as their second argument.
         target = _resolved(node.args[1], scope)
         yield target.value if isinstance(target, DataNode) else target
     elif name == FUSED:
+        # A fused node has a subgraph `steps`, in which `names` are the keys of the node's `args`.
         steps, _, names, *args = node.args
         inner = steps | {key: _resolved(arg, scope) for key, arg in zip(names, args, strict=True)}
         for step in steps.values():

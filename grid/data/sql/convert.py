@@ -187,7 +187,8 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
         )
     ]
     # From here on, each part is a share of its own.
-    shares, results = [part[0] for part in parts], [part[2] for part in parts]
+    shares = [part for part, _, _, _ in parts]
+    results = [first_result for _, _, first_result, _ in parts]
     # A first result stands only if the task wrote a file, its share is unsplit, and it used the
     # wanted readings. Those are compared as lists, so that the order of columns counts too.
     to_repeat = {

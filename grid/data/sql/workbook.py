@@ -34,6 +34,7 @@ DAYS = range(61, 2_958_466)
 days, because Excel takes 1900 for a leap year.
 """
 _DAY_OF_1970 = 25_569
+"""Excel's number for 1970-01-01."""
 _DAY_US = datetime.timedelta(days=1) // datetime.timedelta(microseconds=1)
 _INSTEAD = "Write a .csv or .parquet file instead"
 
@@ -169,7 +170,10 @@ def _exact(number: int | decimal.Decimal) -> float | None:
 
 
 def _days(column: Any, first: int, valid: range) -> list[float | None]:
-    """Convert microseconds to days and add `first`. A day outside `valid` becomes None."""
+    """Convert microseconds to Excel's times, which count days. A day outside `valid` becomes None.
+
+    `first` is Excel's number for the day on which the microseconds begin.
+    """
     return [
         None if us is None or first + us // _DAY_US not in valid else first + us / _DAY_US
         for us in column.cast("int64").to_pylist()

@@ -11,9 +11,9 @@ before it. Machines of all releases can therefore take turns at reading one stre
 its script.
 
 An attempt to read gives a whole batch or nothing, so a failed one can simply be repeated. Kafka has
-dozens of transient errors, and librdkafka doesn't mark them for consumers. We
-therefore retry every error for a limited time, and list only those that are probably permanent,
-such as a wrong password (`REFUSALS`).
+dozens of transient errors, and librdkafka doesn't mark them for consumers. We therefore retry every
+error for a limited time, and list only those that are probably permanent, such as a wrong password
+(`REFUSALS`).
 """
 
 from __future__ import annotations
@@ -121,8 +121,9 @@ def read(url: str, follow: bool, position: Offsets | None) -> Batch:
 def _take_idle(url: str) -> _Connection | None:
     if (idle := _idle.pop(url, None)) is None:
         return None
-    idle[1].cancel()
-    return idle[0]
+    connection, timer = idle
+    timer.cancel()
+    return connection
 
 
 def _close_idle(url: str) -> None:
@@ -157,9 +158,8 @@ class _Connection:
         self._unset: list[str] = []
         for name, value in parse_qsl(parts.query):
             settings[name] = os.path.expandvars(value)
-            if (variable := re.fullmatch(r"\$\{?(\w+)\}?", value)) and variable[
-                1
-            ] not in os.environ:
+            variable = re.fullmatch(r"\$\{?(\w+)\}?", value)
+            if variable and variable[1] not in os.environ:
                 self._unset.append(variable[1])
         self._connect()
 

@@ -187,6 +187,7 @@ def _run(
     progress = _Progress()
     loop = None
     if state is not None:
+        # A `Loop` saves checkpoints. Its `state` is the latest one, or else the value given here.
         loop = Loop((progress, state))
         # The calling frame runs the user's loop. Its variables are watched for `_may_save`.
         variables = LoopState(sys._getframe(1), state, state, is_stream=True)

@@ -255,6 +255,7 @@ def _no_function(name: str) -> str:
     if name in function_names:
         return f"{name} can't be used in this way. A window function needs OVER (…) after it"
     letters = "abcdefghijklmnopqrstuvwxyz_"
+    # An edit deletes a letter, swaps two or inserts one. The first letter is taken to be right.
     one_edit_away = {
         variant
         for index in range(1, len(name) + 1)

@@ -130,10 +130,19 @@ def refuse_unsupported(name: str, head: bytes, by_suffix: bool = False) -> None:
     """Raise SqlError if the file `name`, which begins with `head`, is in a format that we know but
     can't read. With `by_suffix`, its name counts too.
     """
-    matches = [each for each in _UNSUPPORTED if re.match(each[1], head, re.DOTALL)]
+    matches = [
+        (format_name, remedy)
+        for format_name, signature, _, remedy in _UNSUPPORTED
+        if re.match(signature, head, re.DOTALL)
+    ]
     if by_suffix:
-        matches += [each for each in _UNSUPPORTED if name.lower().endswith(tuple(each[2].split()))]
-    for format_name, _, _, remedy in matches:
+        matches += [
+            (format_name, remedy)
+            for format_name, _, suffixes, remedy in _UNSUPPORTED
+            if name.lower().endswith(tuple(suffixes.split()))
+        ]
+    # The first match is reported, so the content counts before the suffix.
+    for format_name, remedy in matches:
         raise SqlError(f"{name} is {format_name}, which can't be read as a table. {remedy}")
 
 

@@ -6,6 +6,10 @@ the result of `greatest(x)`, which is simply `x`. Such a barrier changes no valu
 `hidden(x)` adds a barrier. Numbers such as (24246) below are issues of apache/datafusion.
 `tests/data/sql/test_engine_bugs.py` has a query for each, and fails as soon as DataFusion answers
 it correctly without our help.
+
+A `@rule` is called for each node of its kinds in the query's sqlglot tree, and returns a
+replacement or None (`rules.py`). `build` parses a SQL template and puts nodes in place of $1, $2
+etc. `is_a` tests an expression's type.
 """
 
 from __future__ import annotations

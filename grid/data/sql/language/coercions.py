@@ -3,6 +3,10 @@
 SQLite has no booleans, and its users write `WHERE active` for a column of 0 and 1. They also write
 `price != ''` to skip empty cells, which our readers turn into nulls. DataFusion refuses both, as
 well as a time without seconds.
+
+A `@rule` is called for each node of its kinds in the query's sqlglot tree, and returns a
+replacement or None (`rules.py`). `build` parses a SQL template and puts nodes in place of $1, $2
+etc. `is_a` tests an expression's type.
 """
 
 from __future__ import annotations

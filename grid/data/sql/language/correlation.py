@@ -13,6 +13,10 @@ The subquery reads those values instead, and only equalities connect it to the o
 
 `d.day = a.day` would not hold for null. The generated SQL therefore compares a text form of each
 value (`_KEY`), in which null is the empty string.
+
+A `@rule` is called for each node of its kinds in the query's sqlglot tree, and returns a
+replacement or None (`rules.py`). `build` parses a SQL template and puts nodes in place of $1, $2
+etc. `is_a` tests an expression's type.
 """
 
 from __future__ import annotations

@@ -8,6 +8,10 @@ whose statistics rule out a match, although statistics ignore NaN.
 Every float that is compared, sorted or grouped is therefore replaced with `nanvl(x, NaN) + 0`. This
 has one form of zero and one of NaN, and it hides the column from the statistics. Other floats are
 left alone, so arithmetic and sums cost nothing extra.
+
+A `@rule` is called for each node of its kinds in the query's sqlglot tree, and returns a
+replacement or None (`rules.py`). `build` parses a SQL template and puts nodes in place of $1, $2
+etc. `is_a` tests an expression's type.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ sees. After `a JOIN b USING (id)`, the first has one `id`, and the second has bo
 from __future__ import annotations
 
 import re
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from sqlglot import exp
 
@@ -35,6 +35,13 @@ class Resolver(Protocol):
     def error(self, message: str, node: exp.Expr) -> errors.SqlError: ...
 
 
+class _Start(NamedTuple):
+    """The index in each of a scope's two lists at which the columns of some tables begin."""
+
+    fields: int
+    qualified: int
+
+
 class FromClauses:
     """Resolves all FROM clauses of one statement. `resolver` handles the queries and expressions
     within them.
@@ -50,26 +57,25 @@ class FromClauses:
     def add(self, first: exp.Expr, joins: list[exp.Join], scope: Scope, ctes: Ctes) -> None:
         """Add the columns of `first` and of the tables that are joined to it to `scope`."""
         # A comma binds less tightly than JOIN. The left side of a join therefore consists of the
-        # columns since the last comma. Each `…_start` is a pair of indexes: [0] into
-        # `scope.fields` and [1] into `scope.qualified`.
-        clause_start = left_start = len(scope.fields), len(scope.qualified)
+        # columns since the last comma.
+        clause_start = left_start = _Start(len(scope.fields), len(scope.qualified))
         self._relation(first, scope, ctes)
         for join in joins:
-            right_start = len(scope.fields), len(scope.qualified)
+            right_start = _Start(len(scope.fields), len(scope.qualified))
             # sqlglot parses a comma as a join that has none of these parts.
             if not any(map(join.args.get, ("on", "using", "kind", "side", "method"))):
                 left_start = right_start
             self._relation(join.this, scope, ctes)
-            left = scope.fields[left_start[0] : right_start[0]]
-            right = scope.fields[right_start[0] :]
-            left_qualified = scope.qualified[left_start[1] : right_start[1]]
-            right_qualified = scope.qualified[right_start[1] :]
+            left = scope.fields[left_start.fields : right_start.fields]
+            right = scope.fields[right_start.fields :]
+            left_qualified = scope.qualified[left_start.qualified : right_start.qualified]
+            right_qualified = scope.qualified[right_start.qualified :]
             for key in ("on", "match_condition"):
                 if condition := join.args.get(key):
                     # A join in brackets doesn't see the tables before the brackets.
                     clause_columns = (
-                        scope.fields[clause_start[0] :],
-                        scope.qualified[clause_start[1] :],
+                        scope.fields[clause_start.fields :],
+                        scope.qualified[clause_start.qualified :],
                     )
                     condition_scope = Scope(scope.outer, *clause_columns, is_known=scope.is_known)
                     self._resolver.expression(condition, condition_scope, ctes)
@@ -79,8 +85,10 @@ class FromClauses:
                 # These joins return the columns of one side only.
                 is_right = join.side == "RIGHT"
                 join.set("side", join.side or "LEFT")
-                scope.fields[left_start[0] :] = right if is_right else left
-                scope.qualified[left_start[1] :] = right_qualified if is_right else left_qualified
+                scope.fields[left_start.fields :] = right if is_right else left
+                scope.qualified[left_start.qualified :] = (
+                    right_qualified if is_right else left_qualified
+                )
                 continue
             # An outer join pads the side that has no matching row with nulls.
             for side, padded in (
@@ -98,7 +106,7 @@ class FromClauses:
                 for left_key, right_key in keys.items()
                 if join.side in ("RIGHT", "FULL")
             }
-            scope.fields[left_start[0] :] = [
+            scope.fields[left_start.fields :] = [
                 *(merged_keys.get(column, column) for column in left),
                 *(column for column in right if column not in keys.values()),
             ]
@@ -143,8 +151,8 @@ class FromClauses:
         # 1. Find the columns, and the `names` by which the user may refer to the table.
         names = [node.alias] if node.alias else []
         if isinstance(node, exp.Table) and (fields_and_names := self._table(node, ctes)):
-            fields = fields_and_names[0]
-            names = names or fields_and_names[1]
+            fields, table_names = fields_and_names
+            names = names or table_names
         elif isinstance(node, exp.Subquery) and not isinstance(node.this, exp.Table):
             # Without LATERAL, a subquery can't see the other tables of this FROM clause.
             fields = self._resolver.query(node, scope.outer, ctes)

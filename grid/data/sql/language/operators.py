@@ -4,6 +4,10 @@ DataFusion's integer arithmetic wraps around silently, and has no setting that p
 decimal arithmetic and its casts do check for overflow. We therefore compute with 64-bit integers
 where the operands are too small to overflow those, and otherwise with decimals, which are cast back
 to an integer. The result keeps its type, and a value that doesn't fit is an error.
+
+A `@rule` is called for each node of its kinds in the query's sqlglot tree, and returns a
+replacement or None (`rules.py`). `build` parses a SQL template and puts nodes in place of $1, $2
+etc. `is_a` tests an expression's type.
 """
 
 from __future__ import annotations

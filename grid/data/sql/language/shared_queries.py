@@ -129,9 +129,9 @@ def _alone(cte: exp.Expr, text: str) -> str:
             is_new = clause and all(each is not cte for each in clause.find_all(exp.CTE))
             visible_count = len(clause.expressions) if is_new else 0  # type: ignore[union-attr]
         if clause and visible_count:
-            first_span = _span(clause.expressions[0], text)
-            last_span = _span(clause.expressions[visible_count - 1], text)
+            start, _, _ = _span(clause.expressions[0], text)
+            _, _, end = _span(clause.expressions[visible_count - 1], text)
             keyword = "WITH RECURSIVE" if clause.args.get("recursive") else "WITH"
-            query = f"SELECT * FROM ({keyword} {text[first_span[0] : last_span[2]]} {query})"
+            query = f"SELECT * FROM ({keyword} {text[start:end]} {query})"
         node = node.parent
     return query

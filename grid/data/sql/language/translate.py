@@ -54,10 +54,8 @@ def translate(
     the query wrongly.
     """
     statement = parsing.parse(text)
-    if statement is None and [each.text.lower() for each in parsing.tokens(text)[:2]] == [
-        "show",
-        "tables",
-    ]:
+    first_words = [each.text.lower() for each in parsing.tokens(text)[:2]]
+    if statement is None and first_words == ["show", "tables"]:
         return f"SELECT unnest({write(exp.convert(sorted(tables)))}) AS name"
     if statement is None:
         return text

@@ -1,4 +1,10 @@
-"""Answers questions about the shape of a syntax tree, for the resolver and the rules."""
+"""Answers questions about the shape of a syntax tree, for the resolver and the rules.
+
+The tree is sqlglot's. `node.this` is a node's first operand, `node.args` has all its parts by name,
+and `node.arg_key` is the name under which its parent holds it. A function call is an
+`exp.Anonymous`. A query is *resolved* once `names.py` has given each column its table and each
+SELECT its `meta["scope"]`. An *item* is one expression in the list after SELECT.
+"""
 
 from __future__ import annotations
 

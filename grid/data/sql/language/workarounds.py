@@ -3,9 +3,11 @@
 Every workaround has test queries in `shapes.sql` or `test_engine_bugs.py` of `tests/data/sql`.
 Remove a workaround once its queries pass without it.
 
-`rules.py` explains how rules are applied. To *draw* a value is to evaluate a random function. A
-*total* or *grand total* is the row of an aggregate without keys, which exists even if there are no
-input rows.
+A `@rule` is called for each node of its kinds in the query's sqlglot tree, and returns a
+replacement or None (`rules.py`). `build` parses a SQL template and puts nodes in place of $1, $2
+etc. To *draw* a value is to evaluate a random function. A *total* or *grand total* is the row of an
+aggregate without keys, which exists even if there are no input rows. Numbers such as #25477 are
+issues of apache/datafusion.
 """
 
 from __future__ import annotations

@@ -215,9 +215,9 @@ class Evidence:
             kinds = other.kinds if kinds is None else kinds
         else:
             wider = {
-                n: schemas.wider(k, other.kinds[n], other.is_any_case)
-                for n, k in kinds.items()
-                if n in other.kinds
+                notation: schemas.wider(kind, other.kinds[notation], other.is_any_case)
+                for notation, kind in kinds.items()
+                if notation in other.kinds
             }
             # `wider` returns text if two types have nothing else in common, which rules the
             # notation out. So does a float, if it would round a huge integer.
@@ -510,9 +510,8 @@ def typed(values: Any, reading: Reading, rules: Rules, found: ByNotation) -> Any
     """
     if reading.kind == pa.string():
         return values
-    if (
-        parsed_earlier := found.get(reading.notation)
-    ) is not None and parsed_earlier.type == reading.kind:
+    parsed_earlier = found.get(reading.notation)
+    if parsed_earlier is not None and parsed_earlier.type == reading.kind:
         return parsed_earlier
     if (texts := _trimmed(values, rules)).null_count == len(texts):
         return pa.nulls(len(texts), reading.kind)

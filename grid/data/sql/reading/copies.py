@@ -35,7 +35,11 @@ _WORDS = re.compile(r"[^\W_]+")
 def remarks(
     kind: str, files: list[grid.File], paths: list[str], partitions: Partitions
 ) -> tuple[Remark, ...]:
-    """Return a warning if one of `files`, which the user knows as `paths`, looks like a copy."""
+    """Return a warning if one of `files`, which the user knows as `paths`, looks like a copy.
+
+    `kind` is the files' format. `partitions` has the columns that come from folder names such as
+    `year=2024`, with one value for each file.
+    """
     # The candidates are pairs of indexes into `files`: (original, copy).
     by_name = []
     by_size = []
@@ -45,23 +49,24 @@ def remarks(
     for at in sorted(range(len(files)), key=lambda at: len(paths[at])):
         file = files[at]
         partition = tuple(values[at] for values in partitions.values())
+        # Names are compared as tuples of words: `Copy of a.csv` has the stem ("copy", "of", "a").
         name, stem = (tuple(_WORDS.findall(each.lower())) for each in (file.name, file.stem))
         # The original's stem may begin this name (`a.csv~`) or end this stem (`Copy of a`).
         original_stems = (base for n in range(1, len(name) + 1) for base in (name[:n], stem[-n:]))
         if kind in ("csv", "tsv", "json") or file.size <= BINARY_BYTES_MAX:
             # Keep only the last match, which has the longest stem.
             by_name += [
-                (first_index_by_key[partition, b], at)
-                for b in original_stems
-                if (partition, b) in first_index_by_key
+                (first_index_by_key[partition, original_stem], at)
+                for original_stem in original_stems
+                if (partition, original_stem) in first_index_by_key
             ][-1:]
         first_index_by_key.setdefault((partition, stem), at)
-        if (
-            same_size_index := first_index_by_key.setdefault((partition, file.size), at)
-        ) != at and file.size >= SAME_BYTES_MIN:
+        same_size_index = first_index_by_key.setdefault((partition, file.size), at)
+        if same_size_index != at and file.size >= SAME_BYTES_MIN:
             by_size.append((same_size_index, at))
     # Equal names in different folders are common, and must not use up the comparisons.
     by_name.sort(key=lambda pair: files[pair[0]].name == files[pair[1]].name)
+    # The pairs are compared lazily, because only the first copy is reported.
     copies = itertools.chain(
         ((a, b) for a, b in by_name[:PAIRS_MAX] if _overlap(kind, files[a], files[b])),
         ((a, b) for a, b in by_size[:PAIRS_MAX] if _is_same(kind, files[a], files[b])),

@@ -127,6 +127,7 @@ def _doubts_of_tabs(
     if "delim" in options or options.get("verbatim") or any(len(row) != 1 for row in rows):
         return {}
     other = _syntax(sample, "", options)
+    # The first value of `_fit` is the fraction of rows that are as wide as the header.
     if other.delim == syntax.delim or _fit(_rows(sample, other)[1])[0] <= 1 / 2:
         return {}
     return {

@@ -38,6 +38,7 @@ LAYOUTS_SHOWN = 5
 _MONTH = re.compile(r"[0-5]?\d\.(19|20)\d\d|(19|20)\d\d\.(0?[1-9]|1[0-2])")
 """Matches a month or a week before its year, as in 10.2020, and a month after it."""
 FUNCTIONS = {"tsv": "read_csv"}
+"""The SQL function for each format that is not read by `read_` and its own name."""
 _NOT_REPEATED = (
     *("delim", "quote", "escape", "header", "skip", "encoding", "types", "format", "sheet"),
     "as_text",
@@ -145,7 +146,8 @@ def of_folders(partitions: Partitions, spelled: Mapping[str, list[str]]) -> Iter
     `partitions` has each column's values, and `spelled` has the same values as they are written.
     """
     for key in filter(spelled.__contains__, partitions):
-        values = {t: v for t, v in zip(spelled[key], partitions[key], strict=True) if v is not None}
+        pairs = zip(spelled[key], partitions[key], strict=True)
+        values = {text: value for text, value in pairs if value is not None}
         value_like = [
             v for v in values.values() if isinstance(v, str) and notations.resembles_value(v)
         ]
@@ -164,9 +166,12 @@ def of_folders(partitions: Partitions, spelled: Mapping[str, list[str]]) -> Iter
                 yield Remark(advice, "matched", key)
         # Two spellings, such as month=1 and month=01, may have become the same integer.
         last_spelling = {value: text for text, value in values.items()}
-        if duplicate := next(
-            (t for t, v in values.items() if type(v) is int and last_spelling[v] != t), ""
-        ):
+        other_spellings = (
+            text
+            for text, value in values.items()
+            if type(value) is int and last_spelling[value] != text
+        )
+        if duplicate := next(other_spellings, ""):
             yield Remark(
                 f"the folders {key}={duplicate} and {key}={last_spelling[values[duplicate]]} were "
                 "read as one number. "

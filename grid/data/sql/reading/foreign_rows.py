@@ -16,6 +16,9 @@ is not that of the file, so a long file's total is recognised by dwarfing all of
 
 The *odds* of a row are a heuristic score, not a probability. They grow with the size of the sum and
 the number of its terms, are multiplied over the columns, and must reach `ODDS_MIN`.
+
+`blocks.read` collects those rows with `ends` while it reads a chunk, which is a file or a range of
+its lines. It then calls `notes` for the warnings.
 """
 
 from __future__ import annotations
@@ -122,7 +125,8 @@ def _headers(names: list[str], cells: Columns, is_start: bool) -> Iterator[int]:
             and column.count(column[index]) == 1
         }
         # One such word suffices in a file's first row of data. Any other row needs two.
-        is_wordy = len(words) > (index > 0 or not is_start) and all(
+        words_needed = 1 if is_start and index == 0 else 2
+        is_wordy = len(words) >= words_needed and all(
             _is_word(column[index]) or not column[index] for column in value_columns
         )
         # A row is also a header if most of its cells repeat their columns' names.
@@ -180,10 +184,8 @@ def _totals(cells: Columns, is_whole: bool) -> Iterator[int]:
             each.append(max(map(_odds_of_last_label, cells)))
         # Standing out multiplies the odds by `ODDS_MIN`. Each of up to three numbers that are no
         # sums divides them by it.
-        if (
-            math.prod(each) * ODDS_MIN ** (_stands_out(cells, index) - min(non_sum_count, 3))
-            >= ODDS_MIN
-        ):
+        factor = ODDS_MIN ** (_stands_out(cells, index) - min(non_sum_count, 3))
+        if math.prod(each) * factor >= ODDS_MIN:
             yield index
     # Whatever its numbers, the last row (-1) counts if its first text is a word such as "Total".
     if len(cells) > 1 and _TOTAL.fullmatch(next((each[-1] for each in cells if each[-1]), "")):
@@ -259,9 +261,10 @@ def _subtotals(column: list[int]) -> dict[int, float]:
         running_sum = 0
         for count, index in enumerate(index for index in order if column[index]):
             if start := starts.get(running_sum - column[index]):
+                first_count, earlier_rows = start
                 # A group with one term or a small sum continues the chain, but is no evidence.
-                is_sum = count - start[0] > 1 and abs(column[index]) >= min_subtotal
-                subtotal_rows = [*start[1], index] if is_sum else start[1]
+                is_sum = count - first_count > 1 and abs(column[index]) >= min_subtotal
+                subtotal_rows = [*earlier_rows, index] if is_sum else earlier_rows
                 starts[running_sum + column[index]] = count + 1, subtotal_rows
                 # Two groups suffice only if nothing but a grand total follows.
                 if len(subtotal_rows) >= (2 if abs(index - order[-1]) <= 1 else 4):

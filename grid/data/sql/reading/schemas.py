@@ -1,4 +1,9 @@
-"""Combines the schemas of blocks and files, and casts blocks to the result."""
+"""Combines the Arrow schemas of blocks and files, and casts blocks to the result.
+
+A block is an Arrow table with consecutive rows of one file. Each gets the types that its own rows
+need, so a column may have integers in one block, floats in the next, and be absent from a third.
+The table's column then has floats. A `kind` is an Arrow type.
+"""
 
 from __future__ import annotations
 

@@ -179,7 +179,8 @@ def parse(text: str, matches: Callable[[str], bool] = matches_here) -> Place:
         # Also try a relative path, because that is what `sqlite:///path` means in SQLAlchemy.
         for candidate in (location, location.lstrip("/")):
             # The last part of the path names either a table or the database file itself.
-            for path, table in (candidate.rpartition("/")[::2], (candidate, "")):
+            parent, _, last_part = candidate.rpartition("/")
+            for path, table in ((parent, last_part), (candidate, "")):
                 if is_file(path):
                     return Place("sqlite", path, table)
         raise SqlError(f"{text} names no database file. Write sqlite://FILE/TABLE")

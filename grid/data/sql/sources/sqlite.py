@@ -202,13 +202,13 @@ def _column(name: str, declared_type: str, held: str, is_utf8: bool) -> Column:
     affinity = next((kind for kind, words in hints.items() if re.search(words, declared_type)), "")
     # This list is ordered from the widest class to the narrowest.
     classes = [kind for kind in _CLASSES if kind in held]
-    # Blank strings are null among numbers. Otherwise they count as text, which goes first in
-    # `classes`, or at index 1 (True) if "blob" is there.
+    # Blank strings are null among numbers. Otherwise they count as text, which is wider than
+    # every class but "blob".
     if "blank" in held:
         if (classes or [affinity])[0] in ("integer", "real"):
             name = f"CASE typeof({name}) WHEN 'text' THEN NULL ELSE {name} END"
         elif "text" not in classes:
-            classes.insert("blob" in classes, "text")
+            classes.insert(1 if "blob" in classes else 0, "text")
     widest, *narrower_classes = classes or [affinity or "text"]
     # SQLite stores 3.00 in a DECIMAL(10,2) column as an integer, but the user expects a float.
     if (widest, affinity) == ("integer", "real") and "," in declared_type:

@@ -2,6 +2,10 @@
 
 Each one becomes an aggregate of DataFusion, or an expression of such. It can therefore be divided
 among tasks.
+
+An `@aggregate` gets each `Call` of its names, and returns a replacement for the call with its
+FILTER and OVER, or None (`calls.py`). `build` parses a SQL template and puts nodes in place of $1,
+$2 etc. `is_a` tests an expression's type.
 """
 
 from __future__ import annotations

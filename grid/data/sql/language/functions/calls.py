@@ -2,6 +2,9 @@
 
 A translation is registered with `templates` if it is a fixed piece of SQL, and with `function` if
 it must look at the arguments. A name may have both. Its function is then asked first.
+
+For example, a template turns `lcase(s)` into `lower(s)`. The query is a sqlglot tree, in which a
+call is an `exp.Anonymous`. `rules.py` visits its nodes, and calls `_call` at the end of this file.
 """
 
 from __future__ import annotations

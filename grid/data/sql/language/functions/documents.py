@@ -2,6 +2,11 @@
 
 A JSON file's nested objects and arrays have already become structs and lists when a query sees
 them. The same functions and operators therefore follow a path through those types too.
+
+For example, `x->'$.a[0]'` becomes `array_element(get_field(x, 'a'), 1)` if `x` is a struct. A
+`@function` gets each `Call` of its names (`calls.py`), and a `@rule` each node of its kinds in the
+query's sqlglot tree (`rules.py`). Both return a replacement or None. `build` parses a SQL template
+and puts nodes in place of $1, $2 etc.
 """
 
 from __future__ import annotations

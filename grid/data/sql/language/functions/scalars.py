@@ -1,6 +1,11 @@
 """Translates the functions of text, numbers and lists.
 
 If DuckDB and Spark give one name different meanings, DuckDB's meaning applies.
+
+`templates` registers the functions that a fixed piece of SQL replaces, with $1, $2 etc. for the
+arguments. A `@function` gets each `Call` of its names (`calls.py`), and a `@rule` each node of its
+kinds in the query's sqlglot tree (`rules.py`). Both return a replacement, or None to keep the node.
+`build` fills in a template, and `is_a` tests an expression's type.
 """
 
 from __future__ import annotations

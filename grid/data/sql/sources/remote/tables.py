@@ -118,11 +118,10 @@ def _file(place: Place, url: str) -> grid.File:
     answer = s3.size_and_version(place, url) if place.kind == "s3" else web.look_up(place, url)
     if answer is None:
         raise FileNotFoundError(f"no object matches {url}")
-    return (
-        answer
-        if isinstance(answer, grid.File)
-        else Object(place, url, answer[1], objects.tags(place)).file(answer[0])
-    )
+    if isinstance(answer, grid.File):
+        return answer
+    size, version = answer
+    return Object(place, url, version, objects.tags(place)).file(size)
 
 
 def _list_bucket(place: Place) -> tuple[str, Folder]:

@@ -3,6 +3,11 @@
 Arrow has two types for them. An interval has months, days and nanoseconds, and comes from INTERVAL.
 A duration is a single count, and comes from subtracting timestamps. DataFusion can multiply
 neither. It also compares intervals field by field, so that 36 hours are less than one day.
+
+We therefore multiply an interval's fields one by one and parse the product from text, and compare
+spans by their length in seconds. A `@rule` is called for each node of its kinds in the query's
+sqlglot tree, and returns a replacement or None (`rules.py`). `build` parses a SQL template and puts
+nodes in place of $1, $2 etc. `is_a` tests an expression's type.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 In DataFusion's own functions, a pattern with `%` keeps the meaning that the Rust library chrono
 gives it. A pattern without `%` is PostgreSQL's or Spark's. One that is neither is refused, because
 DataFusion would return the pattern itself for every row.
+
+A `@function` gets each `Call` of its names, and returns a replacement or None (`calls.py`).
+`call.plain(2, 3)` returns the arguments if there are two or three. `build` parses a SQL template
+and puts nodes in place of $1, $2 etc. `moment` converts text to a timestamp and refuses a number.
 """
 
 from __future__ import annotations

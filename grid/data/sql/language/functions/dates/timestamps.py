@@ -7,6 +7,11 @@ Nanoseconds are kept where a table has them, and in constants that meet no colum
 
 A cast to a number reveals the unit. An expression that has `meta["was_nanoseconds"]` is therefore
 converted back before such a cast, so that `(b - a)::BIGINT / 1e9` gives what DataFusion gives.
+
+Start reading at `align`, which most rules use. A `@function` gets each `Call` of its names
+(`calls.py`), and a `@rule` each node of its kinds in the query's sqlglot tree (`rules.py`). Both
+return a replacement or None. `build` parses a SQL template and puts nodes in place of $1, $2 etc.
+`is_a` tests an expression's type.
 """
 
 from __future__ import annotations
