@@ -46,7 +46,7 @@ class AsIsBackend(_RunOwner, LokyBackend):  # type: ignore[misc]
         count: int = super().configure(n_jobs, parallel, **given)
         options = getattr(self, "backend_kwargs", {}) | given
         self._initializer = options.get("initializer"), options.get("initargs", ())
-        self._size = n_jobs if n_jobs > 0 else None
+        self._calls_per_machine = n_jobs if n_jobs > 0 else None
         self._shares_arrays = options.get("mmap_mode") in ("r+", "w+")
         if str(parallel.pre_dispatch).replace(" ", "") == "2*n_jobs":
             parallel.pre_dispatch = AHEAD_CALLS
@@ -87,15 +87,17 @@ class AsIsBackend(_RunOwner, LokyBackend):  # type: ignore[misc]
             if MODULES.capture() is not None:
                 raise StaysLocal("the script has changed a module that its processes import afresh")
             # `_scan.code` gathers the functions and classes that the calls contain, and
-            # `_checked` is their number at the last full check.
-            self._scan, self._checked = Scan(), -1
+            # `_checked_count` is their number at the last full check.
+            self._scan, self._checked_count = Scan(), -1
             self._scan.collect(self._initializer)
-            calls = grid.Executor(None, *self._initializer, options=per_machine(self._size))
+            calls = grid.Executor(
+                None, *self._initializer, options=per_machine(self._calls_per_machine)
+            )
             self._run = _Run(calls, None, self.inner_max_num_threads)
         self._scan.collect(batch.items)
         # The full check is repeated only if this batch reaches code that no earlier one did.
-        if len(self._scan.code) > self._checked:
-            self._checked = len(self._scan.code)
+        if len(self._scan.code) > self._checked_count:
+            self._checked_count = len(self._scan.code)
             self._scan.collect_call(batch.items)
             # Only the side effect matters: this raises if the code depends on what can't be sent.
             checksums(self._scan.code.values())
