@@ -92,6 +92,16 @@ def install(folder: str) -> None:
         # This thread works once in each tenth of a second, however many calls there are.
         sys.setprofile(None if threading.current_thread().name == "grid-clock" else see)
 
+    spawn = os.posix_spawnp
+
+    def spawn_and_wait(*args: Any, **options: Any) -> int:
+        # A worker polls its command once more for each event that comes late, such as its output or
+        # its exit. The command's output must fit into a pipe, since nobody reads it meanwhile.
+        pid = spawn(*args, **options)
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+        return pid
+
+    os.posix_spawnp = spawn_and_wait
     now_ns = time.monotonic_ns()
     time.monotonic = time.perf_counter = lambda: now_ns / 1e9
     time.monotonic_ns = time.perf_counter_ns = lambda: now_ns

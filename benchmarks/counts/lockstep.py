@@ -6,7 +6,8 @@ and each is removed:
 - Timers. In the script and the worker, `gates.py` stops the clock, so no sleep or timeout ends.
 - Races. The script stops at a gate before each call, and the worker before each task. A gate opens
   only when all threads of all processes sleep. So the script always waits for its result, and
-  everything that a call causes is over before the next call begins.
+  everything that a call causes is over before the next call begins. A command has exited before
+  its worker first looks at it.
 - Occasional work, such as the first call of a function or a message that the peer's clock causes.
   It only adds calls, so the cheapest of `SAMPLES` calls counts.
 """
