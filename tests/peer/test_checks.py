@@ -72,7 +72,9 @@ def test_versions_of_announcements_start_again_in_each_epoch():
 
 @pytest.mark.parametrize(("signers", "is_doubted"), [([ALICE], True), ([ALICE, ADMIN], False)])
 def test_leader_that_half_of_the_known_voters_endorse_needs_witnesses(signers, is_doubted):
-    witnesses = Mock(_known=lambda job, spec: (b"", {ALICE.identity.id, ADMIN.identity.id}))
+    witnesses = Mock(
+        _branch_and_voters=lambda job, spec: (b"", {ALICE.identity.id, ADMIN.identity.id})
+    )
     witnesses.board.get.return_value = None
     proof = Mock(endorsements=[Mock(key=each.identity.public) for each in signers])
     claim = Mock(epoch=2, branch=Branch(), proof=proof)
