@@ -286,7 +286,7 @@ class _Walk:
                 else:
                     self._conditional.setdefault(name, site)
             self._found.mentioned.update(_top_level_imports(tree) if strict else ())
-            self._names(path, tree, strict)
+            self._follow_strings(path, tree, strict)
 
     def _import(self, name: str, where: str, location: Location | None = None) -> None:
         """Follow an import that must succeed. `where` is its "file:line", for messages.
@@ -417,7 +417,7 @@ class _Walk:
             if any(os.path.isfile(project_root / mark) for mark in ("pyproject.toml", "setup.py")):
                 self._collector.code_folders[project_root] = None
 
-    def _names(self, path: Path, tree: ast.Module, strict: bool) -> None:
+    def _follow_strings(self, path: Path, tree: ast.Module, strict: bool) -> None:
         """Follow the paths, additions to `sys.path` and module names in a module's strings."""
         literals = path_literals.read(tree, path, self._collector)
         for text in literals.search:

@@ -156,7 +156,7 @@ class References:
 
 def read(tree: ast.Module, path: Path, finder: Finder) -> References:
     """Pass the paths that the module mentions to `finder`, and return its other references."""
-    return _Reader(tree, path, finder).named
+    return _Reader(tree, path, finder).references
 
 
 def join(left: str, right: str) -> str:
@@ -197,7 +197,7 @@ class _Reader:
     """
 
     def __init__(self, tree: ast.Module, path: Path, finder: Finder) -> None:
-        self.named = References()
+        self.references = References()
         self._path = path
         self._script = finder.script
         self._finder = finder
@@ -254,7 +254,7 @@ class _Reader:
             case ast.arg(arg=name):
                 self._bound[name].append(None)
             case ast.Call(func=function) if last_name(function) in IMPORTING:
-                self.named.imports_by_name = True
+                self.references.imports_by_name = True
 
     def _bind_target(self, target: ast.expr, value: ast.expr | None) -> None:
         if isinstance(target, ast.Name):
@@ -453,7 +453,7 @@ class _Reader:
         """Pass these strings to the finder, and return whether any of them refers to a file."""
         texts = [text for text in texts if text.strip(UNKNOWN)]
         # Any string may also be a module's name, as in `import_module(name)`.
-        self.named.modules.update(dict.fromkeys(texts))
+        self.references.modules.update(dict.fromkeys(texts))
         are_files = [self._finder.take(text, self._near) for text in texts]
         return any(are_files)
 
@@ -562,7 +562,7 @@ class _Reader:
             if isinstance(part, ast.List | ast.Tuple):
                 self._add_search_folders(part)
             else:
-                self.named.search.update(
+                self.references.search.update(
                     dict.fromkeys(text for text in self._values(part) if UNKNOWN not in text)
                 )
 

@@ -76,9 +76,9 @@ class KeptCaches:
         contexts = {name: _context(cache, states) for name, cache in caches.items()}
         classes: dict[str, type] = {}
         valid_names = [
-            name for name in caches if self._holds(name, script, contexts[name], classes)
+            name for name in caches if self._is_valid(name, script, contexts[name], classes)
         ]
-        # `_holds` has filled `classes` with the old classes that the valid caches use. Load the
+        # `_is_valid` has filled `classes` with the old classes that the valid caches use. Load the
         # function again, into a new `__main__` whose table of classes starts with those.
         if classes:
             script.module = main_module.TaskMain(script)
@@ -97,7 +97,9 @@ class KeptCaches:
         bind(bindings)
         return function, bindings
 
-    def _holds(self, name: str, script: Script, context: object, classes: dict[str, type]) -> bool:
+    def _is_valid(
+        self, name: str, script: Script, context: object, classes: dict[str, type]
+    ) -> bool:
         """Return True if the kept cache `name` has results, and they are valid for `script`.
 
         In that case, the script's classes that its function uses are added to `classes`.

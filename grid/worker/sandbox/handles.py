@@ -177,13 +177,13 @@ class Handles:
                 rb"scm_fds: ([1-9]\d*)", Path(f"/proc/self/fdinfo/{fd}").read_bytes()
             ):
                 uninspected = int(queued_count[1])
-                for queued_fd in _waiting(sock) if levels else ():
+                for queued_fd in _queued_descriptors(sock) if levels else ():
                     with suppress(OSError):
                         self._count_open_file(queued_fd, levels - 1)
                         uninspected -= 1
                 self.missed |= uninspected > 0
 
-    def _removed(self, process: Path) -> Iterator[tuple[bytes, ...]]:
+    def _deleted_mappings(self, process: Path) -> Iterator[tuple[bytes, ...]]:
         """Count all mappings of a process. For each mapping of a deleted file, yield the fields of
         its line in the `maps` file.
         """
@@ -199,7 +199,7 @@ class Handles:
         """Count the unnamed files that a process has mapped. `process` is its folder in /proc."""
         # The [mount point, options] of each of the process's mounts. They are read when needed.
         mounts: list[list[bytes]] = []
-        for *numbers, inode, path in self._removed(process):
+        for *numbers, inode, path in self._deleted_mappings(process):
             start, end, offset, major, minor = (int(number, 16) for number in numbers)
             if os.makedev(major, minor) not in self._devices or int(inode) in self._size_by_inode:
                 continue
@@ -253,7 +253,7 @@ def _duplicate_descriptor(pid: int, number: int) -> Iterator[int]:
         yield fd
 
 
-def _waiting(end: socket.socket) -> Iterator[int]:
+def _queued_descriptors(end: socket.socket) -> Iterator[int]:
     """Yield copies of the descriptors that were sent to a socket and not yet received."""
     flags = socket.MSG_PEEK | socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC  # type: ignore[attr-defined, unused-ignore]
     with suppress(OSError), ExitStack() as restoring:
