@@ -74,8 +74,7 @@ class BranchChoice:
     """The rules by which this peer keeps, replaces or stops its replicas of a job.
 
     `knowledge.standing(job)` describes the job's best announcement as (standing, leader, age in
-    seconds). A `Standing` is (branch, epoch, version, whether the job has ended). Below,
-    `announcement[0][0]` is thus the announced branch, and `announcement[1]` is its leader.
+    seconds). A `Standing` is (branch, epoch, version, whether the job has ended).
 
     To *enlist* a peer is to ask it to create a replica. That replica is `empty` until the leader
     has sent it the log. A branch `is_shown` if it may be confirmed, so that users may see its
@@ -122,12 +121,10 @@ class BranchChoice:
 
     def _is_announced(self, peer: PeerId, job: JobId, branch: Branch) -> bool:
         """Return True if the job's best announcement names `peer` as the leader of `branch`."""
-        announcement = self.knowledge.standing(job)
-        return (
-            announcement is not None
-            and announcement[1] == peer
-            and announcement[0][0].name == branch.name
-        )
+        if (announcement := self.knowledge.standing(job)) is None:
+            return False
+        (announced_branch, *_), leader, _ = announcement
+        return leader == peer and announced_branch.name == branch.name
 
     def _is_orphaned(self, replica: Replica) -> bool:
         """Return True if the replica has heard no leader yet, or none for `ORPHANED_S`."""
@@ -144,13 +141,12 @@ class BranchChoice:
         this peer has had before. `former` holds that deleted replica's branch and the end of its
         log, if there was one (see `former.py`).
         """
-        announcement = self.knowledge.standing(job)
-        if announcement is not None and announcement[1] != peer and announcement[2] < RECOVERY_S:
-            raise RefusedError("another peer leads the job")
-        announced_branch = announcement[0][0] if announcement is not None else None
-        is_confirmed = (
-            announced_branch and announced_branch.name == branch.name and announced_branch.is_shown
-        )
+        is_confirmed = False
+        if (announcement := self.knowledge.standing(job)) is not None:
+            (announced_branch, *_), leader, age_s = announcement
+            if leader != peer and age_s < RECOVERY_S:
+                raise RefusedError("another peer leads the job")
+            is_confirmed = announced_branch.name == branch.name and announced_branch.is_shown
         if former is not None and not is_confirmed and may_lack_log(branch, *former):
             raise RefusedError("the branch lacks entries that this peer may have helped to commit")
 
@@ -204,9 +200,8 @@ class BranchChoice:
                 # `other` is a new branch of `replica`'s history. It may be about to receive its
                 # data, so it is not stopped yet.
                 continue
-            (other if other.empty or _is_preferred(replica, other) else replica).stop(
-                StopReason.SUPERSEDED
-            )
+            loser = other if other.empty or _is_preferred(replica, other) else replica
+            loser.stop(StopReason.SUPERSEDED)
 
     def beats(self, announced: Standing, replica: Replica) -> bool:
         """Return whether the `announced` history wins over the replica's history."""
@@ -239,27 +234,25 @@ class BranchChoice:
     async def give_way(self, replica: Replica, announced: Standing) -> None:
         """Stop `replica` if the announced winner still leads the job, or its outcome is stored."""
         announcement = self.knowledge.standing(replica.job)
-        # Ask only once at a time, and only while the best announcement is still that of the
-        # winning branch, with another peer as its leader.
-        if (
-            replica in self._in_doubt
-            or announcement is None
-            or announcement[0][0].name != announced[0].name
-            or announcement[1] == self.me
-        ):
+        if replica in self._in_doubt or announcement is None:
+            return
+        winner, _, _, has_ended = announced
+        (best_branch, *_), leader, _ = announcement
+        # A better announcement may have arrived since `announced`, or this peer may be its leader.
+        if best_branch.name != winner.name or leader == self.me:
             return
         self._in_doubt.add(replica)
         try:
             answer = await self.client.survey(
-                announcement[1], Survey(replica.job, announced[0].name), SURVEY_TIMEOUT_S
+                leader, Survey(replica.job, winner.name), SURVEY_TIMEOUT_S
             )
-            # If the job was announced as ended (`announced[3]`), the winner must confirm the end.
-            # Otherwise it must have a leader and a usable replica (an incarnation other than 0).
+            # If the job was announced as ended, the winner must confirm the end. Otherwise it must
+            # have a leader and a usable replica (an incarnation other than 0).
             winner_exists = answer is not None and (
-                answer.final if announced[3] else answer.led and answer.incarnation != 0
+                answer.final if has_ended else answer.led and answer.incarnation != 0
             )
             # The leader of an ended job may be gone. Any peer with the outcome is then proof too.
-            if announced[3] and not winner_exists:
+            if has_ended and not winner_exists:
                 winner_exists = bool(await self.client.holders(replica, SURVEY_TIMEOUT_S))
             # Compare again, because the replica may have found a leader during the requests.
             if winner_exists and self.beats(announced, replica):

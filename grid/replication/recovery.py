@@ -240,11 +240,12 @@ class QuorumRecovery:
         Asking only the members in this replica's log would not do, because they may all be gone.
         """
         replica = self._replica
-        announcement = self._knowledge.standing(self._replica.job)
-        # `announcement` is ((branch, term, sequence number, has ended), leader, age).
-        if announcement is None or not announcement[0][3]:
+        if (announcement := self._knowledge.standing(replica.job)) is None:
             return False
-        if await self._knowledge.learn_outcome(replica, [announcement[1]]):
+        (*_, has_ended), leader, _ = announcement
+        if not has_ended:
+            return False
+        if await self._knowledge.learn_outcome(replica, [leader]):
             return True
         holders = await self._client.holders(replica, SURVEY_TIMEOUT_S)
         return await self._knowledge.learn_outcome(replica, holders)
@@ -310,13 +311,10 @@ class QuorumRecovery:
 
         If so, the job is alive, and this replica was merely replaced or is cut off.
         """
-        announcement = self._knowledge.standing(self._replica.job)
-        # `announcement[2]` is its age in seconds, and `announcement[0][0]` is its branch.
-        return (
-            announcement is not None
-            and announcement[2] < RECOVERY_S
-            and not may_lack(announcement[0][0], self._replica)
-        )
+        if (announcement := self._knowledge.standing(self._replica.job)) is None:
+            return False
+        (branch, *_), _, age_s = announcement
+        return age_s < RECOVERY_S and not may_lack(branch, self._replica)
 
     async def _branch(self, survivors: list[PeerId], awaited: tuple[bytes, ...]) -> None:
         """Open a branch from this replica's log, which most of `awaited` must join to confirm."""
@@ -340,7 +338,7 @@ class QuorumRecovery:
         )
         log.warning(
             "job %s: a majority of its replicas is gone; the job continues from this machine's "
-            "replica (entry %d of epoch %d)",
+            "replica (entry %d of epoch %d). No action is needed",
             short_id(replica.job),
             raft_log.last_index,
             raft_log.last_term,
@@ -380,9 +378,10 @@ def base(replica: Replica, knowledge: Knowledge) -> tuple[int, int]:
     """
     announcement = knowledge.standing(replica.job)
     local_base = replica.loop.led_term, 0
-    # `announcement[0]` is (branch, term, sequence number, has ended).
-    if announcement is not None and announcement[0][0].name == replica.branch.name:
-        return max(local_base, announcement[0][1:3])
+    if announcement is not None:
+        (branch, term, sequence_number, _), _, _ = announcement
+        if branch.name == replica.branch.name:
+            return max(local_base, (term, sequence_number))
     return local_base
 
 
@@ -403,7 +402,9 @@ def _waiting_message(replica: Replica, verdict: Verdict, name: NameOf) -> str:
         case Step.STRICT if 2 * sum(node.peer in revoked for node in voters) > len(voters):
             ending = "a strict job can't continue without them, so submit it again"
         case Step.STRICT:
-            ending = "a strict job waits for a majority of them"
+            ending = (
+                "a strict job waits for a majority of them, so switch them on or reconnect them"
+            )
         case Step.FOLLOW:
             ending = f"{name(PeerId(verdict.opener.peer))} has the newest copy and will take over"
         case Step.OPEN:

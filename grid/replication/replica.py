@@ -626,7 +626,8 @@ class Replica:
         if len(data) > SNAPSHOT_BYTES_MAX // 2:
             log.warning(
                 "job %s: its log can't be shortened, because its state takes %s. "
-                "The job continues, but its log will take more memory and disk space",
+                "The job continues, but its log will take more memory and disk space. "
+                "No action is needed unless those run short",
                 short_id(self.job),
                 format_size(len(data)),
             )

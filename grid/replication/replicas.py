@@ -227,7 +227,10 @@ class ReplicaManager:
                 await self._forget(place)
         except OSError as error:
             log.warning(
-                "the replica in %s can't be read now, and will be loaded later: %s", place, error
+                "the replica in %s can't be read now, and will be loaded later: %s. "
+                "If this repeats, run `grid doctor`",
+                place,
+                error,
             )
             if self._store.holds_data(place):
                 aside.report(
@@ -253,7 +256,8 @@ class ReplicaManager:
         else:
             log.warning(
                 "unreadable replica %s was moved to %s, "
-                "and the job's other replicas will replace it: %s",
+                "and the job's other replicas will replace it: %s "
+                "(grid doctor says what to do with it)",
                 place,
                 new_path,
                 reason,

@@ -44,6 +44,7 @@ class Absences:
         self._jobs = jobs
         self._unheard: set[JobId] = set()
         self._checked_s = self._current_from_s = clock()
+        """The time of the last check, and the time from which messages count as news."""
 
     async def run(self) -> None:
         """Count the time before this call as an absence, and notice later ones."""

@@ -28,6 +28,7 @@ class Stickiness:
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
         self._released_term = 0
+        """The latest term whose leader has told this member that it has stepped down."""
         self._challengers: dict[NodeId, int] = {}
         """Maps each voter that has challenged this member to a term. This member was the leader of
         that term when the challenge arrived.

@@ -329,6 +329,7 @@ class _Error(_Answer):
             text = traceback.rstrip() or f"{kind}: {message}".removeprefix(": ")
             sys.stderr.write(
                 f"grid: a call to an actor failed and nobody read its error:\n{text}\n"
+                "grid: to get such an error in your code, call .result() on the call's future\n"
             )
 
 

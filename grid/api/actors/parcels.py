@@ -72,6 +72,7 @@ def pack_call(actor: bytes, method: str, args: Args, kwargs: Kwargs) -> tuple[by
     caller waits, and not the call, because the caller's later calls must not overtake this one.
     """
     table = ClassTable()
+    # The method's name travels as the last positional argument.
     args = (*args, method)
     item = pickle_call(args, kwargs, table)
     digest = hashlib.blake2b(actor, digest_size=DIGEST_BYTES)
@@ -127,7 +128,7 @@ def _without_identities(value: Any) -> bytes:
     except IndexError:
         parts = []
         pickler = pickle.Pickler(types.SimpleNamespace(write=parts.append), 5)
-        pickler.fast = True
+        pickler.fast = True  # This turns off the memo, which refers back to identical objects.
     try:
         pickler.dump(value)
     except (ValueError, RecursionError):  # The value contains itself.
@@ -145,12 +146,12 @@ def _wrap(item: bytes | Pickled, table: ClassTable, inline_bytes_max: int) -> wi
     writer = serialize.SegmentWriter(segment_format.STORED, table)
     writer.add_pickled(item)
     parts, size = writer.finish()
-    # `read` is (name, size, whole, holders). This lists the sizes of the blobs that are read whole.
-    blobs = {
-        bytes.fromhex(name): name.read[1]
-        for name in (item.refs if isinstance(item, Pickled) else ())
-        if isinstance(name, BlobRead) and name.read[2]
-    }
+    blobs = {}
+    for name in item.refs if isinstance(item, Pickled) else ():
+        if isinstance(name, BlobRead):
+            _, blob_size, is_read_whole, _ = name.read
+            if is_read_whole:
+                blobs[bytes.fromhex(name)] = blob_size
     if size <= inline_bytes_max:
         return wire.Parcel(b"".join(parts), tuple(blobs.items()))
     return stored(parts, size, blobs)

@@ -133,14 +133,12 @@ class Frames:
     def _take(self, rest: memoryview) -> bool:
         """Read the frame at the start of `rest`, or return False if it is invalid."""
         fields = self._chain.fields(rest[:HEAD_BYTES])
-        # `fields` is (payload length, frame number).
-        if (
-            fields is None
-            or fields[1] != self._chain.number
-            or len(rest) < OVERHEAD_BYTES + fields[0]
-        ):
+        if fields is None:
             return False
-        end = HEAD_BYTES + fields[0]
+        payload_bytes, number = fields
+        if number != self._chain.number or len(rest) < OVERHEAD_BYTES + payload_bytes:
+            return False
+        end = HEAD_BYTES + payload_bytes
         payload = rest[HEAD_BYTES:end]
         if (
             rest[end : end + CHAIN_BYTES + len(_END)]
@@ -150,7 +148,7 @@ class Frames:
             self._chain.number -= 1
             return False
         self.payloads.append(payload)
-        self.good_bytes += OVERHEAD_BYTES + fields[0]
+        self.good_bytes += OVERHEAD_BYTES + payload_bytes
         return True
 
     def damage(self, synced_bytes: int = 0) -> str:
@@ -187,12 +185,14 @@ class Frames:
     def _is_cut_short(self, rest: bytes) -> bool:
         """Return whether the invalid frame at the start of `rest` looks like a torn write."""
         fields = self._chain.fields(rest[:HEAD_BYTES])
-        # A torn write can't produce a valid header with the wrong frame number.
-        if fields is not None and fields[1] != self._chain.number:
-            return False
-        # `span` is the size of the frame. If the header is invalid, the tear must lie in the
-        # header.
-        span = HEAD_BYTES if fields is None else OVERHEAD_BYTES + fields[0]
+        # The tear must lie in the first `span` bytes: in an invalid header, or else in the frame.
+        span = HEAD_BYTES
+        if fields is not None:
+            payload_bytes, number = fields
+            # A torn write can't produce a valid header with the wrong frame number.
+            if number != self._chain.number:
+                return False
+            span = OVERHEAD_BYTES + payload_bytes
         if len(rest.rstrip(b"\0")) < span:
             # The end of the frame is missing or consists of zeroes.
             return True

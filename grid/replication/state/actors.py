@@ -67,7 +67,7 @@ NextTurn: TypeAlias = Callable[[int], int]
 
 
 class Made(msgspec.Struct, array_like=True, gc=False):
-    """A call, as its caller sees it."""
+    """A call, as its caller sees it. `digest` is a hash of the actor, method and arguments."""
 
     digest: bytes
     answer: Parcel | None = None
@@ -82,6 +82,7 @@ class Run(msgspec.Struct, array_like=True, gc=False):
     hi: int
     data: bytes
     blobs: list[SizedBlob]
+    """The blobs that the answers refer to, which can thus be listed without decompressing."""
     stored_bytes: int
 
     @staticmethod

@@ -87,6 +87,7 @@ class StageClosed(Event, tag=3, frozen=True):
 
 
 TaskBlobs: TypeAlias = tuple[tuple[int, tuple[Stored, ...]], ...]
+"""Pairs of a task and the blobs that it has stored."""
 
 
 class RangeDone(Event, tag=4, frozen=True):

@@ -50,6 +50,7 @@ TASK_CHECKPOINT_NOTE: Final = "task-checkpoint:"
 GROUPS_MAX: Final = 16
 """The most former Raft groups that a branch remembers (see `Provisional.groups`)."""
 Groups: TypeAlias = tuple[tuple[bytes, ...], ...]
+"""Raft groups, each given as the peer ids of its voters."""
 
 
 def is_met(group: Iterable[bytes], voters: Iterable[bytes], revoked: Iterable[bytes]) -> bool:
@@ -220,10 +221,10 @@ class JobState:
         """Return the index of the script's own stage from which `stage` descends."""
         # `parent` is the (stage, task) that opened a stage. Requiring a lower index keeps an
         # invalid log from causing an endless loop.
-        while stage.parent is not None and stage.parent[0] < stage.index:
-            if stage.parent[0] not in self.stages:
-                return stage.parent[0]
-            stage = self.stages[stage.parent[0]]
+        while stage.parent is not None and (parent_index := stage.parent[0]) < stage.index:
+            if parent_index not in self.stages:
+                return parent_index
+            stage = self.stages[parent_index]
         return stage.index
 
     # ---- stages ----

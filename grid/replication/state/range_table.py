@@ -39,7 +39,10 @@ class Row(NamedTuple):
 
 
 class _Block(NamedTuple):
-    """Consecutive rows: their `lo` values, their other integers, and their payloads."""
+    """Consecutive rows: their `lo` values, their other integers, and their payloads.
+
+    `rest` is flat. Row i has its `hi` at `rest[WIDTH * i]`, followed by its seven columns.
+    """
 
     lows: array[int]
     rest: array[int]
@@ -146,9 +149,11 @@ class RangeTable:
         rows = self.overlapping(lo, hi)
         if not rows:
             return rows
-        for block_index in range(
-            bisect_left(self._starts, hi) - 1, max(0, bisect_right(self._starts, lo) - 1) - 1, -1
-        ):
+        # Delete the overlapping rows whole, from the last block to the first, so that deleting a
+        # block shifts no index that is still to come. The parts outside are put back below.
+        first_block = max(0, bisect_right(self._starts, lo) - 1)
+        last_block = bisect_left(self._starts, hi) - 1
+        for block_index in range(last_block, first_block - 1, -1):
             block = self._blocks[block_index]
             first, last = _span(block, lo, hi)
             if last - first == len(block.lows):

@@ -317,6 +317,7 @@ class StageRecord:
         """The tasks whose results were lost. When one runs again, it keeps its original turn."""
         self.left_segments: Segments | None = None
         self.left_results: Results | None = None
+        """These two hold what remains of the segments that a replay has replaced in part."""
 
     @property
     def done(self) -> int:

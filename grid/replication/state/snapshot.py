@@ -51,9 +51,12 @@ use `VERSION`, which older releases can read.
 """
 
 _Row: TypeAlias = tuple[int, int, Columns, bytes | None]
+"""A `range_table.Row`: the tasks [lo, hi), the table's integer columns, and any inline bytes."""
 
 
 class _Stage(msgspec.Struct, array_like=True, frozen=True):
+    """A `StageRecord`, which documents the fields. Those that follow from others are left out."""
+
     opened: StageOpened
     total: int | None
     cancelled: bool
@@ -68,6 +71,12 @@ class _Stage(msgspec.Struct, array_like=True, frozen=True):
 
 
 class _Snapshot(msgspec.Struct, array_like=True, frozen=True):
+    """A `JobState`, which documents the fields. They are encoded by position, so new ones go last.
+
+    The stages' rows refer to `blobs` and `peers` by index. `actors` and `history` are an encoded
+    `ActorTable` and `SealedWork`, or b"" if the job has none.
+    """
+
     version: int
     next_stage: int
     next_turn: int
@@ -105,6 +114,7 @@ class _Renumbering:
         new_rows = []
         for lo, hi, columns, payload in table:
             numbers = list(columns)
+            # The entry for `NOWHERE` is no blob, so it doesn't count towards the next number.
             numbers[table.BLOB] = self.blobs.setdefault(numbers[table.BLOB], len(self.blobs) - 1)
             if isinstance(table, Results):
                 numbers[PEER] = self.peers.setdefault(numbers[PEER], len(self.peers))
@@ -295,14 +305,18 @@ def _fill(table: Results | Segments, rows: tuple[_Row, ...]) -> None:
                     f"row [{lo}, {hi}) refers to peer index {columns[PEER]}, "
                     f"but the peer table has {len(table.names.peers)} entries"
                 )
+            # The last column is the row's turn (its place in the order of results) minus `lo`.
             if columns[-1] != NO_TURN and not 0 <= columns[-1] + lo <= NUMBER_MAX:
                 raise ValueError(
                     f"row [{lo}, {hi}) has an impossible position in the order of results: "
                     f"{columns[-1] + lo}"
                 )
-        elif not (columns[0] <= lo and hi <= columns[0] + columns[1] and columns[2] >= 0):
-            raise ValueError(
-                f"row [{lo}, {hi}) does not fit its segment (first, count, size) = {columns[:3]}"
-            )
+        else:
+            first, count, size = columns[:3]
+            if not (first <= lo and hi <= first + count and size >= 0):
+                raise ValueError(
+                    f"row [{lo}, {hi}) does not fit its segment "
+                    f"(first, count, size) = {columns[:3]}"
+                )
         table.put(lo, hi, columns, payload)
         end = hi
