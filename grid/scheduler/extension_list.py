@@ -1,4 +1,9 @@
-"""Lists the features that take part in running a job. `extension.py` defines their interface."""
+"""Lists the features that take part in running a job, such as checkpoints, actors and `--reuse`.
+
+Each feature is an `Extension` (see `extension.py`), whose hooks the job's leader calls in the order
+of this list. Here, `place` is the job's workspace on this machine, `replica` is this peer's copy of
+the job's log, and `copies` keeps the job's blobs on other peers.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +54,7 @@ def start_extensions(
         return extensions
     if output is not None:
         extensions.append(output.start(dict(run.spec.env).get("TZ", "UTC")))
-    # `python job.py` waits for this module's imports, and has no use for these.
+    # These are imported late, so that `python job.py`, which has returned above, starts sooner.
     from grid.scheduler.history.compactor import Compactor
     from grid.scheduler.reuse.start import Reuse
     from grid.scheduler.verify.gate import VerifyReport
@@ -65,5 +70,5 @@ def start_extensions(
 
 
 def around_run(services: Services, job: JobId) -> AbstractContextManager[object]:
-    """Return what features do for as long as this peer leads a job, even without a workspace."""
+    """Return a context manager that records in the job's trace for how long this peer leads it."""
     return services.lane(job).during(trace.LEAD)

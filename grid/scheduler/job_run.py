@@ -398,7 +398,10 @@ class JobRun:
             await self._write_outcome(outcome)
         except Exception as error:
             log.exception("job %s: its outcome can't be recorded", short_id(self.job))
-            why = f"the job's outcome can't be kept: {in_one_line(error)}"
+            why = (
+                f"the job's outcome can't be kept: {in_one_line(error)}. "
+                "If the cause is unclear, run `grid doctor` on the machine that led the job"
+            )
             await self._write_outcome(Outcome(FAILED, outcome.exit_code, why, code="failed"))
 
     async def _write_outcome(self, outcome: Outcome) -> None:

@@ -133,14 +133,15 @@ class LostBlobs:
 
         If the blob can be recovered, this also starts the recovery.
         """
-        stage = self._ledger.stage(task[0]) if task[0] in self._ledger else None
-        if stage is None or not stage.has(task[1], task[1] + 1):
+        index, number = task
+        stage = self._ledger.stage(index) if index in self._ledger else None
+        if stage is None or not stage.has(number, number + 1):
             # An earlier leader handed out this task, and the restarted script has not created the
             # task again yet. It is too early to let the task fail.
             return True
         if (
             self._gave_up
-            or task[1] in stage.settled
+            or number in stage.settled
             or not (self._ref_counts.from_task(blob) or self._stored(blob))
         ):
             return False

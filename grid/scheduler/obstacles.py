@@ -140,7 +140,7 @@ class Machines:
         if outdated:
             text = (
                 f"all slots are in use on {self.names(outdated)}, where peergrid is too old to "
-                "tell by whom"
+                "tell by whom. To see the jobs, type: grid jobs"
             )
             reasons.append(Reason("busy", text))
         for why, group in list(resting.items())[:LINES_MAX]:

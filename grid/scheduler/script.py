@@ -26,7 +26,11 @@ if TYPE_CHECKING:
 
 
 class Script:
-    """One start of a script. `pipes` are the reading ends of its stdout and stderr."""
+    """One start of a script, in the process `driver`.
+
+    `tenancy` owns the script's workspace, and can keep it open between two runs. `pipes` are the
+    reading ends of the script's stdout and stderr.
+    """
 
     def __init__(self, tenancy: Tenancy, driver: Child, pipes: list[int]) -> None:
         self.tenancy = tenancy
@@ -36,9 +40,11 @@ class Script:
         """The object through which the latest run has recorded the output."""
         self._pipes = pipes
         self._stored: trio.Event | None = None
+        """None until `store_once` has begun to store the script's files, and set when it ends."""
         self._kept = KeptOutput(
             (), "the script's output files were lost with its workspace: submit the job again"
         )
+        """The stored files. It stays this error if the workspace closes while they are stored."""
         tenancy.nursery.start_soon(self._hold_pipes)
 
     async def _hold_pipes(self) -> None:

@@ -113,11 +113,14 @@ class _Entry:
     runner_up: tuple[int, bytes] = (0, b"")
     """The highest count that another machine has offered, and that machine."""
     copying: tuple[bytes, trio.CancelScope] | None = None
-    """The blob that the writer has offered, and that is not in the log yet."""
+    """The blob that the writer has offered, and that is not in the log yet, with the scope that
+    cancels its copying.
+    """
 
     def stop_copying(self) -> None:
         if self.copying is not None:
-            self.copying[1].cancel()
+            _, scope = self.copying
+            scope.cancel()
 
 
 class TaskCheckpoints(Extension):
@@ -140,6 +143,7 @@ class TaskCheckpoints(Extension):
         self._copies = copies
         self._entries: dict[Key, _Entry] = {}
         self._is_used = trio.Event()
+        """Set by the first entry. Until then `_run` sleeps, so other jobs pay nothing for it."""
         courier = scheduler.runner.checkpoints
         courier.connect(data, lambda request: self._take(scheduler.me, request, courier.answer))
         for name, note in notes.items():
@@ -147,7 +151,7 @@ class TaskCheckpoints(Extension):
                 if name.startswith(NOTE) and note:
                     saved = codec.decode(note, Saved)
                     self._entries[saved.key] = _Entry(saved.peer, saved, name)
-                    self._track(saved, 2)
+                    self._track(saved, copies=2)
                     self._is_used.set()
 
     def _take(self, peer: PeerId, request: TaskResume | TaskCheckpoint, post: Post) -> None:
@@ -216,16 +220,15 @@ class TaskCheckpoints(Extension):
             # `split` gives each submitted call the hash of a segment with only that call, as in the
             # branch above. A map's segment can't be split, and keeps the name of the whole.
             with contextlib.suppress(items.NotItemsError, IndexError):
-                arguments = items.split(payloads.read(segment_data.body))[
-                    request.index - segment.first
-                ][0]
+                keys_by_call = items.split(payloads.read(segment_data.body))
+                arguments = keys_by_call[request.index - segment.first][0]
         return blake3(function + arguments if may_differ else function).digest()
 
     def _lineage(self, key: Key) -> Lineage | None:
         """Return the lineage of a task, or None if the script has made the call itself."""
         ledger = self._scheduler.ledger
         path = []
-        (index, task) = key[:2]
+        index, task = key.stage, key.task
         while index in ledger and (stage := ledger.stage(index)).parent is not None:
             path.append((stage.place, task))
             index, task = stage.parent
@@ -266,7 +269,8 @@ class TaskCheckpoints(Extension):
             entry = self._entries[key] = _Entry(peer)
             self._is_used.set()
         elif entry.writer != peer and not self._holds(entry.writer, key):
-            entry.writer = entry.runner_up[1] if self._holds(entry.runner_up[1], key) else peer
+            _, runner_up = entry.runner_up
+            entry.writer = runner_up if self._holds(runner_up, key) else peer
             entry.runner_up = 0, b""
             entry.stop_copying()
         return entry
@@ -299,7 +303,8 @@ class TaskCheckpoints(Extension):
             entry.runner_up = max(entry.runner_up, (offer.count, peer))
             post(refusal)
         elif entry.copying is not None:
-            if entry.copying[0] != offer.blob:
+            copied_blob, _ = entry.copying
+            if copied_blob != offer.blob:
                 # The writer has been restarted, and may have lost the blob that is being copied.
                 entry.stop_copying()
         elif entry.saved is not None and offer.count <= entry.saved.count:
@@ -326,7 +331,8 @@ class TaskCheckpoints(Extension):
         """
         assert entry.copying is not None, f"{saved.key} has no checkpoint to copy"
         warning = ""
-        with entry.copying[1] as scope:
+        _, scope = entry.copying
+        with scope:
             warning = await self._copy(saved, offer.refs)
         obsolete: Saved | None = saved
         answer = TaskSaved(offer.job, offer.id, warning=warning)
@@ -354,7 +360,7 @@ class TaskCheckpoints(Extension):
         """
         if self._copies is None:
             return ""
-        self._track(saved, 2)
+        self._track(saved, copies=2)
         for ref in refs:
             if ref in self._copies:
                 self._copies.add(ref, 0, copies=2, holders=())
@@ -363,7 +369,7 @@ class TaskCheckpoints(Extension):
         with trio.move_on_after(SPARE_COPY_S):
             await self._copies.copied(blobs, sender)
             return ""
-        self._track(saved, 3)
+        self._track(saved, copies=3)
         with trio.move_on_after(COPY_S + saved.size / COPY_BYTES_PER_S):
             await self._copies.copied(blobs, sender)
             return ""

@@ -233,7 +233,11 @@ def test_an_outcome_that_can_not_be_told_is_a_failure_for_all_who_follow(
         return made[0]
 
     report = world.run(SCENARIO, 1, make=make)
-    assert made[0].told == ["the job's outcome can't be kept: ValueError: too much"] * 3
+    message = (
+        "the job's outcome can't be kept: ValueError: too much. "
+        "If the cause is unclear, run `grid doctor` on the machine that led the job"
+    )
+    assert made[0].told == [message] * 3
     assert [
         each
         for each in report.violations

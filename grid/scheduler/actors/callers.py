@@ -68,7 +68,7 @@ class Link:
 
 
 def step(identity: bytes, *path: object) -> bytes:
-    """Return the identity at the end of `path`, which starts at `identity`."""
+    """Hash `identity` and the further steps in `path` into the identity of a descendant."""
     return blake3(repr((identity, path)).encode()).digest(IDENTITY_BYTES)
 
 
@@ -81,8 +81,9 @@ def origin_of(ledger: Ledger, actors: Mapping[int, bytes], caller: wire.Caller) 
     if index < 0:
         return SCRIPT
     if index in actors:
+        # The caller is a method. Adding 1 gives the constructor, whose `call` is -1, the number 0.
         path = ACTOR_PATH + actors[index] + _number(call + 1)
-        return Origin(step(actors[index], "call", call), -1, actors[index], call, -1, path)
+        return Origin(step(actors[index], "call", call), owner=actors[index], call=call, path=path)
     stage = ledger.stage(index)
     parent = stage_origin(ledger, actors, stage)
     identity = parent.identity + _number(task)
@@ -92,14 +93,16 @@ def origin_of(ledger: Ledger, actors: Mapping[int, bytes], caller: wire.Caller) 
 
 def stage_origin(ledger: Ledger, actors: Mapping[int, bytes], stage: StageState) -> Origin:
     """Return the origin of a stage, with whose identity those of its tasks begin."""
+    # `place` has the method call that opened the stage (or -1), and the opener's count of stages.
     call, position = stage.place
     opener = origin_of(ledger, actors, (*(stage.parent or (-1, -1)), call))
     root = stage.index if stage.parent is None else opener.root
     path = opener.path + _number(position)
-    return Origin(step(opener.identity, position), root, opener.owner, opener.call, -1, path)
+    return Origin(step(opener.identity, position), root, opener.owner, opener.call, path=path)
 
 
 def _number(number: int) -> bytes:
+    """Encode one step of a path, big-endian and in `TASK_BYTES`, so that paths sort by number."""
     return (number % (1 << 8 * TASK_BYTES)).to_bytes(TASK_BYTES)
 
 

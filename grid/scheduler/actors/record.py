@@ -187,11 +187,11 @@ class ActorRecord:
     async def _flush(self) -> None:
         """Wait for the log and the callers until at most half of the allowed lag is left."""
         with contextlib.suppress(NotLeadingError):
-            while (steps := self._lag_share) > 0.5:
+            while (flushed_share := self._lag_share) > 0.5:
                 await self._scheduler.recorder.flushed()
                 await self._delivered()
                 # Events that were added during the waits still count as lag.
-                self._lag_share -= steps
+                self._lag_share -= flushed_share
                 self.caught_up()
             self._is_flushing = False
 

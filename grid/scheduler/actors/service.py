@@ -301,7 +301,8 @@ class Actors:
                     self._drain(link)
             except RefusedError as error:
                 self.close(link)
-                (self.fail if link.caller == (-1, -1, -1) else link.end)(str(error))
+                is_script = link.caller == (-1, -1, -1)
+                (self.fail if is_script else link.end)(str(error))
 
         self.record.volume_store.later(resume)
 
@@ -353,14 +354,15 @@ class Actors:
         the others of the same task.
         """
         ledger = self._scheduler.ledger
-        if (link is self.script) != (caller[0] < 0):
+        stage, task, _ = caller
+        if (link is self.script) != (stage < 0):
             raise RefusedError("an actor was called outside the script and its tasks")
         # These are the three refusals, in the order above. `link.serves` and `hosts.stages` both
         # give b"" for an ordinary task. A call at position 0 begins a new attempt, so it is
         # admitted even from a superseded process.
         if link is not self.script and (
-            caller[1] in ledger.stage(caller[0]).settled
-            or link.serves != self.hosts.stages.get(caller[0], b"")
+            task in ledger.stage(stage).settled
+            or link.serves != self.hosts.stages.get(stage, b"")
             or (link.is_superseded and link.caller == caller and position > 0)
         ):
             self.dismiss(link)
@@ -395,11 +397,12 @@ class Actors:
     # ---- reruns that make other calls ----
 
     def _name(self, caller: wire.Caller) -> str:
-        if caller[0] < 0:
+        stage, task, _ = caller
+        if stage < 0:
             return "the script"
         ledger = self._scheduler.ledger
-        name = ledger.stage(caller[0]).name if caller[0] in ledger else f"stage {caller[0]}"
-        return f"task {caller[1]} of {name}"
+        name = ledger.stage(stage).name if stage in ledger else f"stage {stage}"
+        return f"task {task} of {name}"
 
     def _fail_different_call(self, caller: wire.Caller, position: int, name: str) -> None:
         self.fail(
@@ -524,8 +527,9 @@ class Actors:
         # Grouping by position minus list index splits [4, 5, 9] into [4, 5] and [9]. The answers
         # stay in `link.wanted` until the scheduler calls `deliver`, so the `Item` is empty.
         for _, group in itertools.groupby(enumerate(positions), lambda pair: pair[1] - pair[0]):
-            run = list(group)
-            for offer in replayer.in_order(wire.ACTOR_CALLS, run[0][1], run[-1][1] + 1, Item()):
+            adjacent = list(group)
+            (_, first), (_, last) = adjacent[0], adjacent[-1]
+            for offer in replayer.in_order(wire.ACTOR_CALLS, first, last + 1, Item()):
                 self._scheduler.deliver(*offer)
 
     def deliver(self, lo: int, hi: int) -> None:

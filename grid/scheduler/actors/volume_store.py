@@ -45,6 +45,7 @@ class VolumeStore:
         self._volumes = volumes
         self._indexed: dict[bytes, Volume] = {}
         self._known: set[bytes] = set()
+        """`_indexed` is the dictionary that the index is for, and `_known` its keys so far."""
         self._bounds: list[VolumeKey] = []
         self._covers: list[tuple[bytes, ...]] = [()]
         """`_bounds` has the ends of all spans, sorted. `_covers[i]` lists the volumes that cover

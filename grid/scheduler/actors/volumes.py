@@ -132,7 +132,8 @@ class OpenWork:
             if (stage := self._stages.get(path[:end])) is not None:
                 task = int.from_bytes(path[end : end + TASK_BYTES])
                 gaps = stage.settled.gaps(task, limits.TASKS_MAX + 1)
-                key = path[:end], gaps[0][0] if gaps else task
+                next_unsettled = gaps[0][0] if gaps else task
+                key = path[:end], next_unsettled
         return key
 
 
@@ -202,10 +203,11 @@ class Draft:
                 (position, position + 1) for position in caller.calls if position not in answered
             )
             ranges = unanswered.gaps(lo, caller.end)[:RANGES_MAX]
-            part.drop(ranges[-1][1], caller.end)
+            _, hi = ranges[-1]
+            part.drop(hi, caller.end)
             self._calls += [(origin.identity, *positions) for positions in ranges]
             self._listed_bytes += ROW_BYTES * (len(ranges) - 1)
-            self._cover(origin, origin.path, lo, ranges[-1][1])
+            self._cover(origin, origin.path, lo, hi)
         else:
             return
         self.callers[origin.path] = part

@@ -116,8 +116,10 @@ class Completions:
         """The large results that are being fetched or are queued for fetching, oldest first."""
         self._sessions: BoundedTable[_SessionKey, _Session] = BoundedTable(SESSIONS_MAX)
         self._undeclared: dict[int, deque[_Undeclared]] = {}
+        """The results that wait for a restarted script to declare their tasks, by stage."""
         self._undeclared_count = 0
         self._unacknowledged: dict[_SessionKey, _Session] = {}
+        """The sessions that `run` acknowledges after the log's next commit."""
         self._wake = trio.lowlevel.ParkingLot()
 
     def take(self, peer: PeerId, signed: Signed, exposure: int = 0) -> None:

@@ -97,6 +97,7 @@ class Forecast:
         self._version: object = None
         self._cached_until_s = 0.0
         self._overdue_s = math.inf
+        """The time after which the quotas are ignored, until `_version` shows new tasks."""
 
     def record(self, peer: PeerId, task_s: float, size: float, now_s: float) -> None:
         """Note that a task took `task_s`, and that `size` bytes of it must be downloaded."""

@@ -275,7 +275,9 @@ class Helpers:
         if not self._policy.may_lead():
             return Nothing()
         if self._is_barred(thief):
-            self.reasons[thief] = "the machine is quarantined because it returned a wrong result"
+            self.reasons[thief] = (
+                "the machine is quarantined because it returned a wrong result. Tell its owner"
+            )
             # `_placement.asked` lists the peers that have asked for tasks, but a peer is never
             # added to it while quarantined. If the thief is listed, it was therefore quarantined
             # during this job, and the user was notified at that time.
@@ -353,7 +355,7 @@ class Helpers:
     def _slots_of(self, peer: PeerId) -> int:
         if peer == self.scheduler.me:
             return self.scheduler.runner.slots.total
-        slots = self._known.get(peer, (1, BEAT_MS))[0]
+        slots, _ = self._known.get(peer, (1, BEAT_MS))
         # A peer without slots for this job loses its queued tasks through referrals. Where there
         # are none, those tasks have to count as running, so that they become late and are copied.
         return slots if self.scheduler.gate.allows_referrals else max(1, slots)
@@ -480,9 +482,10 @@ class Helpers:
                 self._policy.on_completed(peer)
                 self._completions.take(peer, signed, message.exposure)
             case Printed(lines=lines, dropped_bytes=dropped):
-                # Each line is (stage, task, fd, data).
                 lines = tuple(
-                    line for line in lines if granted.allows(peer, line[0], line[1], line[1] + 1)
+                    (stage, index, fd, data)
+                    for stage, index, fd, data in lines
+                    if granted.allows(peer, stage, index, index + 1)
                 )
                 for stage, index, fd, data in lines:
                     self.scheduler.print_from(peer, stage, index, fd, data)
@@ -548,8 +551,11 @@ class Helpers:
         held, unproven = self.scheduler.granted.sift(peer, message.held)
         previous_claims = self.scheduler.claims.table(peer)
         allows = partial(self.scheduler.granted.allows, peer)
-        # Each item of `message.running` begins with a stage and a task.
-        running = [run for run in message.running[:NOTED_MAX] if allows(*run[:2], run[1] + 1)]
+        running = [
+            (stage, task, attempt)
+            for stage, task, attempt in message.running[:NOTED_MAX]
+            if allows(stage, task, task + 1)
+        ]
         self.scheduler.reruns.running(running)
         self._speculator.heard(peer, running)
         self.scheduler.claims.claim(peer, dict(held), trio.current_time())

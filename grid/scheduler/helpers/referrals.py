@@ -89,7 +89,7 @@ class Referrals:
                 scored_holders.append((spare_tasks * _favour(thief_bits ^ holder_bits), peer))
         best = heapq.nlargest(limits.HINTS_MAX, scored_holders)
         if best:
-            first = best[0][1]
+            _, first = best[0]
             since_s, times = self._named.get(first, (now_s, 0))
             self._named[first] = since_s, times + 1
         return tuple(peer for _, peer in best)

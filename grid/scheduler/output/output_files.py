@@ -104,7 +104,11 @@ async def keep_output(
         with open_root(place, root) as top:
             return await _keep(place, top, root, services, owner, progress)
     except (OSError, PeerError, trees.TooDeepError) as error:
-        return KeptOutput((), f"the script's output files can't be stored: {in_one_line(error)}")
+        why = (
+            f"the script's output files can't be stored: {in_one_line(error)}. "
+            "Remove that cause, and submit the job again"
+        )
+        return KeptOutput((), why)
 
 
 async def _keep(
@@ -141,12 +145,13 @@ async def _keep(
         why = f"a job can return at most {exceeded_limit}. Write fewer files, or write to grid://"
         changed_files = await trio.to_thread.run_sync(within_limits, changed_files)
     # 2. Store each batch as one blob, in which its files follow each other from `start` on. A stub
-    # is alone in its batch, and has a blob already. `batch[0][0]` is the first file's name.
+    # is alone in its batch, and has a blob already.
     try:
         stub_contents = await trio.to_thread.run_sync(_stub_contents, place, top, changed_files)
         for batch in batches(changed_files, stub_contents):
             progress()
-            if content := stub_contents.get(batch[0][0]):
+            first_name, *_ = batch[0]
+            if content := stub_contents.get(first_name):
                 blob, start = BlobRef(content.blob, content.blob_size), content.offset
             else:
                 blob = await _store(batch, place, top, root, services.store, owner)
@@ -245,7 +250,7 @@ async def _store(
     blob_id = await store.adopt_file(
         path, durable=True, owner=owner, guard=has_own_blob and exchange.hostile
     )
-    blob = BlobRef(bytes(blob_id), sum(file[2] for file in batch))
+    blob = BlobRef(bytes(blob_id), sum(length for _, _, length, _ in batch))
     if store.size(blob_id) != blob.size:
         raise PeerError(
             f"{first_name} was still being written after the script had ended: "
@@ -323,7 +328,8 @@ def _fit_outcome(files: list[OutputFile]) -> bool:
 
 def _alone(file: Found) -> bool:
     """Return True if the file gets a blob of its own."""
-    return stat.S_ISREG(file[1]) and file[2] > PACKED_BYTES_MAX
+    _, mode, length, _ = file
+    return stat.S_ISREG(mode) and length > PACKED_BYTES_MAX
 
 
 def batches(found: list[Found], elsewhere: Container[str]) -> Iterator[list[Found]]:
@@ -339,11 +345,8 @@ def batches(found: list[Found], elsewhere: Container[str]) -> Iterator[list[Foun
         has_own_blob = _alone(file) or name in elsewhere
         # The pending batch ends when it is full. A file with its own blob may overtake the batch,
         # unless the batch has a folder, which might contain that file.
-        if (
-            has_folder
-            if has_own_blob
-            else len(batch) == PACKED_FILES_MAX or size + length > PACK_BYTES
-        ):
+        is_full = len(batch) == PACKED_FILES_MAX or size + length > PACK_BYTES
+        if has_folder if has_own_blob else is_full:
             yield batch
             batch = []
             size = 0

@@ -247,6 +247,7 @@ def _changed(
             mode if old is not None and old.mode != mode else umask.requested_mode(mode, mask)
         )
         if stat.S_ISDIR(mode):
+            # The usual mode leaves the rights of the group and of others to the umask.
             if old is None and requested_mode & 0o077 == 0o077:
                 maybe_empty = name, requested_mode, 0, 0
             elif old is None:

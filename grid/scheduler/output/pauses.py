@@ -128,11 +128,11 @@ class Pauses(Extension):
         # A task's file arrives as a stub (a placeholder for its blob), and becomes an ordinary
         # file, b"" in `blob_by_name`, when the script opens it. Such a file doesn't count as gone.
         removed_files = {
-            each
-            for each in arrived
-            if each[1] not in needed_blobs and blob_by_name.get(each[0]) != b""
+            (name, blob)
+            for name, blob in arrived
+            if blob not in needed_blobs and blob_by_name.get(name) != b""
         }
-        blobs = [each[1] for each in self._arrived if each in removed_files]
+        blobs = [blob for name, blob in self._arrived if (name, blob) in removed_files]
         self._arrived = deque(
             (each for each in self._arrived if each not in removed_files), ARRIVALS_MAX
         )

@@ -76,6 +76,7 @@ async def _take(
     """Replace the snapshot of one workspace, reusing the blobs of unchanged files."""
     roots = _running_tasks(place)
     if script_root is not None:
+        # Of the script's folder, all changed files count, whenever they were written.
         roots = {script_root: 0, **roots}
     old_snapshot = place.snapshot
     place.snapshot = {}
@@ -123,9 +124,9 @@ async def _add_folder(
             _files_written_since, place, top, root, since_ns
         )
         initial_count = len(place.snapshot)
-        newest = sorted(written_files, key=lambda file: file[3], reverse=True)[
-            : NAMED_FILES_MAX - initial_count
-        ]
+        # If there are too many files, keep those with the latest mtime.
+        newest_first = sorted(written_files, key=lambda file: file[3], reverse=True)
+        newest = newest_first[: NAMED_FILES_MAX - initial_count]
         changed = []
         for file in sorted(newest):
             old_entry = earlier.get((root, file))
@@ -145,7 +146,8 @@ def _files_written_since(place: Workspace, top: int, root: Path, since_ns: int) 
     """Return the regular files in `root` that were written since `since_ns`."""
     files = []
     for file in left_in(top, root, submitted(place), umask_of(place), Tally()):
-        folder, name = os.path.split(file[0])
+        path, mode, _, _ = file
+        folder, name = os.path.split(path)
         with suppress(OSError), trees.opened(top, folder) as folder_fd:
             status = os.stat(name, dir_fd=folder_fd, follow_symlinks=False)
             # Files that the task received from its caller must not count as written. They may
@@ -153,7 +155,7 @@ def _files_written_since(place: Workspace, top: int, root: Path, since_ns: int) 
             # differs from their ctime. Others are hard links, whose ctime other workers change.
             is_plain_write = status.st_mtime_ns == status.st_ctime_ns
             is_recent = status.st_ctime_ns >= since_ns - (TICK_NS if is_plain_write else 0)
-            if stat.S_ISREG(file[1]) and is_recent and status.st_nlink == 1:
+            if stat.S_ISREG(mode) and is_recent and status.st_nlink == 1:
                 files.append(file)
     return files
 
@@ -176,7 +178,7 @@ async def _store(
     place: Workspace, top: int, batch: list[Found], store: BlobStore
 ) -> list[tuple[Found, OutputFile]]:
     """Copy a batch into one blob, and return the files that could be copied, with their entries."""
-    size = sum(file[2] for file in batch)
+    size = sum(length for _, _, length, _ in batch)
     if not store.can_spare(size, SPARE_RESERVES):
         raise StoreFull(
             store.root,
@@ -189,10 +191,11 @@ async def _store(
         starts = await trio.to_thread.run_sync(lambda: dict(_pack(top, batch, pack)))
         pack_bytes = pack.tell()
     blob = BlobRef(bytes(await store.adopt(path)), pack_bytes)
-    return [
-        (file, OutputFile(file[0], blob, file[1], start, file[2], file[3]))
-        for file, start in starts.items()
-    ]
+    entries = []
+    for file, start in starts.items():
+        name, mode, length, time_ns = file
+        entries.append((file, OutputFile(name, blob, mode, start, length, time_ns)))
+    return entries
 
 
 def _pack(top: int, batch: list[Found], pack: BinaryIO) -> Iterator[tuple[Found, int]]:

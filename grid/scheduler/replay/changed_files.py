@@ -142,6 +142,6 @@ def _fingerprint_of(body: Payload) -> FileFingerprint | None:
 
 def _describe_first(files: Iterable[tuple[str, int] | OwnFile]) -> str:
     """Name the first of these files for the user, skipping folders that contain another."""
-    names = [each[0].removeprefix(file_use.EXISTENCE) for each in files if each[0]]
+    names = [name.removeprefix(file_use.EXISTENCE) for name, *_ in files if name]
     leaves = (name for name in names if not any(each.startswith(f"{name}/") for each in names))
     return next((f"the file {name!r}" for name in leaves), UNKNOWN)

@@ -171,7 +171,7 @@ class CompactedRecord(JobRecord):
             self.arguments += stored_arguments(segments)
             turns = [(done.turn, done.turn + done.hi - done.lo) for done in results]
             turns += [(failure.turn, failure.turn + 1) for failure in fragment.failures]
-            for lo, hi in RangeSet(each for each in turns if each[0] >= 0):
+            for lo, hi in RangeSet((turn, end) for turn, end in turns if turn >= 0):
                 self._query("INSERT OR IGNORE INTO turns VALUES (?, ?)", lo, hi)
 
     def _add_stage(self, opened: StageOpened, first: First, total: int | None, usable: int) -> None:
@@ -215,8 +215,10 @@ class CompactedRecord(JobRecord):
 
     def view(self, stage: int, lo: int = 0, hi: int = 0) -> StageRecord | None:
         # With an empty range, the caller wants only facts about the whole stage, so any view does.
-        if (cached := self._views.get(stage)) and (lo == hi or cached[0] <= lo < hi <= cached[1]):
-            return cached[2]
+        if cached := self._views.get(stage):
+            cached_lo, cached_hi, cached_record = cached
+            if lo == hi or cached_lo <= lo < hi <= cached_hi:
+                return cached_record
         totals = self._query("SELECT total FROM stages WHERE stage = ?", stage)
         if not totals:
             return None
@@ -281,4 +283,8 @@ class CompactedRecord(JobRecord):
 
 def _unusable(error: sqlite3.Error) -> OSError:
     code = errno.ENOSPC if error.sqlite_errorcode == sqlite3.SQLITE_FULL else errno.EIO
-    return OSError(code, f"the index of the job's history can't be used: {error}")
+    why = (
+        f"the index of the job's history can't be used: {error}. "
+        "Run `grid doctor` on the machine that leads the job to check its disk"
+    )
+    return OSError(code, why)

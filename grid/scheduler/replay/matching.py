@@ -188,9 +188,10 @@ class RecordMatcher:
         A parent's result may refer to blobs that its nested calls have stored.
         """
         while task is not None:
-            index = task[0]
-            stage = self.record.view(task[0])
-            self._blobs.setdefault(index, {}).setdefault(task[1], []).extend(blobs)
+            index, number = task
+            stage = self.record.view(index)
+            self._blobs.setdefault(index, {}).setdefault(number, []).extend(blobs)
+            # Requiring a lower index keeps an invalid log from causing an endless loop.
             task = stage.parent if stage and stage.parent and stage.parent[0] < index else None
 
     def _lost_turns(self, stage: StageRecord, turns: RangeSet) -> list[Range]:
@@ -367,9 +368,9 @@ class RecordMatcher:
                 for part in reuse
                 if (part.result.stage, part.source_first) == (stage, part.lo)
             )
-            if is_unchanged and in_place_count == sum(part.hi - part.lo for part in reuse) == sum(
-                entry.hi - entry.lo for entry in recorded_entries
-            ):
+            reused_count = sum(part.hi - part.lo for part in reuse)
+            recorded_count = sum(entry.hi - entry.lo for entry in recorded_entries)
+            if is_unchanged and in_place_count == reused_count == recorded_count:
                 return Verdict(same=True, reuse=reuse, cancelled=cancelled)
             if not all(map(self._is_used, recorded_entries)):
                 function, _, parent = self._kinds[stage]
@@ -564,7 +565,8 @@ class RecordMatcher:
         entry. Consecutive tasks that share one recorded result are yielded as a single entry.
         """
         recorded_by_task = {
-            call[1].lo: call for call in self._calls_in(stage, first, first + len(keys))
+            recorded.lo: (recorded_keys, recorded)
+            for recorded_keys, recorded in self._calls_in(stage, first, first + len(keys))
         }
         # The consecutive matches that are not yielded yet, as (first new task, joined entry).
         streak: tuple[int, Entry] | None = None
@@ -575,14 +577,11 @@ class RecordMatcher:
                 if entry is None:
                     continue
             self._mark_used(entry)
-            if (
-                streak is not None
-                and streak[0] + streak[1].hi - streak[1].lo == task
-                and streak[1].is_followed_by(entry)
-            ):
-                streak = (streak[0], streak[1]._replace(hi=entry.hi))
-                continue
             if streak is not None:
+                streak_start, joined = streak
+                if streak_start + joined.hi - joined.lo == task and joined.is_followed_by(entry):
+                    streak = (streak_start, joined._replace(hi=entry.hi))
+                    continue
                 yield streak
             streak = (task, entry)
         if streak is not None:

@@ -63,6 +63,7 @@ class Order(Generic[T]):
         self._new: list[Offer[T]] = []
         """The offers without a turn, which wait until no turn is expected."""
         self._offers = 0
+        """The serial number of the latest entry in `_waiting`."""
 
     @property
     def over(self) -> bool:
@@ -117,7 +118,8 @@ class Order(Generic[T]):
         offer = Offer(stage, lo, hi, item)
         if not self._expected:
             return [offer]
-        turn = self.cuts(stage, lo, hi)[0][2]
+        # The caller has split its result with `cuts`, so the first part is the only one.
+        _, _, turn = self.cuts(stage, lo, hi)[0]
         if turn < 0:
             self._new.append(offer)
             return []

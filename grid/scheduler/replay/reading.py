@@ -80,6 +80,10 @@ async def _index(job_state: JobState, copies: CopyManager, path: Path) -> JobRec
             await trio.to_thread.run_sync(record.add, volume, data or b"", abandon_on_cancel=True)
         except ValueError as error:
             why = "no machine offers it" if data is None else error
-            log.warning("the tasks in volume %s will run again: %s", short_hash(volume.blob), why)
+            log.warning(
+                "the tasks in volume %s will run again: %s. No action is needed",
+                short_hash(volume.blob),
+                why,
+            )
     copies.recorded(record.blobs.values())
     return record

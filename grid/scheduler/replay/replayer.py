@@ -244,7 +244,7 @@ class Replayer:
                 (done.lo, done.hi, done.lo - done.first, cast(bytes, done.result))
                 for done in recorded_map.results
             ]
-            size += len(arguments) + sum(len(result[3]) for result in results)
+            size += len(arguments) + sum(len(segment) for *_, segment in results)
             if size > PREVIEW_BYTES_MAX:
                 break
             previews.append(wire.Previewed(recorded_map.opened.stage, arguments, results))
@@ -340,9 +340,10 @@ class Replayer:
         works = [TaskRange(stage.index, *part) for part in self._unanswered(stage, lo, hi)]
         for work in works:
             self._restorer.restore(*work)
-            for unstored_range in self._replay.bare(*work):
-                self._recorder.again(Redo(stage.index, *unstored_range))
-                self._causes.not_kept += unstored_range[1] - unstored_range[0]
+            # The log lists these tasks as done, but has not kept their values.
+            for a, b in self._replay.bare(*work):
+                self._recorder.again(Redo(stage.index, a, b))
+                self._causes.not_kept += b - a
         if self._after_grace is None:
             return [part for work in works for part in self._unclaimed(stage, work)]
         self._after_grace += works
@@ -368,11 +369,14 @@ class Replayer:
         offsets = [0, *accumulate(size for _, size, _ in table)]
         # Group by the position in `table` minus the position in `differing`, which is constant for
         # adjacent segments: positions 2, 3 and 7 give 2, 2 and 5. A group is then `table[lo:hi]`.
-        for _, group in groupby(enumerate(differing), lambda pair: pair[1][1] - pair[0]):
-            run = [each for _, each in group]
-            (first, lo), hi = run[0], run[-1][1] + 1
+        shifted = [(number - n, task, number) for n, (task, number) in enumerate(differing)]
+        for _, group in groupby(shifted, lambda each: each[0]):
+            adjacent = list(group)
+            _, first, lo = adjacent[0]
+            hi = lo + len(adjacent)
             part = data[offsets[lo] : offsets[hi]] if data is not None else None
-            self._restorer.make_way(stage, first, first + sum(row[0] for row in table[lo:hi]))
+            task_count = sum(count for count, _, _ in table[lo:hi])
+            self._restorer.make_way(stage, first, first + task_count)
             self._recorder.segments(stage, first, table[lo:hi], part)
 
     # ---- taking from the record ----

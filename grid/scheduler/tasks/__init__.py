@@ -9,6 +9,7 @@ A task is tracked from the moment the script declares (submits) it until its res
 - `fence.py` makes sure that a lost machine has stopped, in a job that works in place.
 - `granted.py` knows which tasks each peer was given. A peer may send results only for those.
 - `reruns.py` counts the runs that tasks lose with their machine.
+- `call_limits.py` keeps an executor's calls within its `max_workers`.
 - `estimate.py` predicts when a stage's last task will end.
 - `speculation.py` finds late tasks, so that they can be started a second time.
 """

@@ -112,9 +112,8 @@ class ClaimTable:
         Among many peers, only the claims of `by`, which ran the tasks, are searched. A peer with a
         second copy keeps claiming it until it is told to drop it, as its heartbeats would anyway.
         """
-        for table in (
-            [self._held[by]] if self.is_crowded and by in self._held else self._held.values()
-        ):
+        tables = [self._held[by]] if self.is_crowded and by in self._held else self._held.values()
+        for table in tables:
             if stage in table:
                 table[stage].remove(lo, hi)
 
@@ -146,6 +145,8 @@ class ClaimTable:
                     orphans.remove(lo, hi)
             if not orphans.count:
                 continue
+            # A task is lost if it is unclaimed in this sweep and in all the remembered ones. It is
+            # then removed from `orphans`, which `recent` shares, so that its count starts afresh.
             recent = [orphans, *self._suspects.get(stage, [])][: limits.CLAIM_MISSED_MAX]
             if len(recent) == limits.CLAIM_MISSED_MAX:
                 lost = list(orphans)

@@ -66,14 +66,16 @@ class Reruns:
     def inherit(self, notes: Notes) -> None:
         """Take over the runs that an earlier leader has noted in the log."""
         with contextlib.suppress(codec.CodecError):
-            for run in codec.decode(notes[NOTE], list[Run]) if NOTE in notes else ():
-                self._begun.setdefault(run[0], {})[run[1]] = run[2]
-                self._presumed_lost.add(run)
+            runs = codec.decode(notes[NOTE], list[Run]) if NOTE in notes else []
+            for stage, task, attempt in runs:
+                self._begun.setdefault(stage, {})[task] = attempt
+                self._presumed_lost.add((stage, task, attempt))
 
     def opened(self, stage: int) -> None:
         """Count the inherited runs of a stage that the replayed script has opened again."""
         for task, attempt in self._begun.get(stage, {}).items():
-            self._count(stage, task, attempt + ((stage, task, attempt) in self._presumed_lost))
+            is_lost = (stage, task, attempt) in self._presumed_lost
+            self._count(stage, task, attempt + 1 if is_lost else attempt)
 
     def running(self, runs: Iterable[Run]) -> None:
         """Take a machine's list of its running tasks."""

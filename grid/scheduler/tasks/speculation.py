@@ -65,12 +65,17 @@ whole peer instead of a single task.
 """
 
 
-Late = tuple[float, PeerId, TaskRange]
-"""A candidate for copying, as (time, holder, tasks). The time is when the tasks' timer started. For
-results that are slow to arrive, it is `Arrival.after_s` instead.
-"""
 Timed = Callable[[PeerId, int, float, float], None]
 """Takes a peer, a stage, the seconds for one task there, and the bytes to download for it."""
+
+
+class Late(NamedTuple):
+    """Tasks that are candidates for copying, and the peer that holds them."""
+
+    since_s: float
+    """The time at which their timer started, or `Arrival.after_s` for results that are slow."""
+    holder: PeerId
+    work: TaskRange
 
 
 class Arrival(NamedTuple):
@@ -110,7 +115,7 @@ class Speculator:
         finished no task.
         """
         self._late: list[Late] = []
-        """The late tasks that any peer may copy, as (start time, holder, tasks), oldest first."""
+        """The late tasks that any peer may copy, oldest first."""
         self._slow: list[Late] = []
         """The tasks that only the leader is allowed to copy. There are two kinds:
 
@@ -171,21 +176,19 @@ class Speculator:
             for index, ranges in held.items():
                 if index not in stages:
                     continue
-                running = ranges.count <= self._slots_of(peer)
-                for lo, hi in (
-                    [(task, task + 1) for task in ranges.indexes()] if running else ranges
-                ):
-                    key = (peer, index, lo) if running else (peer, ALL, ALL)
+                all_run = ranges.count <= self._slots_of(peer)
+                timed = [(task, task + 1) for task in ranges.indexes()] if all_run else ranges
+                for lo, hi in timed:
+                    key = (peer, index, lo) if all_run else (peer, ALL, ALL)
                     since_s[key] = self._since_s.get(key, now_s)
                     if index in late_after_s and now_s - since_s[key] > late_after_s[index]:
-                        late.append((since_s[key], peer, TaskRange(index, lo, hi)))
+                        late.append(Late(since_s[key], peer, TaskRange(index, lo, hi)))
         self._since_s = since_s
-        # 4. Remove the tasks that must not be copied. Each item is (start time, holder, tasks). A
-        # stage with queued tasks needs no copies yet.
-        late = [each for each in sorted(late) if not self._runner.queue.count(each[2].stage)]
+        # 4. Remove the tasks that must not be copied. A stage with queued tasks needs no copies.
+        late = [each for each in sorted(late) if not self._runner.queue.count(each.work.stage)]
         # After a change of leader, a peer may hold tasks that the restarted script has not created
         # again yet. Those tasks can't be copied.
-        late = [each for each in late if each[2].lo < stages[each[2].stage].declared]
+        late = [each for each in late if each.work.lo < stages[each.work.stage].declared]
         self._slow = self._slower_than_here(
             [each for each in arrivals if each.work.stage in late_after_s]
         )
@@ -195,7 +198,7 @@ class Speculator:
         for index, lo, hi in (each.work for each in arrivals if late):
             uncopyable[index].add(lo, hi)
         self._late = [
-            (since, peer, TaskRange(index, *rest))
+            Late(since, peer, TaskRange(index, *rest))
             for since, peer, (index, lo, hi) in late
             for part in uncopyable[index].gaps(lo, min(hi, stages[index].declared))
             for rest in stages[index].runnable(*part)
@@ -215,9 +218,9 @@ class Speculator:
         begun: list[Late] = []
         for since_s, peer, (index, lo, hi) in late:
             tasks = self._begun.get(index, RangeSet())
-            others += [(since_s, peer, TaskRange(index, *part)) for part in tasks.gaps(lo, hi)]
+            others += [Late(since_s, peer, TaskRange(index, *part)) for part in tasks.gaps(lo, hi)]
             running = RangeSet(tasks.intersect(lo, hi)).indexes()
-            begun += [(since_s, peer, TaskRange(index, task, task + 1)) for task in running]
+            begun += [Late(since_s, peer, TaskRange(index, task, task + 1)) for task in running]
         return others + begun
 
     @property
@@ -240,7 +243,7 @@ class Speculator:
         leader_tasks = self._runner.held() if slow else {}
         nothing = RangeSet()
         return [
-            (each.after_s, each.peer, TaskRange(index, *part))
+            Late(each.after_s, each.peer, TaskRange(index, *part))
             for each in sorted(slow)
             for index, lo, hi in [each.work]
             for part in leader_tasks.get(index, nothing).gaps(lo, hi)
@@ -268,7 +271,7 @@ class Speculator:
                 # `add` returns only new parts, so a task is yielded only once even if it is late on
                 # both peers.
                 for rest in barred[index].add(*part):
-                    yield since, peer, TaskRange(index, *rest)
+                    yield Late(since, peer, TaskRange(index, *rest))
 
     def _not_to_copy(self, tables: Iterable[Mapping[int, RangeSet]]) -> defaultdict[int, RangeSet]:
         """Return the tasks that must not be copied, by stage.
@@ -327,7 +330,8 @@ class Speculator:
                         least_s = trio.current_time() - since_s + self._duration_s(index)
                         self._on_timed(holder, index, least_s, 0)
                 if copy_end < hi:
-                    remaining_candidates.append((since_s, holder, TaskRange(index, copy_end, hi)))
+                    rest = TaskRange(index, copy_end, hi)
+                    remaining_candidates.append(Late(since_s, holder, rest))
             candidates[:] = remaining_candidates
         return copies
 

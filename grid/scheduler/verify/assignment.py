@@ -112,10 +112,12 @@ class Assignment:
         due_checks = self._validator.due[peer]
         ranges: list[TaskRange] = []
         free_slots = float(max(1, steal.slots))
-        for queue, (stage, lo, hi) in [
+        # Each candidate comes with its queue, from which it is removed if the helper gets it.
+        candidates = [
             *((due_checks, check_range) for check_range in due_checks.ranges()),
             *self._new(peer, steal),
-        ][:STEAL_RANGES_MAX]:
+        ]
+        for queue, (stage, lo, hi) in candidates[:STEAL_RANGES_MAX]:
             # Fill each slot for `GRANT_S`, or with one task while the duration is unknown.
             tasks_per_slot = max(1.0, GRANT_S / (speculator.typical_s(stage) or GRANT_S))
             if free_slots > 0:
@@ -164,11 +166,13 @@ class Assignment:
                     spare_capacity,
                     (self._queue.count(stage) + 1) // 2,
                 )
-                for lo, hi in (
+                # A queued task with an open ballot is one of the leader's checks, and not new.
+                new_ranges = (
                     part
                     for queued_range in self._queue.of(stage)
                     for part in self._validator.open[stage].gaps(*queued_range)
-                ):
+                )
+                for lo, hi in new_ranges:
                     if count <= 0:
                         break
                     yield self._queue, TaskRange(stage, lo, min(hi, lo + count))

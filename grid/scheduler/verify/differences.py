@@ -52,6 +52,7 @@ _COUNTED: Final = {0x8A: 1, 0x8B: 4, **_TEXT, **_BYTES}
 _GETS: Final = {ord("h"): 1, ord("j"): 4}
 """The opcodes that refer back to an earlier object, each with the size of its argument."""
 _SKIPPED: Final = {0x80: 1, 0x95: 8, **_GETS}
+"""The opcodes whose argument is no value: PROTO, FRAME and those references."""
 _FLOAT_TYPES: Final = frozenset({b"f2", b"f4", b"f8", b"c8", b"c16"})
 """The names of numpy's floating-point and complex types."""
 _DECIMAL: Final = re.compile(rb"(\d{1,30}\.\d{1,30}(?:e[-+]\d{1,3})?)")
@@ -64,7 +65,10 @@ def explain(right: bytes, other: bytes) -> str:
     """Return how an honest machine could have produced `other` instead of the correct result
     `right`.
 
-    The answer is a phrase for the user, or "" if no honest cause is found.
+    The answer is a phrase for the user, or "" if no honest cause is found. Each pickle is reduced
+    to its *atoms*, the numbers and strings in it, and `ours` are those of `right`. For example,
+    the atoms of [1, 2] and [2, 1] are equal once sorted, which gives `ORDER`. [0.1 + 0.2] and [0.3]
+    give `ROUNDING`, while [144] and [145] give "".
     """
     if right[FLAGS_AT] & HAS_REFS:
         # The result refers to blobs by their hashes, so their contents can't be compared.
@@ -85,9 +89,8 @@ def explain(right: bytes, other: bytes) -> str:
             return CLASSES
         if our_references == their_references:
             return ""
-    # In this case both pickles hold the same values, but they share objects differently. One pickle
-    # refers twice to a single object, while the other has two equal objects. That difference is
-    # harmless.
+    # The pickles may hold the same values, but share objects differently: one refers twice to a
+    # single object, while the other has two equal objects. That difference is harmless.
     if our_references != their_references and {*ours} == {*theirs}:
         return ORDER
     if sorted(ours) == sorted(theirs):
@@ -124,6 +127,7 @@ def _atoms(segment: bytes) -> tuple[list[Atom], list[bytes]]:
     )
     if sum(size for _, size in buffer_spans) > len(segment):
         raise ValueError(f"the buffers overlap: they exceed the segment's {len(segment)} bytes")
+    # An out-of-band buffer, such as an array's data, counts as a bytes object (opcode "B").
     atoms = [(ord("B"), segment[offset : offset + size]) for offset, size in buffer_spans]
     position = table_offset + buffer_count * BUFFER.size + classes_bytes
     end = min(position + pickle_bytes, len(segment))
@@ -171,6 +175,7 @@ def _is_close(ours: Atom, theirs: Atom) -> bool:
     for float_format in ("<d", "<f") if code in _BYTES else ():
         size = struct.calcsize(float_format)
         if len(a) % size == 0:
+            # Compare at most `SAMPLES_MAX` numbers, which are spread evenly over the array.
             offsets = range(0, len(a), size * (1 + len(a) // size // SAMPLES_MAX))
             our_samples, their_samples = (
                 [struct.unpack_from(float_format, data, offset)[0] for offset in offsets]

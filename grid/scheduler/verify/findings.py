@@ -202,17 +202,19 @@ class Findings:
                 f"Earlier results from that machine were used unchecked. {remedy}"
             )
             return
-        unchecked_note = ""
-        if (peer,) in self._vouching_groups:
-            unchecked_note = (
+        # A group of one means that the job has used a result which no other peer confirmed.
+        was_used_unchecked = (peer,) in self._vouching_groups
+        advice = ". If the results should be identical, check that machine"
+        if was_used_unchecked:
+            advice = (
                 "; some of its earlier results were used unchecked. "
                 "To check all results, submit the job again with --verify spot:100%"
             )
         text = (
             f"{what}, {why}. The differing result isn't used, "
-            f"and that machine's next results are all checked{unchecked_note}"
+            f"and that machine's next results are all checked{advice}"
         )
-        self._recorder.tell(f"verify differs {peer.hex()} {cause} {bool(unchecked_note)}", text)
+        self._recorder.tell(f"verify differs {peer.hex()} {cause} {was_used_unchecked}", text)
 
     def tell(self, key: str, text: str, always: bool = False) -> None:
         """Write a notice to the script's stderr, once for each key.

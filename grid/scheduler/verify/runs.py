@@ -110,17 +110,11 @@ def batches(decisions: Sequence[DecidedTask]) -> Iterator[Batch]:
         if vote.failed:
             continue
         pickles = result_hashes.plain(vote.item.body)[:1]
+        last, last_pickles = groups[-1] if groups else (None, [])
         # Extend the last batch if both can be joined, are adjacent and share a receipt.
-        if (
-            pickles
-            and groups
-            and groups[-1][1]
-            and groups[-1][0].hi == task
-            and vote.item.receipt is receipt
-        ):
-            batch, batch_pickles = groups[-1]
-            batch.hi, batch.elapsed_us = task + 1, batch.elapsed_us + vote.item.elapsed_us
-            batch_pickles += pickles
+        if last and pickles and last_pickles and last.hi == task and vote.item.receipt is receipt:
+            last.hi, last.elapsed_us = task + 1, last.elapsed_us + vote.item.elapsed_us
+            last_pickles += pickles
         else:
             groups.append(
                 (Batch(vote.peer, task, task + 1, vote.item.body, vote.item.elapsed_us), pickles)
