@@ -176,6 +176,8 @@ def test_user_is_warned_if_the_only_other_owner_gets_a_detached_job(grid: Grid) 
     warning = "peer1 leads this job, so no check can stop its owner"
     assert warning in first("submit", "-d", "--verify", "quorum:2", "job.py").err
     assert warning in first("submit", "-d", "--verify", "quorum:2", "--", "true").err
+    anywhere = first("submit", "-d", "--verify", "quorum:2", "--script-on", "any", "job.py")
+    assert "another owner's machine may lead this job" in anywhere.err
     for flags in (["--verify", "quorum:2", "--replicas", "1"], []):
         done = first("submit", "-d", *flags, "job.py")
         assert done.status == 0

@@ -205,7 +205,12 @@ class Commands:
         await call.event("accepted", accepted)
 
     def _leader_warning(self, job: JobId, spec: JobSpec) -> list[str]:
-        """Return a warning if the job has gone to another owner's machine."""
+        """Return a warning if the job has gone to another owner's machine, or may go there."""
+        if spec.placement and not spec.placement.on:
+            return [
+                "warning: with --script-on any, another owner's machine may lead this job, and no "
+                "check can stop that owner from cheating. To keep it here, use --replicas 1"
+            ]
         entry = self.hosted.jobs.board.get(job)
         announced_leader = entry.leader if entry else None
         # A job with a placement will move to the machine that this names, if it names one.
