@@ -13,6 +13,9 @@ the function uses C code of the standard library such as sqlite3, which this mod
 
 A name that contains the current time gets no entry, because no task of an earlier run could have
 looked for it.
+
+For example, a task tries to open `cache.db` read-only with sqlite3, finds no such file, and goes on
+without it. If the restarted script creates `cache.db`, the task must run again.
 """
 
 from __future__ import annotations
@@ -30,7 +33,9 @@ from grid.ipc import file_use
 from grid.ipc.wire import OwnFile
 
 _C_MODULES: Final = frozenset({"ctypes", "dbm", "sqlite3", "_sqlite3"})
+"""The standard modules whose C code opens files without Python's `open`."""
 _BEGAN_S: Final = time.time()
+"""About the time at which the script started, which it may have put into a file's name."""
 
 
 def entries(root: str, names: Iterable[str], uses: Uses) -> Iterator[OwnFile]:
@@ -62,6 +67,7 @@ def _may_look(uses: Uses) -> bool:
 
 def _has_time(name: str, time_s: float) -> bool:
     """Return True if a name has a date with a time, a time of day or a Unix time near `time_s`."""
-    # Only the name's digits are searched, so each "." stands for any digit.
+    # Only the name's digits are searched, so each "." stands for any digit. The three forms are the
+    # same day with any HHMM, the same HHMM with any seconds, and a Unix time of about that day.
     pattern = time.strftime(f"%y%m%d....|%H%M..|{time_s // 10**5:.0f}.....", time.localtime(time_s))
     return bool(re.search(pattern, re.sub(r"\D", "", name)))

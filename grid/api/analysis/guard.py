@@ -124,6 +124,7 @@ class Guard:
             name: View(paths, read_attributes) for name, paths in argument_paths.items()
         }
         """The view through which each sort of argument (see `sort_of`) is compared."""
+        # A generator that is still a pending lazy import has no state to read.
         self._generators = [
             (uses.variables[name], _state_hash(uses.variables[name]()))
             for name in generators

@@ -95,6 +95,8 @@ MAPPED: Final = Kind(
 
 @functools.lru_cache(1024)
 def _kind_of(cls: Any) -> Kind | None:
+    """Return the kind of hidden state that the attributes of a class suggest, if any."""
+
     def has(*names: str) -> bool:
         return any(hasattr(cls, name) for name in names)
 
@@ -147,7 +149,10 @@ def marks(
     """
     # 1. Collect the objects with hidden state that reach the tasks, as (kind, object).
     in_variables = [
-        pair for value in held for pair in holders_in(value) if id(pair[1]) not in reseeded
+        (kind, part)
+        for value in held
+        for kind, part in holders_in(value)
+        if id(part) not in reseeded
     ]
     in_repeated_items = [
         pair for part in passed for value in _repeated_objects(part) for pair in holders_in(value)

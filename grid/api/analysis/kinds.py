@@ -76,6 +76,7 @@ def parts_of(value: Any, attributes: bool = True, libraries: bool = False) -> li
             continue
         parts_by_id[id(part)] = part
         children: Iterable[Any] = ()
+        # `__dictoffset__` is 0 unless the instances of a class have a `__dict__`.
         if is_from_library(kind):
             if libraries and kind.__dictoffset__ and not is_service(kind):
                 limit = LIBRARY_SEARCHED_MAX

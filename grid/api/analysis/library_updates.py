@@ -12,6 +12,11 @@ any particular library.
 This check can be mistaken, so it only warns, and compares less of an object if it is unsure what
 the script reads. For example, tasks often fit a shared model to their own data, and the script then
 fits it again. `view_of` has the rules.
+
+A *way* is a label for one kind of use, from `ways.py`. Suppose that tasks call
+`study.add_trial(t)`, and the script then runs `print(study.best_value)`. The plan records the way
+`MEMBER` for the variable `study`, and `ATTRIBUTE` for the member `best_value`. A worker then
+compares only `study.best_value` before and after a task.
 """
 
 from __future__ import annotations

@@ -195,13 +195,15 @@ def _user_frames() -> Iterator[_Frame]:
                 position = last_line or frame.f_lineno, column or 0
                 # From Python 3.12 on, a module's frame holds the variables of its comprehensions.
                 variables = locals_of(frame) if code.co_flags & OPTIMIZED or code.co_nlocals else {}
-                if (
-                    comprehension
-                    and comprehension[0] == code.co_filename
-                    and (first_line or 0, 0) < comprehension[1] <= position
-                ):
-                    position = comprehension[1]
-                    variables = variables | comprehension[2]
+                if comprehension:
+                    inner_file, inner_position, inner_variables = comprehension
+                    expression_start = first_line or 0, 0
+                    if (
+                        inner_file == code.co_filename
+                        and expression_start < inner_position <= position
+                    ):
+                        position = inner_position
+                        variables = variables | inner_variables
                 comprehension = (
                     (code.co_filename, position, variables)
                     if code.co_name in _COMPREHENSIONS
@@ -221,6 +223,7 @@ class _ReadsInSource(NamedTuple):
     """The part of `Later` that depends only on the source and on the positions in it."""
 
     paths: Reads
+    """The same as in `Later`, like `names`."""
     by_frame: dict[tuple[_Key, Position], Reads]
     """The reads in the rest of each active function, from the innermost one outwards."""
     sure: Reads
@@ -273,12 +276,17 @@ def _names_read(
         found.paths.setdefault(name, set()).add(path)
         is_call = name[0] == "." and path[0] in CALLS
         found.names.setdefault(name, set()).update(path if is_call else summary(path))
+        # An attribute that is read or called is also listed without its dot.
         if name[0] == "." and path != (STORED,):
             found.names.setdefault(name[1:], set()).add(CALLED if is_call else ATTRIBUTE)
         # Turning a value into text calls these two methods without naming them.
         for callee in (name.strip("."), *(("__repr__", "__str__") if TEXT in path else ())):
             for scope in unvisited_scopes.pop(callee, ()):
-                pending += [read[:2] for read in scope.reads if read[0] not in overwritten]
+                pending += [
+                    (read_name, read_path)
+                    for read_name, read_path, _ in scope.reads
+                    if read_name not in overwritten
+                ]
     return found
 
 

@@ -164,6 +164,8 @@ def _hides_contents(kind: Any) -> bool:
     """Return True for a built-in object that holds more than attributes and items, as a method, a
     partial or an iterator does.
     """
+    # `__dictoffset__` is 0 unless instances have a `__dict__`. These three have one, but keep their
+    # real contents elsewhere.
     has_attributes = kind.__dictoffset__ and kind not in (
         functools.partial,
         io.StringIO,
@@ -314,6 +316,7 @@ class _Budgeted:
 
 
 def _holds_numbers(part: Any) -> bool:
+    """Return True for the parts that belong in `Watch._inner_parts`."""
     kind = type(part)
     return _is_generator(kind) or _is_tensor(part) or (is_array(kind) and _is_large(part))
 

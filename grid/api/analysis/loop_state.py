@@ -126,9 +126,8 @@ class LoopState:
         # The loop may be in a caller of the function that resumes.
         for caller, line in traceback.walk_stack(frame):
             code = caller.f_code
-            position = position_of(code, caller.f_lasti)
-            # A position is (line, end line, column, end column), and any of these may be None.
-            place = position[0] or line, position[2] or 0
+            first_line, _, column, _ = position_of(code, caller.f_lasti)  # Each may be None.
+            place = first_line or line, column or 0
             if source := loop_source.find_loop(code.co_filename, place, is_stream):
                 self._state_referrers = _Scope(caller, source, is_stream).referring_to(initial)
                 self._await_loop(caller, source, resumed)
@@ -363,9 +362,8 @@ class _Scope:
         loaded_and_saved = self.loaded & self._saved_names
         in_scope = [self._variable((name,)) for name in sorted(loaded_and_saved)]
         reloaded = []
-        for variable in in_scope + [
-            each for each in self._candidates.values() if each.key in loaded_and_saved
-        ]:
+        candidates = [each for each in self._candidates.values() if each.key in loaded_and_saved]
+        for variable in in_scope + candidates:
             value = variable.value(self.local)
             kind: type = type(value)
             attributes = attributes_of(value) if is_own(kind) and is_plain(kind) else {}

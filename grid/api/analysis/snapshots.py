@@ -65,16 +65,13 @@ def snapshot(
         """
         kind: Any = type(obj)
         # Merely reading a missing key adds an empty entry, so only `Snapshot.frames` counts those.
-        if kind is defaultdict and (factory := obj.default_factory) in (
-            dict,
-            float,
-            int,
-            list,
-            set,
-        ):
+        empty_by_default = dict, float, int, list, set
+        if kind is defaultdict and (factory := obj.default_factory) in empty_by_default:
             frame_contents.append(len(obj))
-            items = (item for item in obj.items() if type(item[1]) is not factory or item[1])
-            return dict, (), None, None, items
+            filled_items = (
+                (key, entry) for key, entry in obj.items() if type(entry) is not factory or entry
+            )
+            return dict, (), None, None, filled_items
         if visible and is_record(kind):
             return dict, (), None, None, iter(visible(obj).items())
         if not isinstance(obj, DEFINED) and is_compared_by_content(kind):
@@ -138,15 +135,18 @@ def parts_at(value: Any, step: Any) -> Collection[Any] | None:
     `ANY` (see `ways.py`). A missing key or index leads to no parts.
     """
     kind: Any = type(value)
+    # `prefix` is "." for an attribute, "[" for a key and "" for an index. For `ITEMS` and `ANY`, it
+    # is just their first letter.
     prefix, name = (step[0], step[1:]) if type(step) is str else ("", step)
-    # Handle in turn: an array's layout or a named tuple's field, a key or column, other uses of a
-    # dictionary, a sequence's items, and a record's attribute.
+    # An array's `x.shape`, or a named tuple's `x.field`.
     is_layout = hasattr(kind, "ndim") and name in ("dtype", "ndim", "shape", "size")
     if prefix == "." and (is_layout or name in getattr(kind, "_fields", ())):
         return [getattr(value, name)]
+    # `x["key"]`, or a frame's `x.column`.
     is_keyed = issubclass(kind, dict) or is_from_pandas(kind)
     if is_keyed and (prefix == "[" or (prefix == "." and name in getattr(value, "columns", ()))):
         return [value[name]] if name in value else []
+    # Iterating over a dictionary reads its keys, and any other subscript may read any value.
     if issubclass(kind, dict):
         if step in (".items", ".keys", ".values"):
             return [list(getattr(dict, name)(value))]

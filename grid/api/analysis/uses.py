@@ -7,6 +7,14 @@ and in the worker, and identifies variables by their keys in `Uses.variables`.
 The search starts at the function and follows its globals, its closure variables and the methods
 that its code mentions. It enters only the user's own code, never a library. Names are matched
 without running any code, so the result may include things that no call really uses.
+
+    def work(x):
+        results.append(model.predict(x))
+
+If `model` is an instance of the script's class and has the attribute `weights`, then `codes` has
+the code of `work` and `predict`, and `variables` has the keys "results" and ".weights". A variable
+is recorded as a *getter*, a function that returns its present value, so that a later check also
+sees an assignment.
 """
 
 from __future__ import annotations
@@ -166,6 +174,7 @@ class _Search:
             function.__code__.co_freevars, function.__closure__ or (), strict=True
         ):
             self._add_variable((name,), partial(cloudpickle._get_cell_contents, cell))
+        # `LazyImport` is None before Python 3.15, which introduced lazy imports.
         read: Callable[..., Any] = self._peek_global if LazyImport else dict.get
         for code in nested(function.__code__):
             # A name may also be an attribute of a user module. `_add_variable` can extend
@@ -180,9 +189,11 @@ class _Search:
                     else:
                         self._add_variable((name, f".{name}"), get)
                         self.module_ids.add(id(get()))
+            # Any name may be that of a method of one of the user's objects found so far.
             self.pending += [
                 _class_member(owner, name) for name in code.co_names for owner in self.owners
             ]
+            # Record the assignments to globals, attributes and `nonlocal` variables.
             self.bound.update(operands(code, "STORE_GLOBAL", "STORE_ATTR"))
             if code.co_freevars:
                 self.bound.update(set(operands(code, "STORE_DEREF")) & set(code.co_freevars))
@@ -191,6 +202,7 @@ class _Search:
         return peek(values.get(name), self._loaded)
 
     def _add_arguments(self, args: Args | None, keywords: Kwargs | None) -> None:
+        """Record a function's defaults, or a partial's arguments, as one entry of `others`."""
         if SCALARS.issuperset(map(type, [*(args or ()), *(keywords or {}).values()])):
             self.scalars.add(_unique(ARGUMENT, self.others))
         _add_unique(self.others, ARGUMENT, (args, keywords))

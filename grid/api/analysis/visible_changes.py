@@ -184,12 +184,13 @@ def _answer(question: Callable[[], bool]) -> None:
 
 def _looks_different(versions: _Versions, view: View) -> bool:
     """Return True if the new version differs from the old one in an aspect that `view` lists."""
-    if _equal(versions[0], versions[1]):
+    old, new, _ = versions
+    if _equal(old, new):
         return False
     if view.text and _reliably_differ(_read_each(str, versions)):
         return True
     if view.lengths:
-        public_names = (name for name in dir(type(versions[0])) if _is_public(name))
+        public_names = (name for name in dir(type(old)) if _is_public(name))
         for part in (versions, *(_attribute(versions, name) for name in public_names)):
             if not hasattr(type(part[0]), "shape") and _has_other_length(part):
                 return True
@@ -216,11 +217,12 @@ def _looks_different(versions: _Versions, view: View) -> bool:
 
 def _parts(versions: _Versions, additions: bool) -> Iterator[_Versions]:
     """Yield the items and the public attributes of an object."""
+    old_object, new_object, _ = versions
     with contextlib.suppress(Exception):
-        if hasattr(type(versions[0]), "__len__"):
+        if hasattr(type(old_object), "__len__"):
             items = (part.values() if isinstance(part, Mapping) else part for part in versions)
             yield from itertools.islice(zip(*items, strict=False), ITEMS_MAX)
-    for name in filter(_is_public, dir(versions[1])):
+    for name in filter(_is_public, dir(new_object)):
         old, new, _ = part = _attribute(versions, name)
         # Flags record modes and progress, and None is the usual initial value of a lazy attribute.
         is_bookkeeping = old is None or type(new) is bool or isinstance(new, _METHODS)
@@ -255,6 +257,7 @@ def _has_other_length(versions: _Versions) -> bool:
 
 
 def _reliably_differ(versions: _Versions) -> bool:
+    """Return True if the new version differs from the old one, and the two old copies agree."""
     old, new, old_copy = versions
     return not _equal(old, new) and _equal(old, old_copy)
 

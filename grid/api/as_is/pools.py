@@ -148,9 +148,8 @@ class _Sender:
             self._router.terminate()
             self._put_locally(None)
             return
-        job = task[0]
-        index = task[1]
-        call = task[2:]
+        job, index = task[:2]
+        call = task[2:]  # This is (function, args, kwargs).
         # The pool raises the errors of an input by a call of this function.
         if call[0] is self._module._helper_reraises_exception:
             self._put_locally(task)

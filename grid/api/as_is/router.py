@@ -209,7 +209,8 @@ class Router:
         assigned = {
             variable for definition in definitions for variable in uses_of(definition).bound
         }
-        if lost := {variable for _, variable in expected} & self._assigned - assigned:
+        assigned_only_earlier = self._assigned - assigned
+        if lost := {variable for _, variable in expected} & assigned_only_earlier:
             raise LostStateError(
                 f"{name} reads {min(lost)}, which earlier calls of its pool have assigned in only "
                 "some of the grid's workers: assign it in the pool's initializer, or omit --as-is"

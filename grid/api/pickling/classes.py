@@ -11,7 +11,9 @@ are random. Each of ours is a hash of the job, the class's module, its qualified
 number of earlier classes with that name. A restarted script therefore produces the same pickles as
 its first run.
 
-Loading a pickle never modifies a class in the process that defined the class.
+A pickle builds a class in two steps. `find_class` looks it up or creates it empty, and
+`settle_class` then sets its attributes. Loading a pickle never modifies a class in the process that
+defined the class.
 """
 
 from __future__ import annotations
@@ -200,14 +202,15 @@ def settle_class(class_: type, state: Any) -> None:
         loading.states.setdefault(class_, []).append(state)
     if class_ not in _own and not main_module.must_keep_state(class_):
         _contents.pop(class_, None)
+        attributes, extras = state
         # ctypes lets a structure's fields be set only once.
         if isinstance(class_, tuple(foreign.NAMELESS_TYPES)) and "_fields_" in vars(class_):
-            state = {name: part for name, part in state[0].items() if name != "_fields_"}, state[1]
-        cloudpickle._class_setstate(class_, state)
-        if "reduce" in state[1]:
-            copyreg.pickle(class_, state[1]["reduce"])
+            attributes = {name: part for name, part in attributes.items() if name != "_fields_"}
+        cloudpickle._class_setstate(class_, (attributes, extras))
+        if "reduce" in extras:
+            copyreg.pickle(class_, extras["reduce"])
         members: Any = class_
         # The members of an enum were created without calling their `__init__`, so their attributes
         # must be restored here.
-        for name, attributes in state[1].get("members", {}).items():
-            members[name].__dict__.update(attributes)
+        for name, member_attributes in extras.get("members", {}).items():
+            members[name].__dict__.update(member_attributes)

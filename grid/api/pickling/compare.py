@@ -83,7 +83,8 @@ def same_items(
 def _arguments(item: Any, kind: int) -> dict[int | str, Any]:
     """Return the arguments in one item of a segment, by their position or keyword."""
     if kind == segment_format.CALL:
-        return {**dict(enumerate(item[0])), **(item[1] or {})}
+        args, kwargs = item
+        return {**dict(enumerate(args)), **(kwargs or {})}
     return dict(enumerate(item if kind == segment_format.MANY else [item]))
 
 

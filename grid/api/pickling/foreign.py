@@ -5,6 +5,10 @@ it. A library is loaded again from its file, and its functions get their prototy
 such as `POINTER(Point)` is requested from ctypes again, because ctypes checks arguments by the
 identity of their types.
 
+For example, `lib.half` loads as `f = lib["half"]`, followed by `setattr(f, "restype", c_double)`
+and so on. Each step is a `CallOnLoad`, an object that unpickles as the result of a call. A
+*reduction* is such a call in the format of `__reduce__`.
+
 The pickles name only the standard library, so workers of every release can load them.
 """
 
@@ -38,10 +42,12 @@ metaclass is pickled as a call of `type` on that class.
 FIELD: Final[type] = type(type("", (ctypes.Structure,), {"_fields_": [("x", ctypes.c_int)]}).x)  # type: ignore[attr-defined]
 """The type of the descriptors that ctypes makes for a structure's fields."""
 _MADE_BY_LOADING: Final = ("_name", "_handle", "_FuncPtr")
+"""The attributes of a library that `CDLL.__init__` sets, and that are therefore not sent."""
 
 
 def _make_then(made: CallOnLoad, *steps: CallOnLoad) -> Reduced:
     """Return a reduction that calls `made` and then the `steps`, and gives `made`'s result."""
+    # Unpickling the tuple makes all of the calls in order, and `getitem` keeps the first result.
     return operator.getitem, ((made, *steps), 0)
 
 

@@ -56,11 +56,12 @@ def _wrapped(function: bytes, states: States) -> bytes:
     Python caches the hash of a bytes object, so a loop of calls then hashes its function only once.
     """
     global _last
-    if (last := _last)[0] != function or last[1] != states:
-        last = function, dict(states), wrap(function, states)
+    last_function, last_states, wrapped = _last
+    if last_function != function or last_states != states:
+        wrapped = wrap(function, states)
         if len(function) <= repeated.PICKLE_BYTES_MAX:
-            _last = last
-    return last[2]
+            _last = function, dict(states), wrapped
+    return wrapped
 
 
 def load_function(data: Buffer) -> Function:

@@ -54,11 +54,15 @@ def is_own(path: Any) -> bool:
     script = os.path.dirname(os.path.abspath(sys.argv[0])) if sys.argv and sys.argv[0] else ""
     entries = [entry or "." for entry in sys.path] if is_interactive() else sys.path[:1]
     folders = [script, *entries, *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
+    # `roots` are the user's folders that contain the file, each with a final slash.
     roots = [
         root
         for folder in folders
         if folder and path.startswith(root := os.path.join(os.path.abspath(folder), ""))
-    ] or [root for site in _sites() for root in _editable_in(site) if path.startswith(root)]
+    ]
+    if not roots:
+        roots = [root for site in _sites() for root in _editable_in(site) if path.startswith(root)]
+    # The first part of the path below a root may be a package from `pip install --target`.
     return bool(roots) and not any(
         path[len(root) :].partition(os.sep)[0] in installed_in(root) for root in roots
     )
@@ -90,7 +94,8 @@ def editable_root(dist_info: str) -> str:
     text = _text(os.path.join(dist_info, "direct_url.json"))
     if '"editable":true' not in "".join(text.split()):
         return ""
-    # This runs during the script's imports, so it must not import `json` or `urllib`.
+    # Take the path out of `"url": "file:///my%20project"`, and decode its escapes. This runs during
+    # the script's imports, so it must not import `json` or `urllib`.
     first, *escaped = text.partition('"file://')[2].partition('"')[0].split("%")
     try:
         rest = b"".join(bytes.fromhex(part[:2]) + os.fsencode(part[2:]) for part in escaped)

@@ -5,6 +5,9 @@ however, so a pickle is reused only if the function consists entirely of *ingred
 change in place, and all of them are the very same objects as before. Ingredients are code objects,
 scalars, and things that are pickled by name, such as modules. A function that captures a list, an
 instance or one of the script's classes is always pickled again.
+
+For example, `lambda x: math.sqrt(x) * scale` has its code, the module `math` and the float `scale`
+among its ingredients. Its pickle is reused until the script assigns another float to `scale`.
 """
 
 from __future__ import annotations
@@ -38,9 +41,10 @@ def dumps(function: Function) -> bytes:
         return cloud_dumps(function)
     # A pickle lists the imported submodules that it uses, and omits the globals of `grid.setup`.
     context = len(sys.modules), len(own_variables.values)
-    cached = _cache.get(function.__code__)
-    if cached is not None and cached[1] == context and same_objects(cached[0], ingredients):
-        return cached[2]
+    if (cached := _cache.get(function.__code__)) is not None:
+        old_ingredients, old_context, old_pickle = cached
+        if old_context == context and same_objects(old_ingredients, ingredients):
+            return old_pickle
     data = cloud_dumps(function)
     if len(_cache) >= PICKLES_MAX:
         _cache.clear()
@@ -90,7 +94,10 @@ def _is_pickled_by_name(part: Any) -> bool:
 
 
 def _parts_of(function: types.FunctionType) -> list[Any]:
-    """Return all that `CloudPickler` writes for one of the script's functions."""
+    """Return all that `CloudPickler` writes for one of the script's functions.
+
+    The dictionaries are flattened into their lengths, keys and values, because they are mutable.
+    """
     values = function.__globals__
     code = function.__code__
     annotations = function_state.annotations_of(function)

@@ -4,6 +4,11 @@ numpy writes a view of some fields with all the other fields. Arrow writes a sli
 buffers, and PyTorch does so for the tensors that `arrays.py` leaves to it. Each reducer returns
 None for a value that has no such extra data. The pickles name nothing of ours, so every release
 loads them.
+
+For example, `people[["age"]]` is a view of a structured array whose records still span the hidden
+field "name". We pickle a packed copy of the ages, and the receiver restores the original dtype.
+
+A reducer returns the call that rebuilds its value, in the format of `__reduce__`.
 """
 
 from __future__ import annotations
@@ -37,6 +42,7 @@ def without_padding(dtype: Any) -> Any:
 
 
 def _reduce_records(value: Any) -> Any:
+    """Reduce a structured array, or one record of it, whose dtype has bytes outside its fields."""
     numpy = sys.modules["numpy"]
     dtype = value.dtype
     # numpy itself writes records with objects field by field.
@@ -45,10 +51,12 @@ def _reduce_records(value: Any) -> Any:
     packed = without_padding(dtype)
     if packed.itemsize >= dtype.itemsize:
         return None
+    # A single record is pickled as `array[()]`, for an array that holds only that record.
     if isinstance(value, numpy.void):
         return operator.getitem, (numpy.asarray(value), ())
     if type(value) is numpy.ndarray:
-        # Unlike `astype`, this leaves no uninitialized bytes between the fields.
+        # The receiver calls `copyto(zeros(...), packed copy)`. Unlike `astype`, this leaves no
+        # uninitialized bytes between the fields. `fnc` is true for Fortran order.
         zeros_arguments = value.shape, dtype, "F" if value.flags.fnc else "C"
         return numpy.zeros, zeros_arguments, value.astype(packed), None, None, numpy.copyto
     copy = value.astype(packed)

@@ -91,7 +91,8 @@ class Judge:
     def pair(self, name: str, described: Described) -> Pairing:
         """Pair a new stage with an earlier one. No earlier stage is paired twice."""
         vouched_names = self.book.kept
-        # In a job of shell commands, the names are programs, which `commands[0]` checks later.
+        # In a job of shell commands, the names are programs. They are checked for each command,
+        # when `Pairing._item_keys` asks for its item.
         is_vouched = bool(vouched_names) if self.commands else book.is_named(name, vouched_names)
         with self._lock:
             unpaired = self._unpaired.get(name, [])
@@ -148,7 +149,8 @@ class Pairing:
         """The key of each earlier task's arguments. It is filled when a segment differs."""
         self._tasks_by_key: dict[Hashable, deque[int]] = {}
         """The earlier tasks with each key, for matching a call whose position has changed."""
-        self._last: tuple[Hashable, Segment] = None, Segment("")
+        self._last_reach: Hashable = None
+        self._last_judgement = Segment("")
         """The previous segment's `Reach.frozen()`, and the result of `_judge_reach` for it."""
         self._failed_tasks = tuple(self._failures(source)) if source and is_vouched else ()
         """The earlier tasks whose results must not be reused. Only the first verdict lists them."""
@@ -156,7 +158,7 @@ class Pairing:
     def _failures(self, source: book.Stage) -> Iterator[int]:
         """In a batch job, yield the earlier tasks whose command failed or whose result is lost."""
         if self._judge.commands is not None:
-            has_failed = self._judge.commands[1]
+            _, has_failed = self._judge.commands
             for row in source.results:
                 data = self._judge.fetch(row.data)
                 values = data and serialize.load_results(data)
@@ -187,10 +189,10 @@ class Pairing:
         data = b"".join(parts)
         reach = Reach(_outlines(data))
         # The segments of a stage nearly always name the same things.
-        if (names := reach.frozen()) != self._last[0]:
+        if (names := reach.frozen()) != self._last_reach:
             reach.update(self._reach)
-            self._last = names, self._judge_reach(reach)
-        judgement = self._last[1]
+            self._last_reach, self._last_judgement = names, self._judge_reach(reach)
+        judgement = self._last_judgement
         if judgement.doubt:
             return judgement
         # Identical bytes are not compared task by task. The exception is a job with `--in-place`
@@ -289,7 +291,8 @@ class Pairing:
     def _item_keys(self, data: bytes) -> Iterator[Hashable]:
         """Yield a key for each task of a segment. Tasks with equal keys have equal arguments."""
         if self._judge.commands is not None:
-            items = map(self._judge.commands[0], serialize.load_segment(data).items)
+            item_of, _ = self._judge.commands
+            items = map(item_of, serialize.load_segment(data).items)
             # None marks a command that must run again. A new `object()` equals no other key.
             yield from (object() if item is None else item for item in items)
             return
@@ -304,6 +307,7 @@ class Pairing:
 
 
 def _may_call_actor(reach: Reach) -> bool:
+    """Return True if the calls mention actors, or may get a handle from unseen code or data."""
     names = reach.packages | reach.attributes
     return reach.is_dynamic or reach.has_stored or not names.isdisjoint(("actor", "actors"))
 

@@ -7,6 +7,17 @@ The files and packages that were submitted are not covered. They are compared wh
 A key is built from *outlines*, which are forms of pickles without file names and line numbers (see
 `outline.py`). Adding a comment above a function therefore keeps its key, while changing a global
 that it uses does not. A *set-up* is a function that was passed to `grid.setup`.
+
+`Describer.describe` is the entry point. It gets the function's pickle and its `states`, a dict with
+one entry for each part of the script's process that workers must copy:
+
+| Entry | Content | Digest |
+| --- | --- | --- |
+| "modules", `HISTORY` | the script's changes to its own modules | `Key.function` |
+| "process" | settings, such as environment variables | `Key.function` |
+| "setups" | the set-ups, each with the settings before it | `Key.function` |
+| "main" | all of the script's definitions | `Key.script` |
+| "folder" | the files that the job has written | `Key.folder`, `Key.subfolders` |
 """
 
 from __future__ import annotations
@@ -151,8 +162,9 @@ class Describer:
 def _describe(data: bytes, states: States) -> Described:
     """Compute the key of the function in `data`, which is sent with the process's `states`."""
     steps = [Step(*fields) for fields in states.get("setups", ())]
-    # `unwrap` returns the pickles of the process's states and of the function itself.
-    outlines = [_outline(unwrap(data)[1]), _outline(states.get("modules"))]
+    # 1. Outline the function, the modules' changes, the set-ups and the settings.
+    _, function = unwrap(data)
+    outlines = [_outline(function), _outline(states.get("modules"))]
     if HISTORY in states:
         outlines.append(_outline(states[HISTORY][0]))
     packed_settings = [states.get("process")]
@@ -162,6 +174,7 @@ def _describe(data: bytes, states: States) -> Described:
     settings = [
         _outline(part) for each in packed_settings for part in _settings_pickles(each, steps)
     ]
+    # 2. Hash those outlines together with the remaining entries, which are pickled as they are.
     other_state = (
         [(step.module, step.variables, step.may_fail) for step in steps],
         {
@@ -205,6 +218,7 @@ def _settings_pickles(settings: bytes | None, steps: list[Step]) -> tuple[bytes 
 
 
 def _outline(data: Buffer | None) -> Outline:
+    """Return the outline of a pickle, from the cache if the pickle is small."""
     data = data or b"N."  # This is the pickle of None.
     return _cached_outline(bytes(data)) if len(data) <= CACHED_BYTES_MAX else Outline(data)
 

@@ -234,10 +234,9 @@ class Reach:
     def is_dynamic(self) -> bool:
         """True if the call may find code by a name that is known only at run time."""
         # These three are harmless as attributes, as in `model.eval()` or `array.ctypes`.
-        names = self.globals | self.packages | self.attributes - {"eval", "exec", "ctypes"}
-        return not (self.is_whole and _DYNAMIC.isdisjoint(names)) or any(
-            map(self._uses, _DYNAMIC_ATTRIBUTES)
-        )
+        names = self.globals | self.packages | (self.attributes - {"eval", "exec", "ctypes"})
+        has_only_static_names = self.is_whole and _DYNAMIC.isdisjoint(names)
+        return not has_only_static_names or any(map(self._uses, _DYNAMIC_ATTRIBUTES))
 
     @property
     def reads_source(self) -> bool:
@@ -269,7 +268,7 @@ class Reach:
         """Return True if the call is confined. `own` is as for `is_opaque`."""
         # The pickle of any bound method adds "getattr" to the attributes, so only the global shows
         # that the code itself reflects.
-        names = self.globals | self.attributes - {"getattr"}
+        names = self.globals | (self.attributes - {"getattr"})
         if self.is_dynamic or not _OPENING.isdisjoint(names):
             return False
         is_reflecting = not _REFLECTING.isdisjoint(names)
@@ -284,11 +283,8 @@ class Reach:
                 # must `member`, the x of `from package import x`, which is "" for a plain import.
                 module = __import__(package)
                 package_attributes = {*vars(module), *getattr(module, "__all__", ())}
-                used_attributes = package_attributes & self.attributes - {
-                    "__name__",
-                    "__doc__",
-                    "__class__",
-                }
+                specific_attributes = self.attributes - {"__name__", "__doc__", "__class__"}
+                used_attributes = package_attributes & specific_attributes
                 if not {*used_attributes, member} <= {*_HARMLESS[package], ""}:
                     return False
             elif package and package not in _COMPUTING and package not in own:

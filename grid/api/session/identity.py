@@ -8,7 +8,11 @@ adds two things for the case that the identity differs:
   ignore a changed file that no task has accessed (see `grid.ipc.file_use`).
 - A checksum of each variable lets the leader tell the user why calls must run again.
 
-Only the script of a job with a replicated log needs these.
+For example, a script writes `run-0915.log`, and after a restart `run-0920.log`. The identities of
+its functions differ, but their loose identities are equal.
+
+Only the script of a job with a replicated log needs these. `states` is always the dict of the
+script's process state that is sent with a function (see `process_state.py`).
 """
 
 from __future__ import annotations
@@ -44,6 +48,7 @@ VALUE_BYTES_MAX: Final = 32 << 20
 _UNOBSERVED: Final = frozenset({"access", "lstat", "lexists", "islink", "is_symlink", "readlink"})
 """The functions that test for a file in a way that a worker can't see."""
 _VERSION_MASK: Final = (1 << 63) - 1
+"""Cuts a checksum down to a number that fits a signed 64-bit integer."""
 # These are the words by which messages name each kind of process state.
 _STATES: Final = {
     "process": "a setting of the process, such as its working folder or an environment variable",
@@ -56,8 +61,10 @@ class Identities:
 
     def __init__(self) -> None:
         self._described: set[str] = set()
-        self._settings: tuple[bytes | None, bytes | None, tuple[str, ...]] = None, None, ()
-        """The latest settings, the same without the names of log files, and those names."""
+        """The names of the functions whose variables have got checksums."""
+        self._last_settings: bytes | None = None
+        self._last_without_logs: tuple[bytes | None, tuple[str, ...]] = None, ()
+        """The latest argument and result of `_without_logs`."""
 
     def describe(self, name: str, data: bytes, states: States, uses: Uses) -> tuple[Any, bytes]:
         """Return a function's extra data: one part for workers, and one for the job's log.
@@ -91,14 +98,14 @@ class Identities:
 
         A log's name often contains the time, which must not affect the loose identity.
         """
-        if settings != self._settings[0]:
-            self._settings = settings, settings, ()
+        if settings != self._last_settings:
+            self._last_settings, self._last_without_logs = settings, (settings, ())
             if folder.current is not None and (logs := log_files.find(folder.current.copy.root)):
                 loose_settings = PROCESS.pack_with(
                     "logging", log_files.unnamed(folder.current.copy.root)
                 )
-                self._settings = settings, loose_settings, logs
-        return self._settings[1:]
+                self._last_without_logs = loose_settings, logs
+        return self._last_without_logs
 
 
 def _own_files(
@@ -122,7 +129,8 @@ def _own_files(
     files = [(name, version & _VERSION_MASK, False) for name, version in versions.items()]
     # Flag the files whose names occur in the function. Its pickle lacks the code of the script's
     # own modules, so their strings are searched too.
-    text = b"\0".join((unwrap(data)[1], *map(os.fsencode, map(_encodable, texts_in(uses)))))
+    _, function_pickle = unwrap(data)
+    text = b"\0".join((function_pickle, *map(os.fsencode, map(_encodable, texts_in(uses)))))
     named_files = file_use.named_in(files, text)
     # Also flag the files that were submitted with the job, and that the script has since changed.
     inputs = folder.current.copy.first
@@ -152,3 +160,4 @@ def _checksums(states: States, uses: Uses, size: int) -> dict[str, int]:
 
 
 _CODE: Final = types.FunctionType, types.BuiltinFunctionType, types.ModuleType, type
+"""The types of values that are code and not data, and so get no checksum."""

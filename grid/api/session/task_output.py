@@ -50,7 +50,9 @@ def arrive(effects: TaskEffects, key: Key) -> None:
 class Trail(list[Any]):
     """The dependencies of a call that have text to show, directly or in their own trails.
 
-    Each entry holds a dependency's key and its trail, which may be None.
+    Each entry holds a dependency's key and its trail, which may be None. After `b = submit(g, a)`
+    and `c = submit(h, b)`, the trail of `c` is `[(b's key, [(a's key, None)])]`. Reading `c` then
+    shows what `a` and `b` have printed, although the script never reads their results.
     """
 
 

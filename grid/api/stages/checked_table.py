@@ -5,6 +5,9 @@ the grid therefore checks that the script's values still equal the pool's when i
 `grid.api.as_is`). A function or class among a call's arguments would normally be pickled with the
 current values. This table refers to the copy that was sent with the stage, or else repeats the
 check.
+
+For example, a script starts a pool, sets `SCALE = 2`, and then passes an object whose class reads
+`SCALE`. The pool's processes have the old value, so the check fails, and the call runs in them.
 """
 
 from __future__ import annotations
@@ -26,12 +29,14 @@ class CheckedTable(ClassTable):
         self._check = check
 
     def receiver_has(self, name: str, thing: Any) -> bool:
+        """Return True if the stage's copy will do. Otherwise check, since `thing` is pickled."""
         if self._script is not None and name in self._script.names:
             return True
         self._check()
         return False
 
     def key(self, class_: type) -> bytes:
+        """Return the key of a class, and check if the class had to be pickled for it."""
         is_new = class_ not in self._keys
         key = super().key(class_)
         if is_new:

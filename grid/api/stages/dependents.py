@@ -6,6 +6,17 @@ ready, or to end with a dependency's failure or cancellation. A dependent call's
 task number for it at submission, and gets its arguments from this module when all values are there.
 docs/design/dependent-calls.md has the design.
 
+The call `b` takes these steps:
+
+1. `Dependents.add` passes it to `advance`. If `a` is not done, `b` is put on `a`'s list of
+   dependents, and settling `a` passes it to `advance` again.
+2. `_decide` finds that `a` has succeeded, so `b` is queued for this module's thread (`_serve`). If
+   `a` has failed, `b` gets the same error, and is queued to have its reserved number cancelled.
+3. `_fill_arguments` puts `a`'s pickled result into `b`'s pickled arguments, and the stage sends
+   them.
+
+Three rules hold:
+
 - A call waits for one dependency at a time, in the order of its arguments. It therefore fails with
   the error of the first failed argument, whichever failed first in time.
 - A failure or cancellation is passed on by the thread that has settled the dependency, before that
@@ -100,6 +111,8 @@ class _DependentCall:
 
 
 class _ThreadState(threading.local):
+    """The work that one thread has in hand. Each list is None outside the method that it names."""
+
     calls: list[_DependentCall] | None = None
     """A heap of the calls that this thread has yet to look at, inside `Dependents.advance`."""
     decided: list[_DependentCall] | None = None
@@ -198,7 +211,7 @@ class Dependents:
             # If the dependency is not done, it passes the call to `advance` again once it is.
             if dependency.notify_later(call):
                 return False
-            outcome = dependency.kept
+            outcome = dependency.kept  # The result or error, still pickled.
             if outcome is CANCELLED or outcome.failed:
                 # `follow` has the dependencies' printed text shown before this call's own. The
                 # failure was certain once the last of the checked futures had completed, so the

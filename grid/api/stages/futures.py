@@ -9,6 +9,10 @@ that reads results from the grid usually does that. This thread must never run t
 
 Each future also records its position in the order of completion. When a script is run again after a
 failure, its futures complete in the same order, and `ordered_wait.py` relies on that.
+
+A future may be an argument of a later call, as in `grid.submit(g, future)`. That is a *dependent
+call*, and the future is its *dependency* (see `dependents.py`). A settled future therefore refers
+to its outcome twice: `_outcome` until the caller has read it, and `kept` for as long as it lives.
 """
 
 from __future__ import annotations
@@ -96,7 +100,12 @@ class OrderedFuture(awaiting.AwaitableFuture):
         return self.settled >= 0 and self._outcome is None
 
     def rank(self) -> tuple[int, int]:
-        """Return a settled future's place in the order of completion, as a replay repeats it."""
+        """Return a settled future's place in the order of completion, as a replay repeats it.
+
+        Suppose that `a` fails, and `b = submit(g, a)` fails with it. Whether `b` was submitted
+        before or after that failure depends on timing, and so does `b.settled`. We therefore rank
+        `a` as `(a.settled, -1)`, and `b` directly after it, as `(a.settled, b.call)`.
+        """
         return (self.settled, -1) if self.settled_with < 0 else (self.settled_with, self.call)
 
     def notify_later(self, dependent: Any) -> bool:

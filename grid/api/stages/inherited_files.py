@@ -13,6 +13,10 @@ The layers are part of the call's arguments, so they should be the same in a rep
 results have arrived at the time of the call. Applying a change twice is harmless, so a layer is
 named even if the caller's folder has it already. Appending is the exception: if any layer appends
 to a file, those that the caller's folder has are left out.
+
+For example, in a chain of the calls a, b and c, a writes `x`, and b rewrites `x` and writes `y`.
+Then c names only b's layer, which replaces all that a wrote. If b had appended to `x` instead, c
+would name both.
 """
 
 from __future__ import annotations
@@ -57,6 +61,7 @@ def inherit(dependencies: Iterable[OrderedFuture], seen_until: int) -> tuple[Lay
             layer_by_call[layer.call] = layer
     if not layer_by_call:
         return ()
+    # Without appends, name the layers that the caller's folder already has too (see above).
     if not any(layer.appended for layer in layer_by_call.values()):
         seen_until = 0
     needed_layers: list[Layer] = []
@@ -70,6 +75,7 @@ def inherit(dependencies: Iterable[OrderedFuture], seen_until: int) -> tuple[Lay
 
 
 def _store(future: OrderedFuture) -> Layer:
+    """Store the file changes that came with a future's result as a blob, and describe them."""
     changes = [
         _for_layer(effects.file_to_wire(change)) for change in future.kept.files(future.index)
     ]
@@ -87,6 +93,7 @@ def _for_layer(change: Change) -> Change:
     if change.kind == FOLDER:
         # A worker needs full access to the folder in order to create the files in it.
         return change._replace(mode=change.mode | stat.S_IRWXU)
+    # The kinds after `EDIT` carry no bytes of a file: they are links, removals and stored files.
     if change.kind > EDIT:
         return change
     kind = APPENDED if change.kind == APPENDED else WHOLE

@@ -148,6 +148,7 @@ class MapStage(Stage):
         """The number of errors that were dropped unread. `finish` reports them."""
         self._failures_arrived = 0
         self._has_files = False
+        """True if any result has come with files or printed text."""
         self._files_arrived = False
         """True if `absorb` has already written the files that came with the results."""
         self._files_error: GridError | None = None
@@ -164,7 +165,7 @@ class MapStage(Stage):
             # this delay, each small map would need a second page to say so.
             self._flushed_at = time.monotonic()
         self._stall_s = STALL_S if session.judge else FIRST_STALL_S
-        self._seen = (-1, 0.0)
+        self._last_growth = (-1, 0.0)
         """The number of tasks at the last flush of a replay, and when that number last changed."""
         if session.callers is not None:
             session.callers.note(self.number)
@@ -266,7 +267,8 @@ class MapStage(Stage):
             if self.over or not (self._segments or self._writer.count):
                 return
             # A segment of several buffers may refer to large arguments without copying them.
-            shares_memory = bool(self._segments) and len(self._segments[-1][0]) > 1
+            last_buffers = self._segments[-1][0] if self._segments else ()
+            shares_memory = len(last_buffers) > 1
             if self.held and not shares_memory:
                 return
             if (
@@ -294,7 +296,8 @@ class MapStage(Stage):
         if final and self._is_previewable:
             self._cut()
             if len(self._segments) == 1 and self._segment_bytes <= SEGMENT_BYTES:
-                arguments = b"".join(self._segments[0][0])
+                buffers, _, _, _ = self._segments[0]
+                arguments = b"".join(buffers)
         # `take` is called even without `arguments`, because it must drop its prefetched maps before
         # the peer handles one itself.
         with preview.lock:
@@ -560,9 +563,9 @@ class MapStage(Stage):
             if self.held or self.over or self.total is not None:
                 return
             now = time.monotonic()
-            (last_count, last_growth_at) = self._seen
+            last_count, last_growth_at = self._last_growth
             if last_count != self.sent:
-                self._seen = self.sent, now
+                self._last_growth = self.sent, now
             is_stalled = last_count == self.sent and now - last_growth_at > self._stall_s
             if is_stalled:
                 self._stall_s = STALL_S

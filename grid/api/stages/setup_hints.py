@@ -28,6 +28,7 @@ _NOT_DONE: Final = re.compile(
     r"(registered|parsed|initiali[sz]ed|configured)\b",
     re.IGNORECASE,
 )
+"""Matches "unregistered", "not yet initialized", "before flags were parsed" and the like."""
 _UNKNOWN: Final = re.compile(
     r"\b(unknown|unsupported|unrecogni[sz]ed|no such|not found|(doesn't|does not) exist)\b",
     re.IGNORECASE,
@@ -52,6 +53,7 @@ def add_hint(error: BaseException) -> None:
 
 
 def _hint(error: BaseException) -> str:
+    """Return the beginning of the note, which `_ADVICE` completes, or "" if no sign applies."""
     if type(error) is ModuleNotFoundError and sys.modules.get(error.name or "") is not None:
         return (
             f"the script has imported {error.name}, but the worker can't. "
