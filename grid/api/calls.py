@@ -83,7 +83,7 @@ def options(
 
     An option that is None has the value that was set for the whole job.
 
-    - `retries` is the number of times that a task is run again after it raised an exception.
+    - `retries` is the number of times that a task runs again after an exception or a timeout.
     - `task_timeout` is the number of seconds that a task may run before it fails with
       `TaskTimeout`.
     - `cpus` is the number of slots that each task occupies. By default, a machine has one slot for
@@ -91,7 +91,7 @@ def options(
     - `memory` is the memory that a task may use, in bytes or as text such as `"2G"`. The task runs
       only on a machine that has room for it, and fails with `MemoryExceeded` if it uses more.
     - `gpus` is the number of GPUs that each task gets, or a part of one, such as 0.5. The task
-      finds them in `CUDA_VISIBLE_DEVICES`. It runs only on a machine that joined with `--gpus`.
+      finds them in `CUDA_VISIBLE_DEVICES`. It runs only on a machine that offers `--gpus`.
       The calls that a task makes get no GPU unless they ask for one.
     - `tags` restricts the tasks to machines that have all of these tags.
     - `pure=False` declares that tasks have side effects. The grid then never starts a second copy
@@ -99,21 +99,21 @@ def options(
     - `stateless=True` declares that an actor's methods don't change it, as when it only holds a
       model. After a failure it is just constructed again, and its calls aren't repeated.
 
-    Raises `ValueError` if `retries` is negative, if `task_timeout`, `cpus` or `memory` is not
-    positive, if `memory` is text that is not a size, or if `gpus` is neither a whole number from 0
-    to 64 nor between 0 and 1.
+    Raises `ValueError` if `retries` is negative, `cpus` is below 1, `task_timeout` is not positive,
+    `memory` is not a positive size, or `gpus` is neither a whole number from 0 to 64 nor between 0
+    and 1.
     """
     if retries is not None and retries < 0:
-        raise ValueError("retries must be 0 or more")
+        raise ValueError(f"retries must be 0 or more, not {retries}")
     if task_timeout is not None and not task_timeout > 0:
-        raise ValueError("task_timeout must be more than 0 seconds")
+        raise ValueError(f"task_timeout must be more than 0 seconds, not {task_timeout}")
     if cpus is not None and cpus < 1:
-        raise ValueError("cpus must be 1 or more")
+        raise ValueError(f"cpus must be 1 or more, not {cpus}")
     if isinstance(tags, str):
         tags = (tags,)
     memory_bytes = parse_size(memory) if isinstance(memory, str) else memory
     if memory_bytes is not None and memory_bytes <= 0:
-        raise ValueError("memory must be more than 0 bytes")
+        raise ValueError(f"memory must be more than 0 bytes, not {memory}")
     if problem := too_little_memory(memory_bytes, f"memory={memory!r}"):
         warn(problem)
     if gpus is not None:
@@ -135,8 +135,7 @@ def put(obj: T) -> Ref[T]:
         table = grid.put(load_table())
         futures = [grid.submit(look_up, table, key) for key in keys]
 
-    Raises `TypeError` or `pickle.PicklingError` if the object can't be pickled, and `GridError` if
-    it can't be stored.
+    Raises pickle's error if the object can't be pickled, and `GridError` if it can't be stored.
     """
     writer = serialize.SegmentWriter(segment_format.STORED)
     try:
@@ -151,9 +150,9 @@ def put(obj: T) -> Ref[T]:
 def slots() -> int:
     """Return the number of tasks that can run at the same time.
 
-    This counts the slots of all machines in the grid. In a plain `python job.py`, it counts only
-    this machine. A machine that is slow to answer counts as it did the last time. If one has never
-    answered, the call waits a few seconds, and then warns that the number may be too low.
+    This counts the slots of the reachable machines, or under `python job.py` of this one. A machine
+    that is slow to answer counts as it did the last time. If one has never answered, the call waits
+    a few seconds, and then warns that the number may be too low.
 
     Like the clock, the number is not recorded, so a script that is restarted after a failure may
     get another. `grid.submit(grid.slots).result()` gives the same number in every run of a job.
@@ -233,8 +232,7 @@ class Options:
     ) -> Iterator[T]:
         """Call `function` for each item on the grid, and yield each result as soon as it is ready.
 
-        Apart from the order of the results, this behaves like `map`, with the same arguments and
-        errors.
+        Apart from the order of the results, this behaves like `map`.
         """
         return self.start(
             function, iterables, ordered=False, return_exceptions=return_exceptions
@@ -256,8 +254,8 @@ class Options:
         done, and gets their values in their place. If one of them fails or is cancelled, so does
         this call.
 
-        Raises `TypeError` if `function` is not callable, or if it or an argument can't be pickled.
-        Raises `GridError` if the connection to the grid is lost.
+        Raises `TypeError` if `function` is not callable or can't be pickled, pickle's error if an
+        argument can't, and `GridError` if the connection to the grid is lost.
         """
         session = current()
         if session.in_process is not None:
@@ -281,9 +279,7 @@ class Options:
         for, and slots only if they name `cpus`. If the constructor raises an exception, so does
         every call.
 
-        Raises `TypeError` if `cls` is not callable, or if it or an argument can't be pickled.
-        Raises `ValueError` if the options have a `task_timeout`, and `GridError` if the connection
-        to the grid is lost.
+        Raises the same errors as `submit`, and `ValueError` if the options have a `task_timeout`.
         """
         from grid.api.actors.handles import create
 
@@ -317,7 +313,7 @@ class Options:
                 f"map needs a callable as its first argument, not {type(function).__name__}"
             )
         if not iterables:
-            raise TypeError("map needs at least one iterable")
+            raise TypeError("map needs at least one iterable: write grid.map(function, items)")
         for iterable in iterables:
             if not hasattr(iterable, "__iter__") and not hasattr(iterable, "__getitem__"):
                 raise TypeError(f"{type(iterable).__name__!r} object is not iterable")

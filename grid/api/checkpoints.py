@@ -81,8 +81,7 @@ _MAY_HOLD: Final = re.compile(rb"grid\.api\.(refs|files)")
 def resume(state: T) -> T:
     """Return `state`, or the state of the last `grid.checkpoint` if this code was restarted.
 
-    When the machine that runs a script fails, the grid runs the script again on another machine.
-    With `resume` and `checkpoint`, a long loop then continues where it was:
+    When a script is restarted after a failure, a long loop then continues where it was:
 
         first, total = grid.resume((0, 0))
         for day in range(first, 365):
@@ -90,11 +89,9 @@ def resume(state: T) -> T:
             grid.checkpoint((day + 1, total))
 
     Call `resume` right before the loop, with the loop's initial state. The code before it runs
-    again, and its calls get their recorded results, as in any restarted script. The job's output,
-    its files and the global random generators also continue from the checkpoint.
-
-    In a task, `resume` returns the state that an earlier attempt of the same task has saved, on any
-    machine. The task's printed text, files and random generators continue from there.
+    again, and a script's calls there get their recorded results. A task gets the state that its
+    earlier attempt has saved, on any machine. Printed text, files and the global random generators
+    also continue from the checkpoint.
 
     `resume` first waits for all submitted calls. Raises `GridError` if the connection to the grid
     is lost.
@@ -111,25 +108,18 @@ def resume(state: T) -> T:
 def checkpoint(state: object) -> None:
     """Save `state`, so that `grid.resume` returns it if the script or task is restarted.
 
-    Call this as the last step of the loop's body. `state` must hold everything that the loop
-    changes, including its counter, and may contain `Ref` and `File` objects. See `grid.resume` for
-    an example.
+    Call this last in the loop's body, as `grid.resume` shows. `state` must hold everything that the
+    loop changes, including its counter, and may contain `Ref` and `File` objects.
 
-    `checkpoint` first waits for all submitted calls. It returns once a majority of the machines
-    that keep the job's log have the state on disk. The grid then drops its record of the calls
-    since `grid.resume`. In a task, it returns at once, and the state is copied to another machine
-    in the background.
+    `checkpoint` first waits for all submitted calls. In a submitted script, it also waits until
+    most replicas have the state on disk, in place of the calls since `grid.resume`. A task's state
+    is copied to another machine in the background.
 
-    It warns and saves nothing in cases where resuming could change the job's result. For example:
+    It warns and saves nothing if it finds that resuming could change the job's result, as when the
+    loop changes an object that is not in the state.
 
-    - `grid.resume` was not called.
-    - A map has unread results.
-    - The loop changes an object that is not in the state.
-    - The loop uses an object from before `grid.resume` that refers to a part of the state.
-
-    Raises `TypeError` or `pickle.PicklingError` if the state can't be pickled. Raises
-    `RuntimeError` if loops with checkpoints are nested. Raises `GridError` if the connection to the
-    grid is lost.
+    Raises pickle's error if the state can't be pickled, `RuntimeError` in an actor or if loops with
+    checkpoints are nested, and `GridError` if the connection to the grid is lost.
     """
     loop = (_attempt() or _script_session()).loop
     if loop is None:
@@ -425,7 +415,8 @@ def _script_session() -> Session:
     if session.worker or session.task[0] >= 0:
         raise RuntimeError(
             "only the script can loop over a stream, and not a task; grid.resume and "
-            "grid.checkpoint work in the script and in a task, but not in a set-up or an import"
+            "grid.checkpoint work in the script and in a task, but not in a set-up or an import. "
+            "Move this loop into the script"
         )
     return session
 

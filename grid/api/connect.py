@@ -91,12 +91,11 @@ def connect(
 
     - `home` is the folder of the peer to connect to. The default is this machine's usual peer.
     - `name` is the name under which the job is listed.
-    - `network=True` lets tasks use the network. They then run only on machines that joined with
+    - `network=True` lets tasks use the network. They then run only on machines that have
       `--allow-network`.
 
-    Raises `GridError` if no peer runs on this machine, or if no machine is allowed to run the
-    tasks. `GridError` is also raised if this process already uses another grid, or has connected
-    with different arguments.
+    Raises `GridError` if no peer runs on this machine, if no machine is allowed to run the tasks,
+    if this process belongs to a submitted job, or if it has connected with different arguments.
     """
     global _connection
     with current.starting:
@@ -174,5 +173,8 @@ def _connected(
         or name not in ("", session.setup.job_name)
         or network > _connection._network
     ):
-        raise GridError("this process is connected already: close that connection first")
+        raise GridError(
+            "this process is connected already: close that connection first, with "
+            "grid.connect().close(), to use another home, name or network"
+        )
     return _connection

@@ -29,9 +29,7 @@ class Context:
     task: int | None
     """The task's index in its stage. None in the script."""
     attempt: int
-    """The number of earlier runs of this task, which is 0 in the task's first run. It counts the
-    runs that failed and those that were lost with their machine.
-    """
+    """The number of earlier runs of this task, whether they failed or were lost or paused."""
     peer: str
     """The id of this machine's peer in hexadecimal."""
     peer_name: str
@@ -49,8 +47,7 @@ def context() -> Context:
             generator = random.Random(grid.context().seed)
             return sum(generator.random() for _ in range(steps))
 
-    It works both in the script and in tasks. Raises `GridError` if the connection to the grid is
-    lost.
+    It works in the script and in tasks. Raises `GridError` if the connection to the grid is lost.
     """
     session = current()
     setup = session.setup

@@ -140,9 +140,8 @@ class Executor(concurrent.futures.Executor):
 
     - `max_workers` is the largest number of this executor's calls that run at a time. With None,
       only the grid's capacity (see `grid.slots`) limits them.
-    - `initializer` is called with the arguments `initargs` in each worker process. It runs before
-      that process runs any of this executor's calls. If it fails, the calls raise
-      `concurrent.futures.BrokenExecutor`.
+    - `initializer(*initargs)` runs in each worker before this executor's first call there, and may
+      run again. If it fails, the calls raise `concurrent.futures.BrokenExecutor`.
     - `options` is the result of `grid.options`, and applies to all calls. It may also be passed as
       the first argument, or under the name `call_options`.
 
@@ -239,8 +238,8 @@ class Executor(concurrent.futures.Executor):
         """Call `fn(*args, **kwargs)` on the grid, and return its future.
 
         Raises `RuntimeError` after `shutdown`, and `BrokenExecutor` once the initializer has
-        failed. A function or argument that can't be pickled raises `TypeError`. With `max_workers`,
-        that error is set on the future instead.
+        failed. An error from pickling the call is raised too, or with `max_workers` set on the
+        future.
         """
         return self._start(self._prepare(fn), args, kwargs, may_raise=True)
 

@@ -136,8 +136,7 @@ class File(pathlib.PosixPath):
         """Return a `File` with the same name that holds `length` bytes, starting at `offset`.
 
         With `length=None`, the part extends to the end of the file. Like a slice, it never extends
-        beyond the end. Only the bytes that are read are transferred, so parts let many tasks share
-        one large file:
+        beyond the end. A task fetches only its part, so many tasks can share one large file:
 
             step = 64 * 1024 * 1024
             parts = [file.part(offset, step) for offset in range(0, file.size, step)]
@@ -176,8 +175,8 @@ class File(pathlib.PosixPath):
     def open(self, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         """Open the file, with the same arguments as `pathlib.Path.open`.
 
-        If a large file is on another machine, only the bytes that you read are fetched. Stored
-        files and parts are read-only, and raise `PermissionError` for a mode that writes.
+        Stored files and parts are fetched as you read them. They raise `PermissionError` for a
+        mode that writes.
         """
         # An earlier release of peergrid (0.1.0) took the encoding as the second argument.
         # Scripts that pass it there must keep working.
@@ -362,11 +361,10 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
 
     The pattern is relative to the script's folder. `*` and `?` match within one folder, `**`
     matches across folders, and `[abc]` matches one of the listed characters. The name of a folder
-    matches all files in it. Files whose names begin with a dot never match.
+    matches all files in it. Inputs whose names begin with a dot don't match.
 
-    In a submitted job, the inputs are the files that were sent with the script, for example with
-    `grid submit --file`. A pattern that begins with `grid://` instead matches the files that are
-    currently in the grid's shared filesystem.
+    A submitted job has the files that were sent with it, for example with `grid submit --file`. A
+    pattern that begins with `grid://` matches files in the grid's shared filesystem.
 
     Raises `FileNotFoundError` if no file matches.
     """
@@ -403,7 +401,10 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
             for text, file in files_by_path.items()
         }
     if not files_by_path:
-        raise FileNotFoundError(f"no file matches {text!r}: submit with --file {shlex.quote(text)}")
+        raise FileNotFoundError(
+            f"no file matches {text!r}: submit with --file {shlex.quote(text)}, "
+            "or correct the pattern, which is relative to the script's folder and skips dotfiles"
+        )
     return sorted(files_by_path.values())
 
 

@@ -70,10 +70,9 @@ class Pool:
 
     - `processes` is the largest number of this pool's calls that run at a time. With None, the pool
       uses the whole grid.
-    - `initializer` is called with the arguments `initargs` in each worker process, before that
-      process runs any of this pool's calls. If it fails, the calls raise
-      `concurrent.futures.BrokenExecutor`.
-    - `maxtasksperchild` gives a warning, because the grid doesn't replace its worker processes.
+    - `initializer(*initargs)` runs in each worker before this pool's first call there, and may run
+      again. If it fails, the calls raise `concurrent.futures.BrokenExecutor`.
+    - `maxtasksperchild` is ignored, with a warning.
     - `context` is ignored.
     - `options` is the result of `grid.options`, and applies to all calls.
 
@@ -279,7 +278,7 @@ class Pool:
             # that it assigns.
             uses = uses_of(func)
             assigned_in_workers = uses.bound | uses_of(self._initializer).bound
-            inherited_names = uses.values.keys() & self._globals.keys() - assigned_in_workers
+            inherited_names = uses.values.keys() & (self._globals.keys() - assigned_in_workers)
             names = [
                 name
                 for name in sorted(inherited_names)

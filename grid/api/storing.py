@@ -41,8 +41,7 @@ def store(path: str | os.PathLike[str], *, move: bool = False) -> File:
             return grid.store(path, move=True)
 
     Close the file before you store it. By default the original stays, and later changes to it don't
-    affect the stored file. With `move=True` the original is removed, and a file at a `grid.scratch`
-    path is not even copied.
+    affect the stored file. With `move=True` the original is removed, unless it is a `File`.
 
     If a task creates a file in its working folder and stores it, the file is not also returned as
     output of the job, unless it is below `output/`.
@@ -126,8 +125,7 @@ def discard(*stored: File | Ref[Any]) -> None:
     The job's input files are never discarded. Calling `discard` inside a task does nothing, because
     the task might run again and need the data.
 
-    Raises `TypeError` if an argument is neither a `File` nor a `Ref`. To discard a list of files,
-    write `grid.discard(*files)`.
+    Raises `TypeError` for any other argument. To discard a list, write `grid.discard(*files)`.
     """
     blobs: list[str] = []
     # Several arguments may be parts of one blob, which must be discarded only once.

@@ -103,8 +103,12 @@ def _check_membership(home: StrPath) -> None:
 class ConnectionLost(ControlError):
     """The connection to the peer ended, or became unusable, before the peer answered."""
 
-    def __init__(self, message: str = "this machine's peer disconnected without answering") -> None:
-        super().__init__("peer-lost", message, "start it again: grid join -d")
+    def __init__(
+        self,
+        message: str = "this machine's peer disconnected without answering",
+        hint: str = "start it again: grid join -d",
+    ) -> None:
+        super().__init__("peer-lost", message, hint)
 
 
 class Error(msgspec.Struct, array_like=True, frozen=True):
@@ -290,7 +294,8 @@ class Client:
         if not self._channel.ready(ANSWER_TIMEOUT_S):
             self.close()
             raise ConnectionLost(
-                f"this machine's peer did not answer within {ANSWER_TIMEOUT_S:.0f} s"
+                f"this machine's peer did not answer within {ANSWER_TIMEOUT_S:.0f} s",
+                "it may be stopped or overloaded; check with: grid doctor",
             )
 
     def attach(self, **params: Any) -> tuple[socket.socket, list[str]]:
@@ -330,7 +335,8 @@ class Client:
             raise ConnectionLost from None
         except frames.FrameError as error:
             raise ConnectionLost(
-                f"this machine's peer uses a different control protocol ({error})"
+                f"this machine's peer uses a different control protocol ({error})",
+                release.RESTART_HINT,
             ) from None
 
 

@@ -448,7 +448,8 @@ def explain(error: BaseException) -> None:
         and error.name in module.missing
     ):
         error.add_note(
-            f"{error.name} was not sent with the task's function: {module.missing[error.name]}"
+            f"{error.name} was not sent with the task's function: {module.missing[error.name]}. "
+            "Pass it as an argument, or create it in the task"
         )
 
 
@@ -502,8 +503,8 @@ def complete_if_needed() -> None:
 
 def settle_function(function: types.FunctionType, state: tuple[Namespace, Namespace]) -> None:
     """Restore the state of an unpickled function, unless `must_keep_state` protects it."""
-    # `state` is (the function's `__dict__`, its slots), as from `function_state.state_of`.
-    needs_all_globals = state[1].pop(NEEDS_ALL_GLOBALS.decode(), False)
+    _, slots = state  # As from `function_state.state_of`.
+    needs_all_globals = slots.pop(NEEDS_ALL_GLOBALS.decode(), False)
     if must_keep_state(function):
         return
     module = current()
@@ -512,8 +513,8 @@ def settle_function(function: types.FunctionType, state: tuple[Namespace, Namesp
     # Setting the state writes the sent globals into the module. That must not undo what an
     # executor's initializer has assigned, so only new names are kept.
     if INITIALIZED in (values := function.__globals__):
-        sent_globals = state[1]["__globals__"]
-        state[1]["__globals__"] = {
+        sent_globals = slots["__globals__"]
+        slots["__globals__"] = {
             name: sent_globals[name] for name in sent_globals if name not in values
         }
     cloudpickle._function_setstate(function, state)

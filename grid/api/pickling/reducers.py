@@ -208,7 +208,7 @@ def _reduce_method(method: types.MethodType) -> Reduced:
 def _reduce_condition(condition: Any) -> Reduced:
     raise TypeError(
         "cannot pickle objects that threads wait on, such as queues, events and futures: "
-        "another process can't wake the waiting threads"
+        "another process can't wake the waiting threads, so keep them out of what is sent"
     )
 
 

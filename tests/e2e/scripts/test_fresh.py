@@ -157,8 +157,10 @@ def test_each_call_finds_the_script_as_it_was_then(done: Done) -> None:
     assert done.out.splitlines()[0] == "[10, 1, 20, 2, 20, 10, 1]", done.err
     assert done.out.splitlines()[1:] == [
         "NameError name 'database' is not defined database was not sent with the task's function: "
-        "cannot pickle 'sqlite3.Connection' object",
+        "cannot pickle 'sqlite3.Connection' object. "
+        "Pass it as an argument, or create it in the task",
         "NameError name 'numbers' is not defined numbers was not sent with the task's function: "
-        "it is too large to be sent automatically",
+        "it is too large to be sent automatically. "
+        "Pass it as an argument, or create it in the task",
         "AttributeError module '__main__' has no attribute 'nothing' in this task",
     ]
