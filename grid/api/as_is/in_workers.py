@@ -117,6 +117,11 @@ def run_on_grid(
         states.update({name: _state(name) for name in persistent_generators})
 
 
+def seed(module: str, *args: Any) -> None:
+    """Seed a module's generator. Stored pickles of a pool's initializer may name this function."""
+    importlib.import_module(module).seed(*args)
+
+
 @functools.lru_cache(POOLS_MAX)
 def _generators_of(pool: int) -> dict[str, Any]:
     """Return a pool's saved generator states. The cache keeps this dictionary between calls."""
