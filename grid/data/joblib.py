@@ -120,7 +120,9 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
         one less, and so on. Raises ValueError if `n_jobs` is 0.
         """
         if n_jobs == 0:
-            raise ValueError("n_jobs == 0 in Parallel has no meaning")
+            raise ValueError(
+                "n_jobs == 0 in Parallel has no meaning: pass 1 or more, or -1 for the whole grid"
+            )
         if n_jobs is not None and n_jobs > 0:
             return n_jobs
         # Call `grid.slots` in a task, because a task's result is recorded. A restarted script then

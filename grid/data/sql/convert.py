@@ -273,7 +273,7 @@ def _check_named_columns(name: str, options: dict[str, Any], column_names: Colle
             if schemas.folded(column) not in folded_names:
                 raise SqlError(
                     f"the option {key} names the column {column}, but {name} has only "
-                    f"{', '.join(column_names)}"
+                    f"{', '.join(column_names)}. Correct the name in the option"
                 )
 
 

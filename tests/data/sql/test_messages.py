@@ -72,12 +72,12 @@ def test_crash_is_not_blamed_on_memory(monkeypatch, signal, modes):
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("SELECT sha(city) FROM t", "no function is named sha$"),
+        ("SELECT sha(city) FROM t", "no function is named sha. Use"),
         ("SELECT stdev(id) FROM t", "Did you mean stddev"),
         ("SELECT rank() FROM t", "needs OVER"),
         ("SELECT avg(current_date) FROM t", r"avg can't take arguments of the types \(DATE\)"),
         ("SELECT city + 1 FROM t", r"TEXT \+ BIGINT"),
-        ('SELECT city COLLATE "C" FROM t', "is not supported$"),
+        ('SELECT city COLLATE "C" FROM t', "is not supported. (Rewrite|Write)"),
         ("SELECT substr(city) FROM t", "(?i)substr"),
         ("SELECT id FROM t WHERE rank() OVER () = 1", "use QUALIFY"),
         ("SELECT id * 9223372036854775807 FROM t", "integer overflow.*DECIMAL"),

@@ -115,7 +115,7 @@ _REWORDINGS = (
     ),
     (
         r"Unsupported ast node (?:in sqltorel: )?(?P<word>\w+)",
-        r"\g<word> is not supported",
+        r"\g<word> is not supported. Rewrite the query without it",
     ),
     (
         r"only supports a single SQL statement",
@@ -228,7 +228,8 @@ def _syntax_error(engine_text: str, line: str | None, column: str | None, text: 
     if parsing.parse(text):
         # The position is one in the translated query.
         word = engine_text.partition("found: ")[2]
-        return errors.at_word(f"the syntax at or before {word} is not supported", text, word)
+        message = f"the syntax at or before {word} is not supported. Write that part another way"
+        return errors.at_word(message, text, word)
     start = len(text.rstrip())
     if line and column:
         start = sum(len(each) + 1 for each in text.split("\n")[: int(line) - 1]) + int(column) - 1
@@ -268,7 +269,9 @@ def _no_function(name: str) -> str:
     }
     suggestions = sorted(one_edit_away & function_names) if len(name) >= 4 else []
     return f"no function is named {name}" + (
-        f". Did you mean {suggestions[0]}?" if suggestions else ""
+        f". Did you mean {suggestions[0]}?"
+        if suggestions
+        else ". Use one of DataFusion's functions"
     )
 
 

@@ -67,8 +67,8 @@ LITERAL: Final = (
 )
 NUMERIC: Final = "a bare DECIMAL has ten places. Write DECIMAL(38, 10) for that, or DECIMAL(18, 3)"
 TIME_TEXT: Final = (
-    "a timestamp has a T as text. Write strftime(t, '%Y-%m-%dT%H:%M:%S') for that, "
-    "or strftime(t, '%Y-%m-%d %H:%M:%S')"
+    "as text, a timestamp has a T before its time. "
+    "Write strftime(t, '%Y-%m-%dT%H:%M:%S') for that, or strftime(t, '%Y-%m-%d %H:%M:%S')"
 )
 DAY_TEXT: Final = (
     "a date plus days or months has no time as text. Cast it to DATE first for that, "

@@ -69,7 +69,8 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
         if (classes := {*map(type, column)}) & _DATES and datetime.time in classes:
             notes["early"] = (
                 f"has bare times among the dates of the column {shown(name)}. They may be dates "
-                "before 1900, which can only be read if they are stored as text"
+                "before 1900, which can only be read if they are stored as text. "
+                "If so, enter them as text in the workbook"
             )
     skip = options.get("skip", 0) + start
     notes["layout"] = f"sheet = {literal(sheet)}, skip = {skip}, header = {literal(has_header)}"
@@ -114,7 +115,10 @@ def _sheet(content: bytes, wanted: str | None) -> tuple[str, list[list[Any]], st
         else:
             matching = [name for name in names if name.strip().lower() == wanted.strip().lower()]
             if not matching:
-                raise ValueError(f"it has no sheet {literal(wanted)}, only {literal(names)[1:-1]}")
+                raise ValueError(
+                    f"it has no sheet {literal(wanted)}, only {literal(names)[1:-1]}. "
+                    "Correct the option sheet"
+                )
             candidates = (book.get_sheet_by_name(name) for name in matching[:1])
         first = next(candidates, None)
         second = next(candidates, None)

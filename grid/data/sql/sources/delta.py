@@ -133,7 +133,10 @@ def _open(place: Place, folder: str) -> Any:
         )
     if version is not None:
         if not 0 <= version <= log.version():
-            raise ValueError(f"the table has no such version; the latest is {log.version()}")
+            raise ValueError(
+                f"the table has no such version; the latest is {log.version()}. "
+                "Correct ?version= or ?as_of=, or leave it out"
+            )
         log = DeltaTable(folder, version=version)
     if unknown := set(log.protocol().reader_features or ()) - FEATURES:
         raise ValueError(

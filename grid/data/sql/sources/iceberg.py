@@ -296,7 +296,10 @@ def _snapshot_id(place: Place, metadata: Any) -> int | None:
         snapshot_id = earlier[-1].snapshot_id if earlier else -1
     if snapshot_id is not None and metadata.snapshot_by_id(snapshot_id) is None:
         latest = ", ".join(str(each.snapshot_id) for each in metadata.snapshots[-3:])
-        raise ValueError(f"the table has no such snapshot (latest snapshots: {latest or 'none'})")
+        raise ValueError(
+            f"the table has no such snapshot (latest snapshots: {latest or 'none'}). "
+            "Correct ?snapshot= or ?as_of=, or leave it out"
+        )
     return snapshot_id
 
 

@@ -84,7 +84,7 @@ class Call:
         if self.whole is not self.node or self.is_distinct or self.order:
             raise self.error(
                 f"{self.name} is not an aggregate, so it can't have "
-                "DISTINCT, ORDER BY, FILTER or OVER"
+                "DISTINCT, ORDER BY, FILTER or OVER. Leave that clause out"
             )
         return self.counted(*counts)
 

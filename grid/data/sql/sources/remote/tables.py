@@ -117,7 +117,7 @@ def _file(place: Place, url: str) -> grid.File:
     """Look up the file at `url`. The server's answer is (size, version), a whole file, or None."""
     answer = s3.size_and_version(place, url) if place.kind == "s3" else web.look_up(place, url)
     if answer is None:
-        raise FileNotFoundError(f"no object matches {url}")
+        raise FileNotFoundError(f"no object matches {url}. Check the path in the URL")
     if isinstance(answer, grid.File):
         return answer
     size, version = answer
@@ -153,7 +153,7 @@ def _list_bucket(place: Place) -> tuple[str, Folder]:
         files.pattern = url
         _add_matches(files, *split_pattern(url))
     if not files:
-        raise FileNotFoundError(f"no object matches {url}")
+        raise FileNotFoundError(f"no object matches {url}. Check the path in the URL")
     return "files", files
 
 
