@@ -160,7 +160,7 @@ def rm(
     force: bool = option("--force", "-f", help="Ignore paths that don't exist."),
     json: bool = JSON,
 ) -> None:
-    """Permanently remove files from the grid. Their space is freed in about a minute."""
+    """Permanently remove files from the grid. Their space is usually freed in a minute."""
     files_by_match: Matches = {}
     for url in urls:
         if not remote(url):
@@ -228,11 +228,11 @@ def _report(files: int, verb: str) -> None:
 def fsck(
     scrub: bool = option(help="First read every copy, and repair the damaged ones."),
     accept_loss: bool = option(
-        help="Use this if most machines that kept the list of files in grid:// are lost for "
-        "good. The list on the remaining machines then becomes the valid one."
+        help="If most machines that kept the list of files in grid:// are lost for good, accept "
+        "the remaining machines' list."
     ),
     create: bool = option(
-        help="Use this to store the grid's first file while most machines are switched off. "
+        help="Allow storing the grid's first file while most machines are switched off. "
         "Any files that they have are merged in when they return."
     ),
     json: bool = JSON,

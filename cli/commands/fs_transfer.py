@@ -98,7 +98,7 @@ def put(
 ) -> None:
     """Store files on the grid.
 
-    The command returns once three machines (or all, if fewer) have them on disk.
+    The command returns once up to three machines have them on disk, and says how many.
 
     If the destination ends with /, the files go into that folder.
 
@@ -301,9 +301,8 @@ def get(
 ) -> None:
     """Download files from the grid.
 
-    If DEST is a folder, the files go into it. Otherwise DEST is the new name.
-
-    DEST defaults to the current folder.
+    The files go into the folder DEST (default: the current one). With a single path, DEST may also
+    be a new name.
     """
     if fs.is_url(paths[-1]) or len(paths) == 1:
         urls = paths

@@ -246,7 +246,7 @@ def cancel(
     force: bool = option(help="Cancel another owner's job (needs the admin role)."),
     json: bool = JSON,
 ) -> None:
-    """Cancel jobs, from any machine of the grid. With --json, each job gets one line."""
+    """Cancel jobs. With --json, each job gets one line."""
     from cli.selection import select
 
     def cancel_one(job: str) -> None:

@@ -74,7 +74,7 @@ def join(flags: JoinFlags) -> None:
 
     Without an INVITE, the machine rejoins its grid, or starts a new grid if it has none.
 
-    The settings are remembered, and grid set changes them.
+    The settings, except --until, are remembered. grid set changes them.
     """
     if flags.slots == 0:
         raise UsageError("--slots must be at least 1", "to run no tasks here, use --no-work")

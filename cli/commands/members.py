@@ -51,14 +51,12 @@ def invite(
         default=1,
         min=1,
         max=10_000,
-        help="How many machines may join with this invite (at most 256).",
+        help="How many machines may join. More than 256 counts as 256.",
     ),
     expires: str = option(
         default=EXPIRES, metavar="TIME", help="How long the invite is valid (at most 30d)."
     ),
-    role: RoleName = option(
-        default=RoleName.member, help="The role of the machines that join with this invite."
-    ),
+    role: RoleName = option(default=RoleName.member, help="The role of the machines that join."),
     same_owner: bool = option(help="Treat the machines that join, and their jobs, as your own."),
     short_: bool = option(
         "--short",
@@ -279,7 +277,7 @@ def leave(
     ),
     json: bool = JSON,
 ) -> None:
-    """Take this machine out of the grid. Its jobs continue elsewhere.
+    """Take this machine out of the grid, and hand its jobs to others.
 
     Results that only this machine has are first copied to the others. A job that no other machine
     keeps stays on this disk, and goes on when the machine joins again.

@@ -61,7 +61,7 @@ def logs(
     job: str = LAST_JOB,
     follow: bool = option("--follow", "-f", help="Keep printing new output until the job ends."),
     task: str | None = option(
-        metavar="S:I", help="Print only the output of task I in stage S (see: grid show)."
+        metavar="S:I", help="Print only the output of task I in stage S (see: grid tasks)."
     ),
     json: bool = JSON,
 ) -> None:

@@ -93,11 +93,11 @@ HEADER_STDIN = re.compile(r"^#\s*stdin\s*=", re.MULTILINE)
 def submit(flags: SubmitFlags, line: Sequence[str]) -> None:
     """Run a Python script or a command on the grid.
 
-    Put options before the script. Everything after the script is passed to it.
+    Put options before the script. All later words are passed to it.
 
     To run a program for many files: grid submit --each '*.txt' -- gzip {}
 
-    Ctrl-C only stops showing the output. The job keeps running.
+    Ctrl-C leaves the job running, except on a local grid.
     """
     flags.check()
     options = flags.job_options()

@@ -37,7 +37,7 @@ class SubmitFlags(Flags, frozen=True):
     )
     arguments: Repeated = argument(metavar="ARGS", help="Arguments for the script.")
     detach: bool = option(
-        "--detach", "-d", help="Return as soon as this machine can be switched off."
+        "--detach", "-d", help="Return once this machine can be switched off, or say why it can't."
     )
     as_is: bool = option(
         help="Run an unchanged program: its process pools use the grid, and its project is sent."
@@ -53,7 +53,7 @@ class SubmitFlags(Flags, frozen=True):
         help="Save the job's files in DIR, and not at the paths where the script wrote them.",
     )
     in_place: bool = option(
-        help="Work in this folder itself, on the machines that share it. No file is sent."
+        help="Work in this folder itself, on the machines that share it, and send no copy."
     )
     after: Repeated = option(
         metavar="JOB", help="Start when this job has succeeded, with its output files. Repeatable."
@@ -77,9 +77,7 @@ class SubmitFlags(Flags, frozen=True):
     cpus: int | None = _need(metavar="N", min=1, max=4096, help="CPU cores per task (default 1).")
     memory: str | None = _need(metavar="SIZE", help="Memory per task, e.g. 4G.")
     gpus: str | None = _need(metavar="N", help="GPUs per task, or a part of one, e.g. 0.5.")
-    tag: Repeated = _need(
-        metavar="T", help="Use only machines that joined with this tag. Repeatable."
-    )
+    tag: Repeated = _need(metavar="T", help="Use only machines with this tag. Repeatable.")
     each: Repeated = _items(
         metavar="PATTERN", help="Each file that matches this quoted pattern is an item. Repeatable."
     )
@@ -100,14 +98,18 @@ class SubmitFlags(Flags, frozen=True):
         metavar="FILE|-", help="Run each line of this file as a shell command."
     )
     jobs: int | None = _items(
-        "--jobs", "-j", metavar="N", min=0, help="Run at most N at once in the whole grid."
+        "--jobs",
+        "-j",
+        metavar="N",
+        min=0,
+        help="Run at most N at once in the whole grid (0: no limit).",
     )
     fail_fast: bool = _items(help="Stop all commands when the first one fails.")
     dry_run: bool = _items(help="Print the commands and the files of --as-is, and send nothing.")
     timeout: str | None = _limit(metavar="TIME", help="Stop the job after this long, e.g. 2h.")
     task_timeout: str | None = _limit(metavar="TIME", help="Stop a task after this long, e.g. 90s.")
     retries: int | None = _limit(
-        metavar="N", min=0, max=1000, help="Retry a task up to N times if it raises an exception."
+        metavar="N", min=0, max=1000, help="Retry a failed task up to N times."
     )
     reuse: str | None = _limit(
         metavar="JOB", help="Take the results of unchanged calls from this ended job of yours."
@@ -152,7 +154,7 @@ class SubmitFlags(Flags, frozen=True):
         metavar="N",
         min=1,
         max=99,
-        help="Number of machines that keep a copy of the job (default 5).",
+        help="Keep the job on N machines (default 5, at most 31).",
     )
     script_on: str | None = _rare(
         metavar="here|any",

@@ -112,7 +112,7 @@ class SetFlags(SettingFlags, frozen=True):
 def set_(flags: SetFlags) -> None:
     """Show or change this machine's settings, which are those of grid join.
 
-    Slots, memory, GPUs and tags change at once, and --slots 0 means --no-work.
+    Slots, memory, GPUs, tags and trust change at once, and --slots 0 means --no-work.
 
     For other settings the peer restarts. Its jobs continue, but its running tasks start again.
     """

@@ -31,7 +31,7 @@ TASKS_NAMED_MAX: Final = 5
 def stack(job: str = LAST_JOB, json: bool = JSON) -> None:
     """Print where a job's script and its running tasks are now.
 
-    Tasks that are at the same place are shown together. The job goes on undisturbed.
+    Tasks that are at the same place are shown together. The job keeps running.
     """
     with open_job(job) as (_, client, job_id):
         stream = client.stream("stack", job=job_id)
