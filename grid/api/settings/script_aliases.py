@@ -10,6 +10,7 @@ The variables are the script's globals, and the defaults of its global functions
 
 from __future__ import annotations
 
+import gc
 import sys
 import types
 from collections import Counter
@@ -17,6 +18,7 @@ from collections.abc import Callable, Container
 from typing import Any, TypeAlias
 
 from grid.api.pickling.main_module import namespace
+from grid.api.settings.contents import SEARCHED_MAX, is_updatable
 from grid.api.settings.module_snapshot import MISSING, Snapshot, Target, is_constant
 
 Variable: TypeAlias = tuple[str, int | str | None]
@@ -78,7 +80,8 @@ def link(aliases: Aliases, counterpart: Callable[[Target, Any], Any]) -> None:
     """In a worker, replace the copies that came with a function.
 
     `counterpart` returns the module's object for a copy, or `MISSING` if that must not be used. A
-    copy also stays if anything else refers to it, such as one of the script's lists.
+    copy also stays if anything else refers to it or to an object inside it. After
+    `START = NODES[0]`, for example, replacing only `NODES` would make `START in NODES` false.
     """
     values = variables()
     counts = Counter(map(id, values.values()))
@@ -86,8 +89,39 @@ def link(aliases: Aliases, counterpart: Callable[[Target, Any], Any]) -> None:
     for variable in aliases.keys() & values.keys():
         copy_id = id(values[variable])
         # Each variable refers to the copy, and so do its entry in `values` and the argument here.
-        if sys.getrefcount(values[variable]) <= 2 * counts[copy_id] + 1:
+        is_redirectable = sys.getrefcount(values[variable]) <= 2 * counts[copy_id] + 1
+        if is_redirectable and not _shares_parts(values[variable]):
             original = counterpart(aliases[variable], values[variable])
             if original is not MISSING:
                 replacements[copy_id] = original
     substitute(replacements)
+
+
+def _shares_parts(value: Any) -> bool:
+    """Return True if something outside `value` refers to a mutable object inside it.
+
+    We count the references within `value`, and compare them with the objects' reference counts. A
+    value with more than `SEARCHED_MAX` such objects is assumed to share some.
+    """
+    # Nothing refers to this list, so its count tells how many references the counting itself adds.
+    parts: dict[int, Any] = {0: []}
+    inner_counts: Counter[int] = Counter()
+    pending = [value]
+    while pending:
+        found = list(filter(_is_searched, gc.get_referents(*pending)))
+        inner_counts.update(map(id, found))
+        pending = list({id(part): part for part in found if id(part) not in parts}.values())
+        parts.update((id(part), part) for part in pending)
+        if len(parts) > SEARCHED_MAX:
+            return True
+    del found
+    counts = dict(zip(parts, map(sys.getrefcount, parts.values()), strict=True))
+    return any(
+        counts[key] - counts[0] > inner_counts[key] and is_updatable(part)
+        for key, part in parts.items()
+    )
+
+
+def _is_searched(part: Any) -> bool:
+    """Return True for a mutable object, or for a container that may hold one."""
+    return not is_constant(part) and (is_updatable(part) or type(part) in (tuple, frozenset))
