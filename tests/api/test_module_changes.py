@@ -451,3 +451,56 @@ def test_setting_that_earlier_tasks_have_left_gets_a_warning(tmp_path):
         grid.submit(lib.read, 0).result()
         """
     assert "read uses lib.OPTIONS, in which earlier tasks" in run(tmp_path, script).stderr
+
+
+def test_script_finds_its_own_reference_in_an_imported_collection(tmp_path):
+    library = """
+        class Node: pass
+        NODES = [Node(), Node()]
+        START = NODES[0]
+        COSTS = {START: 5}
+        """
+    script = """
+        import grid, lib
+        from lib import COSTS, NODES, START
+        def look(_): return NODES.index(START), COSTS.get(START), lib.__name__
+        with grid.Pool(2) as pool:
+            print(*grid.submit(look, 0).result(), *pool.apply(look, [0]))
+        """
+    assert output(tmp_path, script, lib=library) == "0 5 lib 0 5 lib\n"
+
+
+def test_task_shares_a_nested_imported_global_with_the_module(tmp_path):
+    library = """
+        import argparse, enum
+        Mode = enum.Enum("Mode", "A")
+        ARGS = argparse.Namespace(mode=Mode.A, layers=({"n": 1}, []), empty=())
+        ARGS.first = ARGS.layers[0]
+        def read(): return ARGS.first["n"]
+        """
+    script = """
+        import grid, lib
+        from lib import ARGS
+        def trial(n):
+            ARGS.layers[0]["n"] = n
+            return lib.read()
+        print(list(grid.map(trial, [3, 4])))
+        """
+    assert output(tmp_path, script, lib=library) == "[3, 4]\n"
+
+
+@pytest.mark.parametrize(("built_in", "sweep"), [("{}", "123"), ("{'abs': abs}", "213")])
+def test_plugin_that_only_tasks_import_survives_a_change_beside_it(tmp_path, built_in, sweep):
+    library = f"""
+        OPTIONS, PLUGINS = {{"n": "1"}}, {built_in}
+        def read(_):
+            import plugin
+            return PLUGINS["str"](OPTIONS["n"])
+        """
+    script = f"""
+        import grid, lib
+        for lib.OPTIONS["n"] in "{sweep}":
+            print(*set(grid.map(lib.read, range(8))), end="")
+        """
+    plugin = "import lib\nlib.PLUGINS['str'] = str"
+    assert output(tmp_path, script, lib=library, plugin=plugin) == sweep

@@ -28,7 +28,7 @@ from typing import Any, Final, NamedTuple
 
 from grid.api.cache_names import is_cache_name
 from grid.api.settings import contents, script_aliases
-from grid.api.settings.module_history import LATEST, Address, History
+from grid.api.settings.module_history import LATEST, Address, History, ImportLog
 from grid.api.settings.module_snapshot import (
     Changes,
     Snapshot,
@@ -66,21 +66,24 @@ class _Copy(NamedTuple):
 
 
 class AppliedChanges:
-    """The changes of one caller. `snapshots` is the live table of the modules' snapshots."""
+    """The changes of one caller. `snapshots` and `log` are this worker's, and stay up to date."""
 
-    def __init__(self, snapshots: dict[str, Snapshot], history: History) -> None:
+    def __init__(self, snapshots: dict[str, Snapshot], history: History, log: ImportLog) -> None:
         self.changes: Changes = {}
         self.history = history
         self.names: dict[Target, _Edit] = {}
         """The edits of the names in the modules that are imported so far."""
         self._objects: list[_Edit] = []
         self._snapshots = snapshots
+        self._log = log
         self._copies: dict[Address, _Copy] = {}
         """The copies whose originals' modules are not imported yet, by their origins."""
         self._holders: dict[int, Any] = {}
         """The objects in `changes`, by id. Each may refer to a copy."""
-        self._empty: dict[int, Address] = {}
-        """The origins of the originals that are empty and unchanged in the caller, by id."""
+        self._unchanged: dict[int, tuple[Address, bool]] = {}
+        """For each original that the caller has not changed, by id, its origin and whether it is
+        empty in the caller.
+        """
         self._agreed: set[Target] = set()
         """The names for which `_imports_agree`."""
         self._pinned_ids: set[int] = set()
@@ -157,18 +160,24 @@ class AppliedChanges:
         return copy.is_changed and int not in map(type, path)
 
     def _is_spared(self, original: Any) -> bool:
-        """Return True if a table that the caller has left empty may keep what tasks have stored.
+        """Return True if a table that the caller has not changed may keep what tasks have stored.
 
         A module's small values are sent together, whether changed or not. They are normally all
-        reset, because the script may have cleared a table that depends on its changes. But if a
-        task has assigned one of the module's names, that may be a flag which says that the table is
-        loaded, and nobody would load it again.
+        reset, because the script may have cleared a table that depends on its changes. But in two
+        cases nobody would fill the table again:
+
+        - It was filled by a module that only tasks import, as when a plugin registers itself.
+        - It is empty in the caller, and a task has assigned one of the module's names. That may be
+          a flag which says that the table is loaded.
         """
-        origin = self._empty.get(id(original))
-        if origin is None or is_cache_name(str(origin)):
+        if id(original) not in self._unchanged:
             return False
-        (owner, _), _ = origin
-        return bool(self._snapshots[owner].rebound())
+        origin, is_empty = self._unchanged[id(original)]
+        target, _ = origin
+        if (module := self._log.by_imports.get(target)) and module not in self.history.imports:
+            return True
+        may_be_loaded = is_empty and not is_cache_name(str(origin))
+        return may_be_loaded and bool(self._snapshots[target[0]].rebound())
 
     def _update_originals(self, copies: list[_Copy]) -> None:
         """Give the originals the contents of their copies, and put them in the copies' places."""
@@ -191,8 +200,8 @@ class AppliedChanges:
                 self._in_use[id(copy.value)] = copy
             pairs += [(copy, original) for original in originals]
         for copy, original in pairs:
-            if not copy.is_changed and contents.is_empty(copy.value):
-                self._empty[id(original)] = copy.origin
+            if not copy.is_changed:
+                self._unchanged[id(original)] = copy.origin, contents.is_empty(copy.value)
         # 2. Redirect all references to the copies.
         for holder in self._holders.values() if replacements else ():
             if contents.is_updatable(holder):

@@ -89,6 +89,8 @@ class ImportLog:
         """The same, but with `LATEST` for the changes that imports have made."""
         self._by_script: set[Target] = set()
         """The names that the script itself has changed before some import."""
+        self.by_imports: dict[Target, str] = {}
+        """The names that an outermost import has changed, each with the module it has imported."""
         self._bytes_left = READ_BYTES_MAX
 
     def begin(self, snapshots: dict[str, Snapshot]) -> None:
@@ -97,7 +99,7 @@ class ImportLog:
 
     def end(self, modules: list[str], snapshots: dict[str, Snapshot]) -> None:
         """Record the `modules` that an outermost import has loaded."""
-        self._compare(snapshots, is_by_script=False)
+        self.by_imports |= dict.fromkeys(self._compare(snapshots, is_by_script=False), modules[-1])
         self._imports |= dict.fromkeys(modules, self._entry)
 
     def _compare(self, snapshots: dict[str, Snapshot], is_by_script: bool) -> list[Target]:

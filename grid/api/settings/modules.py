@@ -413,12 +413,12 @@ class Modules:
             origins, imports, early = pickle.loads(history[0])
             record = History(origins, imports, early, crcs=history[1])
         # Unpickling the changes may import modules, which must find the values of their time.
-        self._applied = AppliedChanges(self._imported, record)
+        self._applied = AppliedChanges(self._imported, record, self._log)
         self._applied.begin(record.early)
         changes, reloaded = pickle.loads(state) if state else ({}, {})
         SOURCES.run(SOURCES.sent or reloaded)
         self._applied.undo()
-        self._applied = AppliedChanges(self._imported, record)
+        self._applied = AppliedChanges(self._imported, record, self._log)
         self._applied.begin(changes)
         for value, earlier_contents in surviving:
             add_missing(value, earlier_contents)
