@@ -216,12 +216,14 @@ def drop_common_arguments(jobs: Sequence[JobRow]) -> list[JobRow]:
 
 
 def job_state(job: JobRow) -> str:
-    """Return a job's `state_word` for `plain_jobs`.
+    """Return a job's state for `plain_jobs`.
 
-    "two outcomes" is appended if the job continued on both sides of a network split and ended on
-    both.
+    These are the words of JSON and not those of `state_word`, because scripts that were written for
+    earlier releases search a pipe for them. The state is "silent" if the job's leader has not been
+    heard from for a while. "two outcomes" is appended if the job continued on both sides of a
+    network split and ended on both.
     """
-    state = state_word(job)
+    state = job.state if job.reachable else "silent"
     return f"{state}, two outcomes" if job.conflict else state
 
 
@@ -231,7 +233,7 @@ def owner_of(row: Description | JobRow | Machine | OwnerUsage) -> str:
 
 
 def state_word(job: JobRow) -> str:
-    """Return the word for a job's state in all tables of jobs.
+    """Return the word for a job's state in a terminal's tables.
 
     The words say more than `job.state`, which JSON keeps. A "pending" job is "waiting" for other
     jobs, "queued" or "starting", and a "finished" one is "done". A "stuck" job needs somebody to

@@ -265,7 +265,7 @@ def test_jobs_tell_of_two_outcomes(monkeypatch: pytest.MonkeyPatch, peer: Grid) 
         Stream, "result", property(lambda self: [row], lambda self, value: None), raising=False
     )
     _, line = peer("jobs").stdout.splitlines()
-    assert "done, two outcomes" in line
+    assert "finished, two outcomes" in line
     assert "ended twice: grid show 00eeeeee" in line
 
 
