@@ -440,13 +440,14 @@ def test_default_in_the_script_is_the_object_of_the_module(tmp_path, change):
     assert output(tmp_path, script, lib=TRIALS) == "[3, 4]\n"
 
 
-def test_setting_that_earlier_tasks_have_left_gets_a_warning(tmp_path):
+@pytest.mark.parametrize("call", ["grid.submit({}).result()", "grid.Pool(1).apply({})"])
+def test_setting_that_earlier_tasks_have_left_gets_a_warning(tmp_path, call):
     (tmp_path / "lib.py").write_text(TRIALS)
-    script = """
+    script = f"""
         import os
         os.environ["GRID_SLOTS"] = "1"
         import grid, lib
-        grid.submit(lambda: lib.OPTIONS.update(rate=2)).result()
+        {call.format("lambda: lib.OPTIONS.update(rate=2)")}
         lib.OPTIONS["rate"] = 1
         grid.submit(lib.read, 0).result()
         """

@@ -42,7 +42,7 @@ SEGMENTS_KEPT: Final = 2
 of such a segment.
 """
 NAMES_KEPT: Final = 64
-"""The number of recently loaded functions whose names are remembered."""
+"""The number of functions that `_warn_of_leftovers` remembers as already checked."""
 _USED: Final = object()
 """Takes the place of an argument in a cached segment once a task has been given that argument."""
 
@@ -146,11 +146,8 @@ class Loader:
         name = function_table.function_name(function)
         is_new = name not in self._function_names
         self._function_names.append(name)
-        if (
-            not is_new
-            or len(self._function_names) == 1
-            or os.environ.get(lost_updates.SETTING) == "0"
-        ):
+        is_first = len(self._function_names) == 1 and not self._pool
+        if not is_new or is_first or os.environ.get(lost_updates.SETTING) == "0":
             return
         for (owner, key), value in MODULES.left_by_tasks().items():
             if id(value) in uses_of(function).module_ids:
