@@ -128,8 +128,9 @@ class Functions:
         if MODULES.tracked:
             MODULES.check_tracked(SENDING_BYTES_MAX, functools.partial(mentioned, uses.codes))
         states = {**process_state.capture()}
-        # A forked process shares all objects with its modules. Elsewhere we keep copies where we
-        # can, because a task's change to a module's object outlasts its function.
+        # After `from config import OPTIONS`, a pool's tasks share `OPTIONS` with the module, as in
+        # a forked process. Other tasks do so only if they also reach it through a module, because
+        # their changes to it then outlast the function (see `script_aliases.py`).
         states |= MODULES.details(None if is_fixed else uses.module_ids)
         if PROCESS.assigns_imported:
             attributes.warn_about_unsent(uses.codes)
@@ -213,8 +214,8 @@ class StandardPool(NamedTuple):
 class Fixed(functools.partial[Any]):
     """A function of `grid.Pool`, whose caller expects tasks to work on copies.
 
-    Its captured data is not compared at each call, and its tasks may change their arguments. It is
-    sent as a plain partial.
+    Its captured data counts as fixed, so it is not compared at each call. Its tasks may change
+    their arguments. It is sent as a plain partial.
     """
 
     pool: tuple[int, ...] = ()

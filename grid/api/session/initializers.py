@@ -39,7 +39,8 @@ def run(initializer: Callable[..., object], args: Args) -> Callable[[], None]:
     streams = {name: vars(sys)[name] for name in ("stdout", "stderr")}
     old_checksums = MODULES.small_checksums()
     initializer(*args)
-    # These are the values in the job's own modules that the initializer has changed.
+    # Find the values in the job's own modules that the initializer has changed. If one of their
+    # counts rises later, the script's value has replaced the initializer's, which must run again.
     overwrite_counts = {
         target: MODULES.overwritten[target]
         for target, checksum in MODULES.small_checksums().items()

@@ -1,10 +1,14 @@
 """Applies a caller's changes to the job's own modules in a worker, and undoes them again.
 
+The caller is the process that has sent the task, which is usually the script. Its changes are the
+new values of names in modules and classes, such as `{("config", "OPTIONS"): {"rate": 3}}`. A
+*target* is such a pair of an owner and a name. `modules.py` finds the changes.
+
 Assigning each new value to its name is not enough. If the script has changed `config.OPTIONS` in
 place, the worker's *original* of that dictionary may also be a default argument, be held by a
 closure or by a library, or have a name in another module. So the original takes the contents of the
 unpickled *copy*, and takes the copy's place among the changes. The same goes for the objects inside
-it. `module_history.py` tells us which copy stands for which original.
+it. `module_history.py` gives each copy its *origin*: the place where the import put its original.
 
 A copy is *pinned* if something refers to it that we can't rewrite, such as a tuple or a bound
 method. Using the original in some places and the copy in others would turn one object into two. A
@@ -44,7 +48,9 @@ _UNSAVED: Final = object()
 class _Edit:
     """One change that can be undone: to the value of a name, or to the contents of an object.
 
-    `subject` is that name or object, and `access` has the functions `read` and `write` for it.
+    `subject` is that name or object, and `target` is the name to which it belongs. `access` has the
+    functions `read` and `write` for it: it is a `Snapshot` for a name, and the module `contents`
+    for an object. `old` is the state before the change.
     """
 
     def __init__(self, target: Target, subject: Any, access: Any, old: Any) -> None:
@@ -63,6 +69,7 @@ class _Copy(NamedTuple):
     value: Any
     origin: Address
     is_changed: bool
+    """True if the caller has changed anything within the value of the origin's name."""
 
 
 class AppliedChanges:
@@ -74,10 +81,11 @@ class AppliedChanges:
         self.names: dict[Target, _Edit] = {}
         """The edits of the names in the modules that are imported so far."""
         self._objects: list[_Edit] = []
+        """The edits of the originals' contents, in the order in which they were made."""
         self._snapshots = snapshots
         self._log = log
         self._copies: dict[Address, _Copy] = {}
-        """The copies whose originals' modules are not imported yet, by their origins."""
+        """The copies that are waiting for the import of their originals' modules, by origin."""
         self._holders: dict[int, Any] = {}
         """The objects in `changes`, by id. Each may refer to a copy."""
         self._unchanged: dict[int, tuple[Address, bool]] = {}
@@ -90,9 +98,9 @@ class AppliedChanges:
         self._in_use: dict[int, _Copy] = {}
         """The copies that no original has replaced, by the ids of their values."""
         self._may_have_spread = False
-        """True if a module was imported that may have taken a reference to one of those."""
+        """True if a module was imported since, and may refer to one of the copies in `_in_use`."""
         self._shown: Changes | None = None
-        """The entry of `imports` that is in force during an import."""
+        """During an import, the module's entry in `history.imports`. Otherwise it is None."""
         self._thread = get_ident()
 
     def begin(self, changes: Changes) -> None:
@@ -112,6 +120,8 @@ class AppliedChanges:
         self._apply({module})
 
     def _apply(self, modules: set[str]) -> None:
+        """Update the originals in these imported modules, and then assign their changed names."""
+
         def is_due(target: Target) -> bool:
             return target[0] in self._snapshots and module_of(target[0]) in modules
 
@@ -151,12 +161,13 @@ class AppliedChanges:
         rely only on names and keys, and only if there is a change to deliver.
         """
         target, path = copy.origin
-        # Such a copy may lack parts of its original, such as a lock.
+        # A class with its own `__getstate__` may leave parts out of the copy, such as a lock.
         kind: Any = type(copy.value)
         if not copy.is_changed and kind.__getstate__ is not object.__getstate__:
             return False
         if target in self._agreed:
             return True
+        # An integer in the path is usually a position in a list.
         return copy.is_changed and int not in map(type, path)
 
     def _is_spared(self, original: Any) -> bool:
@@ -284,7 +295,8 @@ class AppliedChanges:
 
     def _state_at(self, earlier: Changes, edit: _Edit) -> Any:
         """Return the state that an edit's subject has if only the `earlier` changes are applied."""
-        if edit is not self.names.get(edit.target):
+        is_edit_of_object = edit is not self.names.get(edit.target)
+        if is_edit_of_object:
             return edit.saved if edit.target in earlier else edit.old
         # If a copy stays in use, a module that imports its name must get it, and not the original.
         copy = self._in_use.get(id(edit.saved))

@@ -1,5 +1,6 @@
 """Records what a worker must know about a caller's modules, besides the new values of their names.
 
+The caller is the process that sends tasks, and `modules.py` finds the names that it has changed.
 The new values alone are ambiguous in two ways. Suppose that `model.py` has these lines:
 
     from config import OPTIONS
@@ -39,8 +40,11 @@ from grid.api.settings.module_snapshot import (
 Address: TypeAlias = tuple[Target, contents.Path]
 """The place of an object: a name in a module or class, and a path within that name's value."""
 Origins: TypeAlias = dict[Address, tuple[Address, bool]]
-"""For the address of an object among the changes, the address that it had after an import. That is
-followed by whether the value of the name in that address has changed since.
+"""Maps the present address of an object among the changes to two things: the address that it had
+after an import, and whether the value of the name in that address has changed in place since.
+
+After `config.DB = config.OPTIONS["db"]`, for example, the address `(("config", "DB"), ())` maps to
+`((("config", "OPTIONS"), ("db",)), False)`.
 """
 Imports: TypeAlias = dict[str, Changes]
 """For each module, the changes that had been made to the other modules when it was imported."""
@@ -76,15 +80,18 @@ folder, so they are kept apart from the pickle, which enters the keys of `--reus
 class ImportLog:
     """Finds the `Imports` of this process.
 
-    Comparing all modules at each import would take quadratic time. So they are compared only before
-    and after an outermost import, and all modules that it loads share one entry. We don't know when
-    such an import made its own changes, so those are `LATEST`, and a worker doesn't undo them.
+    Comparing all modules at each import would be slow. So they are compared only before and after
+    an *outermost* import, which is one that no other of the job's modules has caused. All modules
+    that it loads share one entry. We don't know when such an import made its own changes, so those
+    are `LATEST`, and a worker doesn't undo them.
     """
 
     def __init__(self) -> None:
         self._imports: Imports = {}
         self._last_found: Changes = {}
-        """The result of the last comparison."""
+        """The changed names that the last comparison has found. Each has its new value if that
+        `_is_plain`, and otherwise `LATEST`.
+        """
         self._entry: Changes = {}
         """The same, but with `LATEST` for the changes that imports have made."""
         self._by_script: set[Target] = set()
@@ -124,6 +131,7 @@ class ImportLog:
         return list(new)
 
     def _may_be_mutated(self, owner: str, name: str, snapshot: Snapshot) -> bool:
+        """Return True if a value has changed in place, or if we can't afford to read it."""
         size = snapshot.checksums[name].size
         # A value that has changed may also have grown, so it is not read again. Large values must
         # leave some of the allowance for the small ones.
@@ -136,8 +144,8 @@ class ImportLog:
     def imports(self, changes: Changes, undated: Changes, own: Changes) -> Imports:
         """Return the `Imports` that go with the present `changes`.
 
-        The `undated` changes count as made before all imports. `own` holds the values that
-        `grid.setup` has left, for which each worker has its own.
+        The times of the `undated` changes are unknown, so they count as made before all imports.
+        `own` holds the values that `grid.setup` has left, for which each worker has its own.
         """
         sent_by_id: dict[int, Changes] = {}
         imports = dict(self._imports)

@@ -90,11 +90,13 @@ class Modules:
         self._captured: tuple[Changes, Changes] = {}, {}
         """All changes in the last result of `capture`, and those whose time is unknown."""
         self.unsent = UnsentChanges()
+        """Warns about the changes that `capture` can't send, such as those to closures."""
         self._log = ImportLog()
+        """Records which changes had been made before each import."""
         self._importing: list[str] = []
         """The job's own modules whose imports are under way."""
         self._unlogged: list[str] = []
-        """The modules that the outermost import has loaded so far."""
+        """The modules that the first of those imports has loaded so far, for `_log`."""
         self._applied: AppliedChanges | None = None
         """The changes that a worker's current caller has made to its modules."""
         self.overwritten: Counter[Target] = Counter()
@@ -104,12 +106,13 @@ class Modules:
         self._pool: object = None
         """The `pool` of the last call of `enter`."""
         self._latest_pool: object = None
-        """The same, for the last call that had one."""
+        """The last `pool` of `enter` that was not None."""
 
     def begin_import(self, name: str) -> Callable[[], None]:
-        """Prepare the import of one of the job's own modules. Call the result after `note`.
+        """Prepare the import of one of the job's own modules, and return a function that ends it.
 
-        This is no context manager, because `contextlib` would modify the import's exceptions.
+        In between, a worker's other modules are as they were when the caller made this import. This
+        is not a context manager, because `contextlib` would modify the import's exceptions.
         """
         stack = contextlib.ExitStack()
         if self._applied is not None:
@@ -202,7 +205,8 @@ class Modules:
     # ---- the caller ----
 
     def details(self, used_ids: set[int] | None) -> dict[str, Any]:
-        """Return the entries that go with the last `capture`, and warn about unsent changes.
+        """Return the entries `HISTORY` and `ALIASES` of the process state, for the last `capture`.
+        Also warn about unsent changes.
 
         `used_ids` is for `script_aliases.find`. The entries are no part of a function's identity,
         because a replay may import some modules at other times.
@@ -382,7 +386,8 @@ class Modules:
     ) -> None:
         """Undo the previous caller's changes, and apply those in `state`, a result of `capture`.
 
-        `history` is the caller's entry `HISTORY`, and `pool` identifies its pool, if it has one.
+        `history` is the caller's entry `HISTORY`. `pool` identifies the process pool or executor to
+        which the next function belongs, if any. `has_initializer` is True if that pool has one.
         """
         is_same_state = self._entered == (state, SOURCES.sent)
         # Resetting the values between a pool's functions would make its initializer run again.
@@ -412,7 +417,8 @@ class Modules:
         if history is not None:
             origins, imports, early = pickle.loads(history[0])
             record = History(origins, imports, early, crcs=history[1])
-        # Unpickling the changes may import modules, which must find the values of their time.
+        # Unpickling the changes may import modules, which must find the values that they found in
+        # the caller. So `record.early` is applied meanwhile, and then gives way to all changes.
         self._applied = AppliedChanges(self._imported, record, self._log)
         self._applied.begin(record.early)
         changes, reloaded = pickle.loads(state) if state else ({}, {})
@@ -454,7 +460,11 @@ class Modules:
         return applied is not None and target in applied.names and target in applied.changes
 
     def left_by_tasks(self) -> dict[Target, Any]:
-        """Return the objects with a setting that comes from neither their import nor the caller."""
+        """Return the modules' objects in which this worker's tasks have overwritten a setting.
+
+        A setting is a number or a string among an object's items or attributes (`settings_in`).
+        Objects that the caller or a set-up has changed are left out.
+        """
         from grid.api.pickling import own_variables
 
         explained_ids = set(map(id, own_variables.values.values()))
@@ -473,8 +483,10 @@ class Modules:
         return left
 
     def review(self) -> Iterator[tuple[bool, list[Any]]]:
-        """Yield for each module and class whether tasks have changed it, and those of its values
-        that can't be compared. The caller's own changes don't count, since `enter` undoes them.
+        """Yield a pair for each module and class: whether tasks have changed it, and a list of its
+        values that can't be compared. `pristine.py` examines those.
+
+        The caller's own changes don't count, since `enter` undoes them.
         """
         for owner, snapshot in list(self._imported.items()):
             compared_ids = set(map(id, snapshot.data))

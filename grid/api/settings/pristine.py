@@ -1,8 +1,9 @@
 """Finds out whether tasks may have left state behind in the job's own modules.
 
-A new pool must start from the script's state, as forked processes do. A worker can't make a module
-forget what earlier tasks have stored in it, and importing the module again would repeat its side
-effects. The worker therefore exits if such state may exist, and a new one serves the pool.
+The tasks of a new `grid.Pool` or `grid.Executor` must start from the script's state, as forked
+processes do. A worker can't make a module forget what earlier tasks have stored in it, and
+importing the module again would repeat its side effects. The worker therefore exits if such state
+may exist, and a new one serves the pool.
 
 Starting a worker can take seconds if it must import large libraries. So modules are examined, and
 a worker stays if they certainly are as their import left them.

@@ -3,7 +3,7 @@
 After `from config import OPTIONS`, a function of the script is pickled with a copy of `OPTIONS`. If
 a task then sets `OPTIONS["rate"]`, the code in the modules would go on reading the old rate. The
 caller therefore says which of the script's variables are such aliases, and the worker replaces
-their copies with the modules' own objects.
+their copies with the modules' own objects. (The caller is the process that sends the task.)
 
 The variables are the script's globals, and the defaults of its global functions.
 """
@@ -24,6 +24,7 @@ from grid.api.settings.module_snapshot import MISSING, Snapshot, Target, is_cons
 Variable: TypeAlias = tuple[str, int | str | None]
 """The name of a global, and None. For a default, its position or keyword takes the None's place."""
 Aliases: TypeAlias = dict[Variable, Target]
+"""For each of the script's variables that is an alias, the module and name that hold its object."""
 
 
 def _functions() -> dict[types.FunctionType, str]:
@@ -62,7 +63,10 @@ def substitute(replacements: dict[int, Any]) -> None:
 
 
 def find(modules: dict[str, Snapshot], used_ids: Container[int] | None) -> Aliases:
-    """In the caller, return the aliases of the objects with these ids, or for None of all."""
+    """In the caller, return the script's variables whose objects are also globals of `modules`.
+
+    Unless `used_ids` is None, only the objects with these ids count.
+    """
     candidates = {
         variable: id(value)
         for variable, value in variables().items()

@@ -56,6 +56,7 @@ class _Variable:
         self.get = get
         size = checksum_of(get()).size
         self.is_large = size > QUICK_BYTES_MAX
+        # A pickle is the fastest summary of a small value. For a huge one, only identity counts.
         self._summarize: Callable[[Any], object] = checksum_of
         if size > SENDING_BYTES_MAX:
             self._summarize = id
@@ -80,6 +81,8 @@ class UnsentChanges:
 
     def add(self, module: str, snapshots: list[Snapshot]) -> None:
         """Watch the variables of a module. `snapshots` are those of the module and its classes."""
+        # `variables` has (owner's name, variable's name, getter). `values` has the objects in which
+        # to search for functions.
         variables = []
         values = []
         for snapshot in snapshots:
@@ -100,6 +103,7 @@ class UnsentChanges:
                 self._watched.append(_Variable(name, f"{module}.{owner}", get))
 
     def _variables_of(self, value: Any) -> _Variables:
+        """Yield the variables of a function, a partial or an object, unless it is covered."""
         if id(value) in self._covered_ids:
             return
         self._covered_ids.add(id(value))
@@ -128,7 +132,9 @@ class UnsentChanges:
 
     @contextlib.contextmanager
     def repeated_by_workers(self) -> Iterator[None]:
-        """Accept the changes that the block makes. It is an import or a set-up."""
+        """Give no warning for the block's changes. The block is an import or a function passed to
+        `grid.setup`, so each worker makes the same changes itself.
+        """
         self._changed += self._take_changed()
         try:
             yield

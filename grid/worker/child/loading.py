@@ -140,8 +140,10 @@ class Loader:
     def _warn_of_leftovers(self, function: Callable[..., Any]) -> None:
         """Warn if a new function uses a module's object in which tasks have changed a setting.
 
-        The script may have assigned the old value again since, which looks like no change there.
-        We can't simply undo the tasks' change, because it may belong to something loaded only once.
+        Suppose that tasks set `config.OPTIONS["rate"]`, and the script then assigns the default
+        rate. In the script, that is no change, so nothing is sent and this worker keeps a task's
+        rate. We can't simply undo such a change, because it may be part of data that is loaded only
+        once.
         """
         name = function_table.function_name(function)
         is_new = name not in self._function_names
