@@ -28,7 +28,7 @@ class CutOff(Named):
     """A machine that is running but can't be reached."""
 
     why: str
-    """The reason, for people to read."""
+    """The reason, for people."""
 
 
 class FileReport(Struct):
@@ -48,7 +48,9 @@ class FileReport(Struct):
     examples: tuple[str, ...]
     """The paths of up to 10 unavailable files."""
     only_here: int
-    """The number of files that have a reachable copy only on this machine."""
+    """The number of files whose reachable copies are all here, apart from any on machines that are
+    leaving.
+    """
     stale: bool
     """True if the answer may be out of date, because most replicas of the catalogue are
     unreachable.

@@ -1,4 +1,10 @@
-"""The events and answers of the requests that submit a job, follow it, and fetch its results."""
+"""The events and answers of the requests that submit a job, follow it, and fetch its results.
+
+The command line sends a request, such as "wait", to this machine's peer. The peer may send any
+number of named *events* before its one *answer*. An event has one of these structs, and may have a
+*body* of raw bytes, such as a piece of the job's output. `Later` marks a key that is filled in
+before a command prints it (`values.py`).
+"""
 
 from typing import Annotated
 
@@ -108,8 +114,8 @@ class Ending(Struct):
     signal: Annotated[int, Meta(ge=0, le=127)] | None
     """The signal that ended the script."""
     error: Problem | None
-    """The error with which the grid failed the job. Its `code` is `timeout`, `killed`, `disk`,
-    `verify`, `leader-stopped`, `dependency` or `failed`.
+    """The error with which the grid ended the job. Its `code` is `timeout`, `killed`, `limit`,
+    `disk`, `verify`, `leader-stopped`, `dependency`, `revoked` or `failed`.
     """
     recovered: bool | Later = UNSET
     """True if the job continued on a branch, after most of its replicas were lost."""

@@ -28,20 +28,20 @@ class Stage(Struct, kw_only=True):
     failed: Count
     """The number of its tasks that have failed after all retries."""
     left_s: Time | UnsetType = UNSET
-    """The estimated number of seconds until its last task has ended, once that can be told."""
+    """The estimated time until its last task has ended, once that can be told."""
 
 
 class Tally(Struct):
     """The work that one machine did for a job."""
 
     done: Count
-    """The number of tasks that got their result from that machine."""
+    """The tasks that got their result from that machine."""
     executed: Count = 0
-    """The number of runs that it reported, including failed and duplicate ones."""
-    stolen: Count = 0
-    """The number of tasks that it took from the leader. For the leader, this counts the tasks that
-    it took back.
+    """The runs that it reported to the current leader, including failed and duplicate ones. If a
+    replica answers for a running job, this equals `done`.
     """
+    stolen: Count = 0
+    """The tasks that it took from the current leader or, as that leader, took back."""
 
 
 class Failing(Struct):
@@ -125,7 +125,7 @@ class Description(Struct):
     state: str = ""
     """`pending`, `running`, `finished`, `failed` or `cancelled`."""
     epoch: Count = 1
-    """The number of the job's current term of leadership, from 1."""
+    """The job's current term of leadership, which each election raises."""
     leader: Hex = ""
     """The id of the machine that runs or ran the script, or `""` while there is none."""
     replicas: list[Hex] = []
@@ -143,27 +143,27 @@ class Description(Struct):
     peers: dict[Hex, Tally] = {}
     """The work of each machine, by its id."""
     exit_code: int | None = None
-    """The script's exit status."""
+    """The script's exit status, as in `grid wait`."""
     error: str = ""
-    """The error with which the grid failed the job, or `""`. An exception of the script is in the
+    """The error with which the grid ended the job, or `""`. An exception of the script is in the
     job's stderr instead.
     """
     submitted_s: Time = 0.0
     """The time at which the job was submitted."""
     ended_s: Time | None = None
-    """The time at which the job ended, or null if it has not ended or the time is unknown."""
+    """The time at which the job ended, if that is known."""
     files: Count = 0
     """The number of output files that the job left."""
     verify: Verification | UnsetType = UNSET
-    """The statistics of the checks, if the job was submitted with `--verify`."""
+    """The statistics of the checks, for a job with `--verify`."""
     priority: int | UnsetType = UNSET
     """The job's `--priority`, unless it is 0."""
     gpus: float | UnsetType = UNSET
     """The job's `--gpus`, unless it is 0."""
     in_place: str | UnsetType = UNSET
-    """The folder in which the job works, if it was submitted with `--in-place`."""
+    """The folder in which a job with `--in-place` works."""
     left_out: dict[Hex, str] | UnsetType = UNSET
-    """The reason for each machine that takes no part in a job with `--in-place`, by its id."""
+    """Why each machine takes no part in a job with `--in-place`, by its id."""
     after: list[EarlierJob] | UnsetType = UNSET
     """The jobs of `--after`, and the earlier jobs whose files they have passed on."""
     waits_for: list[Name] | UnsetType = UNSET
@@ -199,9 +199,9 @@ class Description(Struct):
     names: dict[Hex, Name] | Later = UNSET
     """The names of the job's machines, by their ids."""
     arguments: Name | UnsetType = UNSET
-    """The job's arguments as a shell would quote them, shortened if they are long."""
+    """The job's arguments as a shell would quote them, perhaps shortened."""
     left_s: Time | UnsetType = UNSET
-    """The estimated number of seconds until its tasks have ended, once that can be told."""
+    """The estimated time until its tasks have ended, once that can be told."""
 
     @property
     def progress(self) -> str:
@@ -233,11 +233,11 @@ class JobRow(Struct, kw_only=True):
     leader: Hex
     """The id of the machine that runs or ran the script, or `""` while there is none."""
     epoch: Count = 1
-    """The number of the job's current term of leadership, from 1."""
+    """The job's current term of leadership, which each election raises."""
     submitted_s: Time
     """The time at which the job was submitted."""
     ended_s: Time | None = None
-    """The time at which the job ended, or null if it has not ended or the time is unknown."""
+    """The time at which the job ended, if that is known."""
     files: Count = 0
     """The number of output files that the job left."""
     replicas: Count = 0
@@ -257,9 +257,9 @@ class JobRow(Struct, kw_only=True):
     machines: list[str] | Later = UNSET
     """The names of the leader and of those machines, without those that are gone."""
     reachable: bool = True
-    """False if the leader of a running job has not been heard from for 20 seconds."""
+    """False if an unfinished job's leader seems lost, as after 20 seconds of silence."""
     verify: Verification | UnsetType = UNSET
-    """The statistics of the checks, if the job was submitted with `--verify`."""
+    """The statistics of the checks, for a job with `--verify`."""
     priority: int | UnsetType = UNSET
     """The job's `--priority`, unless it is 0."""
     gpus: float | UnsetType = UNSET
@@ -271,21 +271,21 @@ class JobRow(Struct, kw_only=True):
     kept_until_s: Time | UnsetType = UNSET
     """The time until which an ended job is kept, if there is room."""
     removed_s: Time | UnsetType = UNSET
-    """The time at which a removed job was removed."""
+    """The time of the job's removal."""
     ended_as: str | UnsetType = UNSET
     """The state of a removed job before its removal."""
     arguments: Name | UnsetType = UNSET
-    """The job's arguments as a shell would quote them, shortened if they are long."""
+    """The job's arguments as a shell would quote them, perhaps shortened."""
     reuses: Hash | UnsetType = UNSET
     """The id of the job that this one retries, or whose results it reuses."""
     place: Count | UnsetType = UNSET
     """The place of a queued job among its owner's, from 1."""
     wait_reason: Name | UnsetType = UNSET
-    """The reason why the job makes no progress, for people."""
+    """Why the job makes no progress, for people."""
     is_stuck: bool | UnsetType = UNSET
     """True if the job can't continue until somebody acts, for example by adding a machine."""
     left_s: Time | UnsetType = UNSET
-    """The estimated number of seconds until its tasks have ended, once that can be told."""
+    """The estimated time until its tasks have ended, once that can be told."""
 
 
 class JobBatch(Struct):
@@ -322,7 +322,7 @@ class Holder(Named):
     """A machine that has not deleted its copy of a job."""
 
     reason: str
-    """The reason why it still has the copy."""
+    """Why it still has the copy."""
 
 
 class Forgotten(Struct):
@@ -368,16 +368,14 @@ class Reason(Struct):
     """One reason why a job or some of its tasks wait."""
 
     code: str = ""
-    """The kind of reason, from the table below."""
+    """The kind of reason, such as those in the table below."""
     text: str = ""
     """The reason, for people."""
     tasks: int = 0
-    """The number of tasks to which it applies. It is 0 for reasons that concern the job or a
-    machine.
-    """
+    """The number of tasks to which it applies, or 0 if it counts none."""
     holder: Holding | UnsetType = UNSET
-    """The resources that one other job holds on the machines that could run the waiting tasks. It
-    is present with the code `busy`.
+    """In a `busy` reason about one other job, what that job holds on the machines that could run
+    the waiting tasks.
     """
 
 
@@ -385,6 +383,6 @@ class Explanation(Struct):
     """The answer to "explain"."""
 
     reasons: list[Reason]
-    """The reasons why the job or its tasks wait. The list is empty for a job that has ended."""
+    """Why the job or its tasks wait. The list is empty once the job has ended."""
     updates: list[Update] | Later = UNSET
     """The machines that should be updated."""

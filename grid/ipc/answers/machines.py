@@ -9,7 +9,7 @@ class SlotUse(Struct):
     """A machine's capacity."""
 
     total: int = 0
-    """The number of its slots."""
+    """The number of its slots, or 0 while it rests."""
     busy: int = 0
     """The number of its slots that are in use."""
 
@@ -63,17 +63,16 @@ class Machine(Named):
     `incompatible` (it has another version of the protocol).
     """
     link: str | None = None
-    """The way in which this machine reaches it: `direct`, `relayed`, or `unreachable` (it is
-    running, but no connection can be made). It is null for this machine, for one that is gone, and
-    for one to which no connection is needed at the moment. An unreachable machine is `alive` if it
-    answers by UDP, and otherwise `silent`.
+    """How this machine reaches it: `direct`, `relayed`, or `unreachable` (it is running, but no
+    connection can be made). It is null for this machine, and for one that is gone or needs no
+    connection. An unreachable machine is `alive` if it answers by UDP, and otherwise `silent`.
     """
     relay: str = ""
     """The id of the member that relays the link, or `""`."""
     relay_name: str = ""
     """That member's name, or `""`."""
     unreachable_because: str = ""
-    """The reason why it is unreachable, for people, or `""`."""
+    """Why it is unreachable, for people, or `""`."""
     gone_s: float | UnsetType = UNSET
     """The number of seconds for which the machine has been gone. It is listed for an hour."""
     left: bool | UnsetType = UNSET
@@ -81,13 +80,13 @@ class Machine(Named):
     slots: SlotUse = field(default_factory=SlotUse)
     """Its capacity."""
     idle_because: str = ""
-    """The reason why it can't take a job's tasks, or `""`."""
+    """Why it can't take a job's tasks, or `""`."""
     tags: list[str] | None = None
     """Its tags, without the automatic `peer:` and `machine:` ones. This key and the following ones
     about memory and GPUs are null if the machine has not told them, as an older release can't.
     """
     memory_bytes: int | None = None
-    """The memory that it offers to tasks."""
+    """The memory that it offers to tasks, or 0 for no limit."""
     gpus: list[Gpu] | None = None
     """The GPUs that it offers."""
     gpus_busy: float | None = None
@@ -113,7 +112,7 @@ class Machine(Named):
     features: list[str] | None = None
     """Its features, if they are known."""
     update: str = ""
-    """The reason why it should be updated, or `""`."""
+    """Why it should be updated, or `""`."""
     copy: str | UnsetType = UNSET
     """The address of a second machine with the same identity, which was turned away within the last
     hour.
@@ -132,7 +131,7 @@ class Update(Named):
     can_talk: bool
     """False if its version of the protocol is too old to connect to newer machines."""
     reason: str
-    """The reason why it should be updated."""
+    """Why it should be updated."""
     text: str
     """The name and the reason as one sentence."""
     hint: str
@@ -170,7 +169,7 @@ class Trusted(Struct):
     id: str
     """The machine's id, or the group `all` or `owner`."""
     name: str
-    """The machine's name."""
+    """Its name, or a description of the group."""
 
 
 class Trust(Struct):
@@ -179,11 +178,9 @@ class Trust(Struct):
     sandbox: bool
     """True if this machine has a sandbox."""
     trusted: list[Trusted]
-    """The machines that this machine trusts."""
+    """The machines and groups that this machine trusts."""
     warning: str
-    """A warning that says why this machine has no sandbox and whose jobs it runs, or `""` if it has
-    a sandbox.
-    """
+    """Why this machine has no sandbox and whose jobs it runs, or `""` if it has one."""
 
 
 class Rest(Struct):
@@ -192,9 +189,9 @@ class Rest(Struct):
     paused: bool
     """True if this machine is paused."""
     until_s: float | None
-    """The Unix time at which the pause ends, if it has an end."""
+    """The time at which the pause ends, if it has an end."""
     rests_because: str
-    """The reason why the machine runs no tasks, for people to read, or `""` if it works."""
+    """Why the machine rests, for people, or `""` if it doesn't."""
     busy: int
     """The slots in which tasks are still running."""
 

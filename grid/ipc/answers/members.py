@@ -79,6 +79,8 @@ class Joined(Struct):
 class Newcomer(Named):
     """The answer to "admit"."""
 
+    id: str
+    """The admitted machine's id."""
     address: str
     """The `HOST:PORT` at which it was dialled."""
     joined: bool
@@ -113,4 +115,4 @@ class RecoveryKey(Struct):
     key: str
     """The recovery key, which is a secret. It is present only if `FILE` is `-`."""
     told: int
-    """The number of other machines that have confirmed that they know of the key."""
+    """The number of other machines that have confirmed the key."""

@@ -24,7 +24,7 @@ class Metrics(Struct):
     address: str = ""
     """The `HOST:PORT` at which it listens, or `""`."""
     problem: str = ""
-    """The reason why its port can't be opened, or `""`."""
+    """Why its port can't be opened, or `""`."""
 
 
 class Ready(Struct, kw_only=True):
@@ -54,12 +54,9 @@ class Ready(Struct, kw_only=True):
     new owner.
     """
     warning: str = ""
-    """A warning that says why this machine has no sandbox and whose jobs it runs, or `""` if it has
-    a sandbox.
-    """
+    """Why this machine has no sandbox and whose jobs it runs, or `""` if it has one."""
     alone: str | Later = UNSET
-    """The reason why this machine reaches no other member so far, or `""` if it reaches one or
-    knows of none.
+    """Why this machine reaches no other member so far, or `""` if it reaches one or knows of none.
     """
     note: str = ""
     """Remarks for the user, such as why the peer avoided the default port, or `""`."""
@@ -88,11 +85,9 @@ class Status(Struct):
     jobs: list[JobRow] = []
     """Up to 100 jobs: running, pending, then ended, each newest first."""
     jobs_known: int = 0
-    """The number of jobs that this machine knows, including those that aren't listed."""
+    """The number of jobs that this machine knows, listed or not."""
     alone: str = ""
-    """The reason why this machine reaches no other member, or `""` if it reaches one or knows of
-    none.
-    """
+    """Why this machine reaches no other member, or `""` if it reaches one or knows of none."""
     updates: list[Update] = []
     """The machines that should be updated."""
     news: list[News] = []

@@ -23,9 +23,9 @@ Unprinted: TypeAlias = UnsetType
 
 
 class Named(Struct):
-    """A machine in a list."""
+    """A machine or a job in a list."""
 
     id: str
-    """The machine's id."""
+    """Its id."""
     name: str
-    """The machine's name."""
+    """Its name."""

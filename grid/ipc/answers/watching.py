@@ -1,4 +1,9 @@
-"""The answers with which `grid ui`, `grid stack` and `grid tasks` look into the running grid."""
+"""The answers with which `grid ui`, `grid stack` and `grid tasks` look into the running grid.
+
+The command line sends a request, such as "stack", to this machine's peer. The peer may send named
+*events*, with a *body* of raw bytes, before its one *answer*. A job's *trace* is the record of what
+each machine did for it.
+"""
 
 from msgspec import Struct
 
@@ -10,6 +15,7 @@ class MachineLoad(Struct):
     """The use of a machine's cores and memory by all its programs, and its peer's traffic."""
 
     cpu: float
+    """The share of time for which the cores were busy, from 0 to 1."""
     memory_used: int
     memory_total: int
     sent_bytes_per_s: int
@@ -22,13 +28,17 @@ class MachineLoad(Struct):
 
 
 class Pulse(Struct):
-    """The answer to "pulse". `loads` and `peers` are keyed by the machines' ids."""
+    """The answer to "pulse", with which a live display polls for what changes quickly.
+
+    `loads` and `peers` are keyed by the machines' ids.
+    """
 
     loads: dict[str, MachineLoad]
     peers: dict[str, MachineChange]
     jobs: list[JobRow]
     """The rows that may have changed."""
     paused: bool
+    """True while `grid pause` is in effect on this machine."""
     gone: list[str] = []
     """The ids of the machines that were lost recently."""
 
@@ -70,7 +80,7 @@ class Stacked(Struct):
 
 
 class Traced(Struct):
-    """The answer to "trace", which follows the events with the trace's lanes."""
+    """The answer to "trace", which follows the events that carry the machines' records."""
 
     job: Description
     outdated: list[str]
