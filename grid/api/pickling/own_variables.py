@@ -110,7 +110,7 @@ def to_send(module: Any, name: str, value: Any) -> Any:
     """Return the object to pickle for a global variable: its value, or else its name."""
     if values and is_own(module, name, value):
         return _Name(module, name)
-    if _thread.imported is not None and (owner := _home(module, name, value)):
+    if _thread.imported is not None and (owner := _owning_module(module, name, value)):
         _thread.imported.append((module, name))
         return _Name(owner, name, is_imported=True)
     return value
@@ -126,7 +126,7 @@ def importing() -> Iterator[list[Variable]]:
         _thread.imported = None
 
 
-def _home(module: Any, name: str, value: Any) -> str:
+def _owning_module(module: Any, name: str, value: Any) -> str:
     """Return the name of another module that has this mutable value under the same name, or ""."""
     if issubclass(type(value), _COPIED + _BY_NAME):
         return ""
@@ -137,13 +137,13 @@ def _home(module: Any, name: str, value: Any) -> str:
         *cloudpickle.list_registry_pickle_by_value(),
     }
     owners = [
-        home
-        for home, other in list(sys.modules.items())
+        owner
+        for owner, other in list(sys.modules.items())
         if type(other) is types.ModuleType
         and vars(other).get(name) is value
-        and home not in excluded_modules
+        and owner not in excluded_modules
     ]
-    return min(owners, key=lambda home: (len(home), home), default="")
+    return min(owners, key=lambda owner: (len(owner), owner), default="")
 
 
 def release() -> None:
@@ -152,7 +152,7 @@ def release() -> None:
     _checksums.clear()
 
 
-class _Sum:
+class _CrcFile:
     """A file that keeps only the checksum of what is written to it."""
 
     value = size = 0
@@ -169,7 +169,7 @@ def checksum(value: Any, depth: int = DEPTH_MAX) -> Checksum:
     If the value can't be pickled, the parts of containers and of the user's own objects are
     compared. A library's object, such as a connection, then counts as unchanged.
     """
-    out = _Sum()
+    out = _CrcFile()
     try:
         dump(value, ANY_OBJECT, out.write, out.write)
         return Checksum(out.value, out.size)

@@ -274,7 +274,7 @@ class Sources:
             if wanted_source is not None and (
                 wanted_source != running_source
                 or is_reloaded
-                or (rerun_modules and rerun_modules & _homes(module))
+                or (rerun_modules and rerun_modules & _source_modules(module))
             ):
                 # On route 1 this set stays empty, so that no dependent module is run again.
                 rerun_modules.update([name] if self.sent else [])
@@ -287,17 +287,17 @@ class Sources:
         exec(compile(source, str(module.__file__), "exec", dont_inherit=True), vars(module))
 
 
-def _homes(module: types.ModuleType) -> set[str]:
+def _source_modules(module: types.ModuleType) -> set[str]:
     """Return the names of the modules from which the values of `module` come."""
-    homes = set()
+    names = set()
     for value in vars(module).values():
         if type(value) is types.ModuleType:
-            homes.add(value.__name__)
+            names.add(value.__name__)
         elif issubclass(type(value), (type, types.FunctionType)):
-            homes.add(value.__module__)
+            names.add(value.__module__)
         else:
-            homes.add(type(value).__module__)
-    return homes
+            names.add(type(value).__module__)
+    return names
 
 
 SOURCES = Sources()

@@ -199,7 +199,7 @@ class Loader:
         # uses the items [10, 20).
         lo = run.lo - run.first
         hi = run.hi - run.first
-        segment = self._known(run, body, lo, hi)
+        segment = self._cached_segment(run, body, lo, hi)
         if segment is None:
             data = self._map(run) if run.path else body
             # A file that the arguments name counts as one that this worker's tasks have used.
@@ -223,7 +223,9 @@ class Loader:
             raise serialize.SegmentError(f"tasks [{run.lo}, {run.hi}) are not in their segment")
         return refs.bind(segment, function), items, segment.kind
 
-    def _known(self, run: wire.Run, body: Any, lo: int, hi: int) -> serialize.Segment | None:
+    def _cached_segment(
+        self, run: wire.Run, body: Any, lo: int, hi: int
+    ) -> serialize.Segment | None:
         """Return the bundle's segment from the cache.
 
         Return None if the segment is not cached, or if any of its arguments [lo, hi) was already
