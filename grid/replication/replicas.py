@@ -17,8 +17,7 @@ replicas after a restart, and routes messages to them.
   decides which peers are allowed to stop a replica.
 
 A replica begins in `_found` (a new job or branch), `_answer_enlist` (another peer's request) or
-`_load` (a restart or a waking). It then passes through `_start`, `_run` and `_leave`. Variables
-named `place` hold the folder of a journal.
+`_load` (a restart or a waking). It then passes through `_start`, `_run` and `_leave`.
 """
 
 from __future__ import annotations
@@ -200,13 +199,15 @@ class ReplicaManager:
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = Supervisor(nursery)
-                for place in self._store.places():
+                for journal_folder in self._store.places():
                     # A dormant replica stays closed. The record lies beside the journals of all the
                     # job's branches, so it counts only for the one that it names.
-                    if (record := dormant.load(place)) and self._place(record.info) == place:
+                    if (record := dormant.load(journal_folder)) and self._journal_folder(
+                        record.info
+                    ) == journal_folder:
                         self._note_dormant(record)
                     else:
-                        await self._load(place)
+                        await self._load(journal_folder)
                 self._started_s = self._clock()
                 self._loaded.set()
                 task_status.started()
@@ -214,72 +215,76 @@ class ReplicaManager:
         finally:
             self._nursery = None
 
-    async def _load(self, place: Path) -> None:
-        """Start the replica in the folder `place`. If it is damaged, its group will replace it."""
+    async def _load(self, journal_folder: Path) -> None:
+        """Start the replica in `journal_folder`. If it is damaged, its group will replace it."""
         try:
-            await self._start(await self._store.open(place), loaded=True)
+            await self._start(await self._store.open(journal_folder), loaded=True)
             # An earlier attempt may have reported the journal to the user as unreadable.
-            aside.withdraw(self._store.folder.parent, place)
+            aside.withdraw(self._store.folder.parent, journal_folder)
         except (JournalDamaged, JournalTooNew) as error:
-            if self._store.holds_data(place):
-                self._set_aside(place, str(error))
+            if self._store.holds_data(journal_folder):
+                self._set_aside(journal_folder, str(error))
             else:
-                await self._forget(place)
+                await self._delete_journal(journal_folder)
         except OSError as error:
             log.warning(
                 "the replica in %s can't be read now, and will be loaded later: %s. "
                 "If this repeats, run `grid doctor`",
-                place,
+                journal_folder,
                 error,
             )
-            if self._store.holds_data(place):
+            if self._store.holds_data(journal_folder):
                 aside.report(
-                    self._store.folder.parent, place, f"the job's journal can't be opened ({error})"
+                    self._store.folder.parent,
+                    journal_folder,
+                    f"the job's journal can't be opened ({error})",
                 )
-            self._supervisor.start_soon(self._load_later, place)
+            self._supervisor.start_soon(self._load_later, journal_folder)
 
-    def _place(self, info: ReplicaInfo) -> Path:
+    def _journal_folder(self, info: ReplicaInfo) -> Path:
         return self._store.place(info.job, info.branch.name)
 
-    def _set_aside(self, place: Path, reason: str) -> None:
+    def _set_aside(self, journal_folder: Path, reason: str) -> None:
         try:
-            new_path = self._store.set_aside(place, reason)
+            new_path = self._store.set_aside(journal_folder, reason)
         except OSError as error:
             log.warning(
                 "the replica in %s can't be read (%s) or moved aside (%s): "
                 "check the disk, and run `grid doctor`",
-                place,
+                journal_folder,
                 reason,
                 error,
             )
-            aside.report(self._store.folder.parent, place, reason)
+            aside.report(self._store.folder.parent, journal_folder, reason)
         else:
             log.warning(
                 "unreadable replica %s was moved to %s, "
                 "and the job's other replicas will replace it: %s "
                 "(grid doctor says what to do with it)",
-                place,
+                journal_folder,
                 new_path,
                 reason,
             )
 
-    async def _load_later(self, place: Path) -> None:
+    async def _load_later(self, journal_folder: Path) -> None:
         await trio.sleep(LOAD_RETRY_S)
         if not any(
-            self._store.place(job, branch) == place
+            self._store.place(job, branch) == journal_folder
             for job, held in self._held.items()
             for branch in held
         ):
-            await self._load(place)
+            await self._load(journal_folder)
 
-    async def _forget(self, place: Path) -> None:
-        """Delete the journal in the folder `place`, and only warn if that fails."""
+    async def _delete_journal(self, journal_folder: Path) -> None:
+        """Delete the journal in the folder `journal_folder`, and only warn if that fails."""
         with trio.CancelScope(shield=True):
             try:
-                await self._store.destroy(place)
+                await self._store.destroy(journal_folder)
             except OSError as error:
                 log.warning(
-                    "%s can't be removed: %s. Check the disk and its permissions", place, error
+                    "%s can't be removed: %s. Check the disk and its permissions",
+                    journal_folder,
+                    error,
                 )
 
     @property
@@ -310,7 +315,9 @@ class ReplicaManager:
                 self._clock,
                 random.Random(self._environment.rng.getrandbits(64)),
                 collect=partial(self._supervisor.start_soon, self._begin_leading),
-                settled=lambda replica: self._branches.settle(replica, self._of(replica.job)),
+                settled=lambda replica: self._branches.settle(
+                    replica, self._replicas_of(replica.job)
+                ),
                 found=found,
                 enlister=enlister,
                 key=self._key(journal.info),
@@ -324,7 +331,7 @@ class ReplicaManager:
         try:
             self._hooks.enlisted(replica)
         except BaseException:
-            self._remove(replica)
+            self._unregister(replica)
             with trio.CancelScope(shield=True):
                 await journal.close()
             raise
@@ -387,8 +394,10 @@ class ReplicaManager:
         - `BROKEN`: they are moved aside if they hold data, as they may be the job's only copy.
         - Otherwise they are deleted.
         """
-        place = self._place(replica.info)
-        unreadable = replica.stop_reason == StopReason.BROKEN and self._store.holds_data(place)
+        journal_folder = self._journal_folder(replica.info)
+        unreadable = replica.stop_reason == StopReason.BROKEN and self._store.holds_data(
+            journal_folder
+        )
         if replica.stop_reason not in KEPT_STOP_REASONS and not unreadable:
             log.debug(
                 "job %s: this peer's replica was removed: %s",
@@ -397,15 +406,15 @@ class ReplicaManager:
             )
             has_successor = any(
                 not (other_replica.empty or other_replica.stop_reason)
-                for other_replica in self._of(replica.job)
+                for other_replica in self._replicas_of(replica.job)
             )
             is_done = replica.empty or replica.job_state.outcome is not None
             # Until it has a new replica with data, this peer must go on refusing branches that lack
             # this replica's entries (see `former.py`).
             if replica.stop_reason in YIELDING_STOP_REASONS and not (is_done or has_successor):
                 self._former.add(replica)
-            await self._forget(place)
-        self._remove(replica)
+            await self._delete_journal(journal_folder)
+        self._unregister(replica)
         # Stop reconnecting to the members with which this peer shares no other group.
         self._client.release(
             {*replica.members} - {peer for other in self.all() for peer in other.members}
@@ -414,17 +423,19 @@ class ReplicaManager:
             record = dormant.Dormant(
                 replica.info, replica.term, replica.leader, replica.members, replica.latest_notes()
             )
-            dormant.save(place, record)
+            dormant.save(journal_folder, record)
             self._note_dormant(record)
         elif replica.stop_reason not in UNREPORTED_STOP_REASONS:
             self._hooks.gone(replica)
         if replica.stop_reason == StopReason.FAILED:
             aside.failed(self._store.folder / replica.job.hex())
         elif unreadable:
-            self._set_aside(place, "the job's log holds records that this release can't apply")
+            self._set_aside(
+                journal_folder, "the job's log holds records that this release can't apply"
+            )
         self.changed.unpark_all()
 
-    def _remove(self, replica: Replica) -> None:
+    def _unregister(self, replica: Replica) -> None:
         held = self._held.get(replica.job, {})
         if held.get(replica.branch.name) is replica:
             del held[replica.branch.name]
@@ -468,7 +479,7 @@ class ReplicaManager:
                 return
         is_settled = replica.leads() and membership.is_settled(raft)
         if is_settled and self._may_sleep(replica) and len(self._dormant) < DORMANT_MAX:
-            self._close(replica)
+            self._make_dormant(replica)
             for node in raft.progress:
                 replica.loop.post_data(node, dormant.NOTICE)
 
@@ -476,9 +487,13 @@ class ReplicaManager:
         """Return True if the job has not begun, and `replica` has its only history here."""
         state = replica.job_state
         has_begun = state.next_stage or state.outcome is not None
-        return not has_begun and state.provisional is None and self._of(replica.job) == [replica]
+        return (
+            not has_begun
+            and state.provisional is None
+            and self._replicas_of(replica.job) == [replica]
+        )
 
-    def _close(self, replica: Replica) -> None:
+    def _make_dormant(self, replica: Replica) -> None:
         """Stop a replica that still runs. `_leave` makes its record once the journal is closed."""
         if not replica.stop_reason:
             self._hooks.closing(replica)
@@ -496,9 +511,9 @@ class ReplicaManager:
             async with self._lock(job):
                 if self._dormant.get(job) is not record:
                     return
-                place = self._place(record.info)
-                dormant.forget(place)
-                await self._load(place)
+                journal_folder = self._journal_folder(record.info)
+                dormant.forget(journal_folder)
+                await self._load(journal_folder)
                 del self._dormant[job]
         if (replica := self.get(job)) is None:
             self._hooks.unreadable(job)
@@ -516,7 +531,7 @@ class ReplicaManager:
         """Return every replica here."""
         return [replica for held in self._held.values() for replica in held.values()]
 
-    def _of(self, job: JobId) -> list[Replica]:
+    def _replicas_of(self, job: JobId) -> list[Replica]:
         """Return the job's replicas here, one for each branch."""
         return list(self._held.get(job, {}).values())
 
@@ -526,7 +541,7 @@ class ReplicaManager:
         If this peer has replicas of several branches, a replica that has data is preferred. Among
         those, the replica whose branch has the most ancestors is chosen.
         """
-        held = self._of(job)
+        held = self._replicas_of(job)
         return max(
             held,
             key=lambda replica: (not replica.empty, len(replica.branch.ancestors)),
@@ -769,7 +784,7 @@ class ReplicaManager:
         is_member = sender in replica.raft.log.config.members
         if mail.data == dormant.NOTICE:
             if sender == replica.raft.leader and self._may_sleep(replica):
-                self._close(replica)
+                self._make_dormant(replica)
         elif replica.leads() and not is_member and membership.is_settled(replica.raft):
             # `is_settled` means that the list of members is committed, so the removal is final.
             self._client.dismiss(mail.job, mail.branch, sender)
@@ -805,7 +820,7 @@ class ReplicaManager:
         replica = self._replica_of_branch(job, survey.branch)
         steady = replica in self._recoveries and self._recoveries[replica].steady
         is_final = self._knowledge.is_final(job, (survey.branch, survey.term, survey.index))
-        return surveyed(self._of(job), survey, is_final, steady)
+        return surveyed(self._replicas_of(job), survey, is_final, steady)
 
     async def _answer_enlist(self, peer: PeerId, enlist: Enlist) -> Enlisted:
         """Create an empty replica at the request of `peer`. It is on disk when this returns."""
@@ -833,9 +848,9 @@ class ReplicaManager:
             # Both checks raise RefusedError if this peer must not join the branch. Otherwise a
             # replica of the same branch, or an empty one, makes way at once. One with another
             # branch's data stays until the new one has data too (`BranchChoice.settle`).
-            if all(replica.empty for replica in self._of(job)):
+            if all(replica.empty for replica in self._replicas_of(job)):
                 self._branches.check_first_enlist(peer, job, enlist.branch, self._former.get(job))
-            for replica in self._of(job):
+            for replica in self._replicas_of(job):
                 self._branches.check_enlist(peer, enlist.branch, replica)
                 if replica.branch.name == enlist.branch.name or replica.empty:
                     replica.stop(StopReason.REPLACED)
@@ -873,13 +888,13 @@ class ReplicaManager:
         If the announced branch outranks the branch of a replica on this peer, that replica yields
         to the announced branch (see `BranchChoice.give_way`).
         """
-        for replica in self._of(job):
+        for replica in self._replicas_of(job):
             if self._nursery is not None and self._branches.beats(announced, replica):
                 self._nursery.start_soon(self._branches.give_way, replica, announced)
 
     def drop(self, job: JobId) -> None:
         """Stop and delete this peer's replicas of a job that has been removed from the grid."""
-        for replica in self._of(job):
+        for replica in self._replicas_of(job):
             replica.stop(StopReason.REMOVED)
 
     def hand_over(self) -> None:

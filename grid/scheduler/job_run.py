@@ -20,14 +20,14 @@ To follow a job, read `run`, `_run` (setup), `_drive` (the script's life) and `_
 
 A run ends in one of four ways:
 
-- The script exits. `_drive` returns its outcome, and `_conclude` writes it.
+- The script exits. `_drive` returns its outcome, and `_drive_and_record` writes it.
 - `end` is called, as for a cancellation or a timeout. It stores the reason in `_ending` and cancels
-  `_scope`. `_conclude` catches the cancellation, and stores the script's files. Whatever outcome is
-  then written, `_final` replaces its state and error with those of `_ending`.
+  `_scope`. `_drive_and_record` catches the cancellation, and stores the script's files. Whatever
+  outcome is then written, `_finalize` replaces its state and error with those of `_ending`.
 - An error is raised, and `run` writes it as a failure.
 - `abandon` is called, because the leadership is lost. Nothing is written.
 
-Both `_conclude` and `run` write through `_settle`, and only the first outcome counts.
+Both `_drive_and_record` and `run` may try to write an outcome, and only the first one counts.
 """
 
 from __future__ import annotations
@@ -316,10 +316,10 @@ class JobRun:
             outcome = Outcome(FAILED, None, reason_for(self.job, error))
         except BaseException:
             if self.replica is None:
-                self._finish(outcome)
+                self._write_unreplicated_outcome(outcome)
             raise
         if not self.abandoned:
-            await self._settle(outcome)
+            await self._write_outcome_or_failure(outcome)
 
     def abandon(self) -> None:
         """Stop at once without writing an outcome, because another peer leads the job."""
@@ -343,7 +343,7 @@ class JobRun:
         """True once the job has been ended early, even if its log has no outcome yet."""
         return self._ending is not None
 
-    async def _conclude(
+    async def _drive_and_record(
         self, place: Workspace, scheduler: Scheduler, nursery: trio.Nursery
     ) -> Outcome:
         """Run the script, and write the outcome while the workspace is still open.
@@ -376,12 +376,13 @@ class JobRun:
             if loss_message and self._recorder is not None:
                 self._recorder.tell("output-lost", loss_message)
             outcome = Outcome(FAILED, None, files=files)
-            await self._settle(outcome)
+            await self._write_outcome_or_failure(outcome)
             raise
         if has_room(self._services.store):
-            await self._settle(outcome)
+            await self._write_outcome_or_failure(outcome)
         elif outcome.state == FAILED and outcome.files and self._ending is None:
-            # The script has failed on a full disk. The code "disk" makes `_final` delete its files.
+            # The script has failed on a full disk. With the code "disk", `_finalize` deletes its
+            # files.
             why = outcome.error or (
                 "the disk is full: the files that the script left are not kept. "
                 "Free some space, and submit the job again"
@@ -389,7 +390,7 @@ class JobRun:
             self._ending = _Ending(FAILED, outcome.exit_code, why, "disk")
         return outcome
 
-    async def _settle(self, outcome: Outcome) -> None:
+    async def _write_outcome_or_failure(self, outcome: Outcome) -> None:
         """Write `outcome` as the job's outcome. If it can't be written, write a failure instead.
 
         Later calls do nothing.
@@ -410,7 +411,7 @@ class JobRun:
         With a log, the steps are:
 
         1. If the job fails, note whether it does so in a minority partition. The first call of
-           `_final` only finds out the state, which `_ending` may override.
+           `_finalize` only finds out the state, which `_ending` may override.
         2. Wait for copies of the output files, so that they outlive this machine as the outcome
            does.
         3. Wait briefly for copies that a later job can reuse: the inputs after a success, and
@@ -419,7 +420,7 @@ class JobRun:
         """
         recorder = self._recorder
         if self.replica is None:
-            self._finish(outcome)
+            self._write_unreplicated_outcome(outcome)
         elif self.output.outcome is None and not self.abandoned:
             with trio.CancelScope(shield=True) as self._final_scope:
                 if recorder is None:  # The job ended before its workspace was open.
@@ -430,10 +431,10 @@ class JobRun:
                         self._services.store,
                         payloads.Spool(self.folder / "spool"),
                     )
-                if self._final(outcome, recorder.length).state == FAILED:
+                if self._finalize(outcome, recorder.length).state == FAILED:
                     alone_in = await self._weigh_failure(recorder)
                     outcome = msgspec.structs.replace(outcome, alone_in=alone_in)
-                outcome = self._final(outcome, recorder.length)
+                outcome = self._finalize(outcome, recorder.length)
                 if outcome.files:
                     await self._secure_files(outcome.files, self.copies, self.replica)
                 if outcome.state == FINISHED:
@@ -471,12 +472,12 @@ class JobRun:
                 if self._services.store.has(blob):
                     await self._services.store.secure(blob, self._output_owner)
 
-    def _finish(self, outcome: Outcome) -> None:
+    def _write_unreplicated_outcome(self, outcome: Outcome) -> None:
         """Write and announce the outcome of a job without a log. Later calls do nothing."""
         output = self.output
         if output.outcome is not None:
             return
-        outcome = self._final(outcome, {1: output.stdout.length, 2: output.stderr.length})
+        outcome = self._finalize(outcome, {1: output.stdout.length, 2: output.stderr.length})
         try:
             write_file(self.folder / "outcome", codec.encode(outcome))
         # An outcome that is not on disk could change when the peer restarts, so a failure is
@@ -508,7 +509,7 @@ class JobRun:
         for file in files:
             self._services.store.discard(file.blob.id)  # type: ignore[arg-type]
 
-    def _final(self, outcome: Outcome, length: Mapping[int, int]) -> Outcome:
+    def _finalize(self, outcome: Outcome, length: Mapping[int, int]) -> Outcome:
         """Return the outcome to store, with the end time and the lengths of stdout and stderr.
 
         If the job was ended early, the reason for that replaces the script's own outcome.
@@ -553,7 +554,7 @@ class JobRun:
             defaults,
             payloads.Spool(self.folder / "spool"),
             self._printed,
-            self._worked,
+            self._wake_helpers,
             next_stage=job_state.next_stage if job_state is not None else 0,
         )
         async with trio.open_nursery() as nursery:
@@ -571,7 +572,7 @@ class JobRun:
                         self._start(scheduler, place, recorded, nursery)
                         self.output.advance(Event.SCRIPT_STARTED)
                         self.announce()
-                        return await self._conclude(place, scheduler, nursery)
+                        return await self._drive_and_record(place, scheduler, nursery)
                     finally:
                         if self.abandoned and tenancy.is_open:
                             self._bequeath(tenancy)
@@ -620,7 +621,7 @@ class JobRun:
         place.processes.on_exceeded = self._exceeded
         place.runner.room.data = place.data
         if self.replica is not None:
-            self._record(self.replica, recorded, scheduler, place, nursery)
+            self._attach_log(self.replica, recorded, scheduler, place, nursery)
         execution.extensions = start_extensions(scheduler, place, nursery, self, execution.written)
         if execution.lost_blobs is not None:
             nursery.start_soon(execution.lost_blobs.run)
@@ -633,7 +634,7 @@ class JobRun:
             for task in extension.tasks:
                 nursery.start_soon(task)
         nursery.start_soon(helpers.run)
-        nursery.start_soon(self._take_early, helpers)
+        nursery.start_soon(self._handle_early_messages, helpers)
         nursery.start_soon(self._report_progress)
 
     def record_need(self, feature: str) -> None:
@@ -656,7 +657,7 @@ class JobRun:
         """End the job, whose processes were killed for exceeding this machine's limits."""
         self.end(FAILED, None, str(error), error.code)
 
-    def _record(
+    def _attach_log(
         self,
         replica: Replica,
         recorded: Recorded | None,
@@ -732,7 +733,7 @@ class JobRun:
         if len(self.early) < EARLY_MESSAGES_MAX:
             self.early.append((peer, message))
 
-    async def _take_early(self, helpers: Helpers) -> None:
+    async def _handle_early_messages(self, helpers: Helpers) -> None:
         """Handle the messages that `hold` has kept."""
         while self.early:
             peer, message = self.early.popleft()
@@ -781,7 +782,7 @@ class JobRun:
             self.output.changed()
             await trio.sleep(0.2)
 
-    def _worked(self) -> None:
+    def _wake_helpers(self) -> None:
         """Wake the idle helpers. The scheduler calls this when it has queued tasks."""
         if (helpers := self._execution.helpers) is not None:
             helpers.wake_idle_peers()
@@ -837,14 +838,14 @@ class JobRun:
                 scheduler.replayer.end()
             output_nursery.cancel_scope.deadline = trio.current_time() + OUTPUT_LINGER_S
         if how := killed(driver, self._services.name):
-            return await self._killed(how)
+            return await self._restart_killed_script(how)
         # An extension can fail a job whose script has succeeded, by returning a reason.
         objections = [why for extension in self.extensions if (why := extension.conclude())]
         status = driver.status if driver.status is not None else 1
         # A negative status is a signal, which is reported as 128 + its number, as in a shell.
         exit_code = status if status >= 0 else 128 - status
         files, error, *_ = await self._keep_files(place)
-        error = await self._find_files() or error
+        error = await self._check_spread_files() or error
         # A broken protocol is reported first, and then lost files. The extensions' objections count
         # only if the script has exited with 0.
         if driver_error:
@@ -855,7 +856,7 @@ class JobRun:
             FINISHED if exit_code == 0 else FAILED, exit_code, files=files, signal=max(0, -status)
         )
 
-    async def _killed(self, how: str) -> Outcome:
+    async def _restart_killed_script(self, how: str) -> Outcome:
         """Restart a script that was killed, on another machine if there is one.
 
         This method returns only if the script has been killed too often. The outcome is then a
@@ -918,7 +919,7 @@ class JobRun:
             self.copies.spread(ref.id, ref.size)
         return kept
 
-    async def _find_files(self) -> str:
+    async def _check_spread_files(self) -> str:
         """Wait for the copies of the spread files, and return an error if some are lost for good.
 
         If a task can write a lost file again, the script restarts and this call doesn't return.
@@ -952,9 +953,9 @@ class JobRun:
                 "tasks may miss the script's changes to objects in its modules. Upgrade it",
             )
 
-    async def _time_out(self, timeout_s: float, gone_s: float) -> None:
-        """End the job at its time limit, of which `gone_s` passed before this run."""
-        await trio.sleep(max(0.0, timeout_s - gone_s))
+    async def _time_out(self, timeout_s: float, elapsed_s: float) -> None:
+        """End the job at its time limit, of which `elapsed_s` passed before this run."""
+        await trio.sleep(max(0.0, timeout_s - elapsed_s))
         self.time_out()
 
     def time_out(self) -> None:

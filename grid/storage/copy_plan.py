@@ -206,7 +206,7 @@ class _Blob:
             return 1 if self.is_awaited else 2
         return 0 if self.vital else 3
 
-    def yields(self, peer: PeerId) -> bool:
+    def is_throttled_on(self, peer: PeerId) -> bool:
         """Return True if a copy on this peer should give way to other traffic.
 
         That is so if the copy needs a transfer and nothing waits for it.
@@ -511,22 +511,22 @@ class CopyPlan:
                 self._end_request(peer, name)
                 self._pause(peer, blob, now_s)
                 self._requeue(name)
-            elif blob.yields(peer):
+            elif blob.is_throttled_on(peer):
                 self._throttled_bytes += blob.size
         if self._retry_s <= now_s:
             self._unblock()
-        asks: dict[PeerId, list[bytes]] = {}
+        names_by_peer: dict[PeerId, list[bytes]] = {}
         old_blocked_count = len(self._blocked)
         for queue in self._queues:
             for name in list(islice(queue, SCAN_MAX)):
                 if len(self._asked) >= ASKS_MAX:
                     break
-                self._request_copies(name, asks, now_s)
+                self._request_copies(name, names_by_peer, now_s)
         # The scan examines only `SCAN_MAX` blobs of each kind, and some may have turned out to be
         # blocked (no peer can be asked for them). If other blobs are still queued behind those, the
         # caller should plan again at once.
         self._scan_incomplete = len(self._blocked) > old_blocked_count and any(self._queues)
-        return [self._order(peer, names) for peer, names in asks.items()]
+        return [self._order(peer, names) for peer, names in names_by_peer.items()]
 
     def wake_s(self) -> float:
         """Return when `plan` should be called again if nothing happens. Infinity means never."""
@@ -626,8 +626,10 @@ class CopyPlan:
 
     # ---- choosing ----
 
-    def _request_copies(self, name: bytes, asks: dict[PeerId, list[bytes]], now_s: float) -> None:
-        """Add requests for a blob's missing copies to `asks`, as far as the limits allow.
+    def _request_copies(
+        self, name: bytes, names_by_peer: dict[PeerId, list[bytes]], now_s: float
+    ) -> None:
+        """Add requests for a blob's missing copies to `names_by_peer`, as far as the limits allow.
 
         The candidates are visited best first. Each one that could supply a missing copy falls under
         the first of these cases that applies:
@@ -670,7 +672,7 @@ class CopyPlan:
                 self._retry_s = min(self._retry_s, pause_end_s)
             elif (
                 self.is_congested
-                and blob.yields(peer)
+                and blob.is_throttled_on(peer)
                 and self._throttled_bytes >= CONGESTED_BYTES_MAX
             ):
                 hit_limit = True
@@ -681,7 +683,7 @@ class CopyPlan:
                 or peer_state.asked_bytes + blob.size
                 <= min(ASKED_BYTES_PER_PEER_MAX, ASKED_S * self.bytes_per_s)
             ):
-                if blob.yields(peer):
+                if blob.is_throttled_on(peer):
                     self._throttled_bytes += blob.size
                 peer_state.asks += 1
                 peer_state.asked_bytes += blob.size
@@ -691,7 +693,7 @@ class CopyPlan:
                 )
                 self._asked[peer, name] = _Asked(now_s + timeout_s, now_s, peer_state.asked_bytes)
                 self._blobs_by_peer.setdefault(peer, {})[name] = None
-                asks.setdefault(peer, []).append(name)
+                names_by_peer.setdefault(peer, []).append(name)
                 missing_copies -= copy_counts
             else:
                 hit_limit = True

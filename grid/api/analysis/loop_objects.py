@@ -65,19 +65,21 @@ def is_array(kind: type) -> bool:
 @functools.lru_cache(1024)
 def is_library(kind: Any) -> bool:
     """Return True if the instances of `kind` are compared by what their users can see."""
-    is_other = is_array(kind) or _is_generator(kind) or kind in (io.StringIO, io.BytesIO)
-    return kinds.is_from_library(kind) and not (is_other or kinds.is_service(kind))
+    is_special = is_array(kind) or _is_random_generator(kind) or kind in (io.StringIO, io.BytesIO)
+    return kinds.is_from_library(kind) and not (is_special or kinds.is_service(kind))
 
 
 @functools.lru_cache(1024)
 def is_plain(kind: Any) -> bool:
     """Return True if the instances of `kind` are compared by everything that they hold."""
-    is_other = is_array(kind) or _is_generator(kind) or is_library(kind) or kinds.is_service(kind)
+    is_special = (
+        is_array(kind) or _is_random_generator(kind) or is_library(kind) or kinds.is_service(kind)
+    )
     has_content = kinds.is_compared_by_content(kind) or kind is functools.partial
-    return has_content and not (is_other or issubclass(kind, _CONSTANTS))
+    return has_content and not (is_special or issubclass(kind, _CONSTANTS))
 
 
-def _is_generator(kind: type) -> bool:
+def _is_random_generator(kind: type) -> bool:
     """Return True for the classes of random number generators."""
     is_of_torch = kind is getattr(sys.modules.get("torch"), "Generator", None)
     return is_of_torch or kinds.is_random_generator(kind)
@@ -248,7 +250,9 @@ class Watch:
         # once, here, and read through these references from then on.
         outer_parts = {id(part): part for part in walker.parts(value, self._may_enter)}
         self._inner_parts = [
-            part for part in parts if id(part) not in outer_parts and _holds_numbers(part)
+            part
+            for part in parts
+            if id(part) not in outer_parts and _is_compared_inside_library(part)
         ]
         """The random generators, tensors and large arrays inside the objects of libraries."""
         libraries = [part for part in outer_parts.values() if is_library(type(part))]  # type: ignore[arg-type]
@@ -315,19 +319,19 @@ class _Budgeted:
         return self._answer
 
 
-def _holds_numbers(part: Any) -> bool:
+def _is_compared_inside_library(part: Any) -> bool:
     """Return True for the parts that belong in `Watch._inner_parts`."""
     kind = type(part)
-    return _is_generator(kind) or _is_tensor(part) or (is_array(kind) and _is_large(part))
+    return _is_random_generator(kind) or _is_tensor(part) or (is_array(kind) and _is_large(part))
 
 
-def _is_frame(kind: type) -> bool:
+def _is_pandas_data(kind: type) -> bool:
     return kinds.is_from_pandas(kind) and hasattr(kind, "iloc")
 
 
 def _is_large(part: Any) -> bool:
     kind: Any = type(part)
-    if is_array(kind) or _is_frame(kind):
+    if is_array(kind) or _is_pandas_data(kind):
         # A tensor of a lazy module has no shape yet.
         with contextlib.suppress(RuntimeError):
             return bool(math.prod(part.shape) > LARGE_ITEMS)
@@ -356,9 +360,9 @@ def _summary(part: Any, contents: list[Any]) -> Any:
             return id(part), [each for each in position if type(each) is int]
         if is_array(kind):
             return _array_checksum(part, whole=False)
-        if _is_frame(kind):
+        if _is_pandas_data(kind):
             return part.shape if _is_large(part) else _checksum(part)
-        if _is_generator(kind):
+        if _is_random_generator(kind):
             is_of_torch = hasattr(kind, "initial_seed")
             return bytes(part.get_state().tolist()) if is_of_torch else pickle.dumps(part)
         if kinds.is_service(kind):

@@ -187,49 +187,53 @@ def _plan_checks(
     has_variables = may_import or uses.bound or not uses.scalars.issuperset(values)
     if not has_variables and container_ids.issuperset(map(id, argument_parts)):
         return {}
-    generators = _generator_names(uses)
+    reseeded_names = _generator_names(uses)
     name = getattr(function, "__qualname__", "")
-    if generators and name not in _notified:
+    if reseeded_names and name not in _notified:
         _notified.add(name)
-        generator_names = ", ".join(sorted(set(map(plain, generators))))
+        generator_names = ", ".join(sorted(set(map(plain, reseeded_names))))
         tell(
             f"{name} draws from {generator_names}, which is reseeded for each task, "
             "so the random numbers differ from those of a plain loop. "
             "If they must match, give each call its own seed and generator"
         )
     if os.environ.get(SETTING) == "0":
-        return {NAME: ((), generators)} if generators else {}
+        return {NAME: ((), reseeded_names)} if reseeded_names else {}
     # Finding the script's later reads means parsing its source, so that is done only on demand.
-    later = functools.cache(partial(_find_later_reads, uses))
-    reseeded = {id(uses.variables[name]()) for name in generators}
+    later_reads = functools.cache(partial(_find_later_reads, uses))
+    reseeded_ids = {id(uses.variables[name]()) for name in reseeded_names}
     # Marks identify objects with hidden state to the worker: tensors with gradients, arrays that
     # write through to a file, and generators that are not reseeded.
     marks = hidden_state.marks(
         values.values(),
         given,
         argument_parts,
-        reseeded,
+        reseeded_ids,
         lambda: {name.rpartition(".")[2]} | mentioned(uses.codes),
-        later,
+        later_reads,
     )
-    entries = library_updates.plan(values, argument_parts, later)
+    entries = library_updates.plan(values, argument_parts, later_reads)
     if may_import:
-        entries[LAZY_READS] = _lazy_reads(later())
-    variables, arguments = _paths_read_later(uses, () if expects_copies else given, later)
+        entries[LAZY_READS] = _lazy_reads(later_reads())
+    variable_reads, argument_reads = _paths_read_later(
+        uses, () if expects_copies else given, later_reads
+    )
     # The pseudo-variable `ARGUMENT` stands for all of a task's arguments.
-    names = (*variables, ARGUMENT) if arguments else tuple(variables)
-    sure_paths = _sure_reads(uses, variables, later()) if variables and may_refuse else {}
-    if names:
-        read_attributes = [name for name, ways in later().names.items() if ATTRIBUTE in ways]
+    watched_names = (*variable_reads, ARGUMENT) if argument_reads else tuple(variable_reads)
+    sure_paths = (
+        _sure_reads(uses, variable_reads, later_reads()) if variable_reads and may_refuse else {}
+    )
+    if watched_names:
+        read_attributes = [name for name, ways in later_reads().names.items() if ATTRIBUTE in ways]
         entries[PATHS] = (
-            variables,
+            variable_reads,
             sure_paths,
-            arguments,
+            argument_reads,
             sorted(itertools.filterfalse(is_cache_name, read_attributes)),
         )
-    if names or marks:
-        entries[DOUBTFUL] = tuple(name for name in names if name not in sure_paths), marks
-    return {NAME: (names, generators), **entries} if generators or entries else {}
+    if watched_names or marks:
+        entries[DOUBTFUL] = tuple(name for name in watched_names if name not in sure_paths), marks
+    return {NAME: (watched_names, reseeded_names), **entries} if reseeded_names or entries else {}
 
 
 _notified: set[str] = set()
@@ -280,25 +284,27 @@ def _paths_read_later(
         for name, value in values.items()
         if plain(name) in uses.bound or _is_mutable(value)
     }
-    items = [
+    sample_arguments = [
         part for source in _input_collections(given) for part in flattened(_first_item(source))
     ]
-    items = list(filter(_is_mutable, items))
-    if not values and not items:
+    sample_arguments = list(filter(_is_mutable, sample_arguments))
+    if not values and not sample_arguments:
         return {}, {}
     # Changing a numpy view also changes the array that it is based on.
-    bases = {id(item): item.base for item in items if type(item).__module__ == "numpy"}
-    targets = [*values.values(), *items, *bases.values()]
+    bases = {id(item): item.base for item in sample_arguments if type(item).__module__ == "numpy"}
+    changeable = [*values.values(), *sample_arguments, *bases.values()]
     # 2. Find the script's reads of those objects by identity, since it may use other names.
-    paths_by_id: dict[int, set[Path]] = {id(each): set() for each in targets if _is_mutable(each)}
+    paths_by_id: dict[int, set[Path]] = {
+        id(each): set() for each in changeable if _is_mutable(each)
+    }
     for value, paths in later().roots:
         for path in paths:
             _follow_path(value, path, paths_by_id, DEPTH_MAX)
     # 3. For each variable, add the reads of its name.
     paths_by_name = later().paths
     closure_names = {name for code in uses.codes for name in code.co_freevars}
-    variables = {}
-    arguments = _Reads()
+    variable_reads = {}
+    argument_reads = _Reads()
     for name, value in sorted(values.items()):
         # `uses.py` appends ' to tell equal names apart, and `liveness.py` appends @ to locals.
         paths = paths_by_name.get(name.rstrip("'"), set()) | paths_by_id.get(id(value), set())
@@ -317,27 +323,27 @@ def _paths_read_later(
                 [] if id(value) in map(id, own_variables.values.values()) else [(VALUE,)]
             )
         if watched_paths:
-            variables[name] = watched_paths
+            variable_reads[name] = watched_paths
     # 4. Merge the reads of the arguments by category, since an `id` means nothing to a worker.
-    for item in items:
+    for item in sample_arguments:
         paths = paths_by_id[id(item)] | paths_by_id.get(id(bases.get(id(item))), set())
         name = sort_of(item)
-        if watched_paths := distinct(item, paths.union(arguments.get(name, ()))):
-            arguments[name] = watched_paths
-    return variables, arguments
+        if watched_paths := distinct(item, paths.union(argument_reads.get(name, ()))):
+            argument_reads[name] = watched_paths
+    return variable_reads, argument_reads
 
 
-def _follow_path(value: Any, path: Path, reached: dict[int, set[Path]], depth: int) -> None:
-    """Follow a path through the script's objects. For each object in `reached` that it leads to,
-    record the rest of the path there.
+def _follow_path(value: Any, path: Path, paths_by_id: dict[int, set[Path]], depth: int) -> None:
+    """Follow a path through the script's objects. If it leads to a watched object, record the
+    rest of the path there.
 
-    `reached` has an entry for the `id` of each watched object. For example, if tasks can change the
-    list `data["rows"]`, following `("[rows", LENGTH)` from `data` records `(LENGTH,)` for it.
+    `paths_by_id` has an entry for each watched object. For example, if tasks can change the list
+    `data["rows"]`, following `("[rows", LENGTH)` from `data` records `(LENGTH,)` for it.
 
     To bound the cost, only the first items of a collection are searched in turn.
     """
-    if id(value) in reached:
-        reached[id(value)].add(path)
+    if id(value) in paths_by_id:
+        paths_by_id[id(value)].add(path)
     parts = parts_at(value, path[0]) if len(path) > 1 else None
     rest = path[1:]
     # The path ends here or can't be followed, so any item may be read, as in `print(data)`.
@@ -347,8 +353,8 @@ def _follow_path(value: Any, path: Path, reached: dict[int, set[Path]], depth: i
         rest = (VALUE,) if rest else path
         depth = depth - 1
     for index, part in enumerate(parts or ()):
-        if id(part) in reached or (index < ITEMS_MAX and type(part) not in SCALARS):
-            _follow_path(part, rest, reached, depth)
+        if id(part) in paths_by_id or (index < ITEMS_MAX and type(part) not in SCALARS):
+            _follow_path(part, rest, paths_by_id, depth)
 
 
 def distinct(value: Any, paths: set[Path]) -> list[Path]:

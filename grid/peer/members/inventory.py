@@ -93,7 +93,7 @@ class Inventory:
 
     def __post_init__(self) -> None:
         self._devices: tuple[Device, ...] = ()
-        self._far: dict[PeerId, Contact] = {}
+        self._beyond_routing_table: dict[PeerId, Contact] = {}
         """The members that the last crawl found, but that are not in the routing table."""
         self._crawls: Poll[bool] = Poll(self._crawl, self.nursery)
         """A `Poll` runs one question per machine in the background, and caches the answers. This
@@ -102,7 +102,7 @@ class Inventory:
         """
         self._occupancies: Poll[Occupancy] = Poll(self._connect_and_ask, self.nursery)
         """The answers for `survey`, which connects to each machine."""
-        self._counts: Poll[Occupancy] = Poll(self._ask, self.nursery)
+        self._slot_answers: Poll[Occupancy] = Poll(self._ask, self.nursery)
         """The answers for `count_slots`, which asks unconnected machines over the DHT."""
 
     def declare(self, wiring: Wiring) -> None:
@@ -113,9 +113,9 @@ class Inventory:
 
     async def answer(self, peer: PeerId, message: Describe) -> Described:
         """Answer another member's request for this machine's occupancy."""
-        return Described(await self._own())
+        return Described(await self._own_occupancy())
 
-    async def _own(self) -> Occupancy:
+    async def _own_occupancy(self) -> Occupancy:
         """Return this machine's occupancy. Its holders are the jobs that use or await slots."""
         slots = self.profile.slots
         if tuple(each.id for each in self._devices) != slots.gpus.devices:
@@ -160,7 +160,7 @@ class Inventory:
         """
         with trio.move_on_after(SURVEY_S):
             await self._refresh(self._occupancies, rate, SURVEY_S)
-        occupancies: dict[PeerId, Occupancy | None] = {self.mesh.id: await self._own()}
+        occupancies: dict[PeerId, Occupancy | None] = {self.mesh.id: await self._own_occupancy()}
         for peer in self._members():
             occupancies[peer] = occupancy = self._occupancies.get(peer)
             if occupancy is not None:
@@ -197,13 +197,13 @@ class Inventory:
         slow to answer counts as it did the last time.
         """
         members_at_start = self._members()
-        await self._refresh(self._counts, REQUESTS_PER_S, COUNT_S)
+        await self._refresh(self._slot_answers, REQUESTS_PER_S, COUNT_S)
         total = self.profile.slots.working
         silent = []
         members = self._members()
         # A machine may have been dropped from the members during the wait, for being too slow.
         for peer in dict.fromkeys([*members_at_start, *members]):
-            occupancy = self._counts.get(peer) or self._occupancies.get(peer)
+            occupancy = self._slot_answers.get(peer) or self._occupancies.get(peer)
             if occupancy is None and not self.node.has_left(peer):
                 silent.append(peer)
             elif (
@@ -229,32 +229,36 @@ class Inventory:
         excluded = {self.mesh.id, *self.mesh.incompatible()}
         return {
             peer: None
-            for peer in (*self.mesh.connected(), *contacts, *self._far)
+            for peer in (*self.mesh.connected(), *contacts, *self._beyond_routing_table)
             if peer not in excluded and not self.node.has_left(peer)
         }
 
-    async def _refresh(self, poll: Poll[Occupancy], rate: float, first_s: float) -> None:
+    async def _refresh(self, poll: Poll[Occupancy], rate: float, first_wait_s: float) -> None:
         """Bring the answers up to date, at an average of at most `rate` requests per second.
 
         With n members, an answer is reused for n / `rate` seconds: 5 s for 100 members at 20
-        requests a second. `first_s` is the longest wait for a machine that has never answered.
+        requests a second. `first_wait_s` is the longest wait for a machine that has never answered.
         """
         members = self._members()
-        age_s = len(members) / rate
+        age_max_s = len(members) / rate
         # The known members are asked during the crawl, which one dead machine can hold up.
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._crawls.refresh, [self.mesh.id], CRAWL_AGE_S, first_s)
-            await poll.refresh(members, age_s, first_s)
+            nursery.start_soon(self._crawls.refresh, [self.mesh.id], CRAWL_AGE_S, first_wait_s)
+            await poll.refresh(members, age_max_s, first_wait_s)
         # Also ask the members that were discovered in the meantime.
         if any(peer not in members for peer in self._members()):
-            await poll.refresh(members | self._members(), max(age_s, first_s), first_s)
+            await poll.refresh(
+                members | self._members(), max(age_max_s, first_wait_s), first_wait_s
+            )
 
     async def _crawl(self, me: PeerId) -> bool:
-        """Search the DHT to update `_far`. The result tells `_crawls` that a search has ended."""
+        """Find the members beyond the routing table. True tells `_crawls` that a search ended."""
         await self.node.ready.wait()
         contacts = await self.node.crawl()
         known_ids = {me, *(each.id for each in self.node.contacts())}
-        self._far = {each.id: each for each in contacts if each.id not in known_ids}
+        self._beyond_routing_table = {
+            each.id: each for each in contacts if each.id not in known_ids
+        }
         return True
 
     # ---- one other machine ----
@@ -267,7 +271,12 @@ class Inventory:
 
     async def _connect_and_ask(self, peer: PeerId) -> Occupancy | None:
         with suppress(TransportError):
-            await self.mesh.connect(peer, [self._far[peer].address] if peer in self._far else ())
+            await self.mesh.connect(
+                peer,
+                [self._beyond_routing_table[peer].address]
+                if peer in self._beyond_routing_table
+                else (),
+            )
             return await self._ask(peer)
         return None
 
@@ -284,7 +293,7 @@ class Inventory:
                 except CodecError:
                     return None
             # Nothing else would notice that a machine outside the routing table has died.
-            self._far.pop(peer, None)
+            self._beyond_routing_table.pop(peer, None)
             if peer not in self._members():
                 return None
             await trio.sleep(ASK_AGAIN_S)
@@ -293,7 +302,9 @@ class Inventory:
         if self.mesh.supports(peer, features.DESCRIBE):
             answer = await request(self.mesh, peer, Describe(), ANSWER_S)
             return answer.occupancy if isinstance(answer, Described) else None
-        if (contact := self._far.get(peer) or await self.node.locate(peer)) is None:
+        if (
+            contact := self._beyond_routing_table.get(peer) or await self.node.locate(peer)
+        ) is None:
             raise Unanswered(f"peer {short_id(peer)} was not found in the DHT")
         row = read_any_info(await self.node.ask_info(contact))
         return Occupancy(

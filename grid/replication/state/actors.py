@@ -133,18 +133,18 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
 
     def turns(self) -> Iterator[tuple[int, int, int]]:
         """Yield (lo, hi, turn) for each range of calls whose answers have consecutive turns."""
-        lo = hi = turn = 0
+        lo = hi = first_turn = 0
         for position, call in self.items():
             if call.turn < 0:
                 continue
-            if (position, call.turn) != (hi, turn + hi - lo):
+            if (position, call.turn) != (hi, first_turn + hi - lo):
                 if lo < hi:
-                    yield lo, hi, turn
+                    yield lo, hi, first_turn
                 lo = position
-                turn = call.turn
+                first_turn = call.turn
             hi = position + 1
         if lo < hi:
-            yield lo, hi, turn
+            yield lo, hi, first_turn
 
     @property
     def size(self) -> int:
@@ -324,7 +324,7 @@ class ActorTable(msgspec.Struct, array_like=True):
             self._trim(event)
             return []
         if isinstance(event, ActorsArchived):
-            self._compacted(event)
+            self._move_to_volume(event)
             return []
         # First update the actor's view, and collect the calls that the event answers.
         actor = self.actors.get(event.actor)
@@ -343,7 +343,7 @@ class ActorTable(msgspec.Struct, array_like=True):
             # A snapshot must be newer than the last one, cover all calls that are in volumes, and
             # cover no unanswered call.
             if max(actor.start + 1, actor.base) <= event.count <= actor.answered:
-                self._forget(actor, event.count, event.snapshot)
+                self._replace_with_snapshot(actor, event.count, event.snapshot)
         else:
             answers = self._died(actor, event)
         # Then copy each answer into its caller's view, unless the call was dropped from there.
@@ -395,25 +395,27 @@ class ActorTable(msgspec.Struct, array_like=True):
         actor.answered += len(calls)
         # A stateless actor is rebuilt by its constructor alone, so no answered call is kept for it.
         if actor.created.stateless:
-            self._forget(actor, actor.answered, None)
+            self._replace_with_snapshot(actor, actor.answered, None)
         return answers
 
     def _died(self, actor: Actor, event: ActorDied) -> list[Answer]:
         answers = [(call.caller, call.position, event.failure) for call in actor.unanswered]
         actor.failure, actor.answered = event.failure, actor.end
-        self._forget(actor, actor.end, None)
+        self._replace_with_snapshot(actor, actor.end, None)
         return answers
 
-    def _forget(self, actor: Actor, count: int, snapshot: Parcel | None) -> None:
-        """Replace the actor's calls before number `count` with a snapshot."""
-        self.size -= sum(map(received_bytes, actor.calls[: count - actor.base]))
+    def _replace_with_snapshot(
+        self, actor: Actor, first_kept: int, snapshot: Parcel | None
+    ) -> None:
+        """Replace the actor's calls before number `first_kept` with a snapshot."""
+        self.size -= sum(map(received_bytes, actor.calls[: first_kept - actor.base]))
         self.size += size_of(snapshot) - size_of(actor.snapshot)
-        del actor.calls[: count - actor.base]
-        actor.base = count
+        del actor.calls[: first_kept - actor.base]
+        actor.base = first_kept
         actor.archived = 0
         actor.snapshot = snapshot
 
-    def _compacted(self, event: ActorsArchived) -> None:
+    def _move_to_volume(self, event: ActorsArchived) -> None:
         """Drop the calls that a new volume holds, and keep a summary of them.
 
         The event lists three things: callers that leave the table whole (`finished`), ranges of
@@ -425,23 +427,23 @@ class ActorTable(msgspec.Struct, array_like=True):
         for identity in event.finished:
             if (caller := self.callers.get(identity)) is not None:
                 volume.take(caller, 0, caller.end)
-                self._delete(caller)
+                self._drop_caller(caller)
         for identity, lo, hi in event.calls:
             if (caller := self.callers.get(identity)) is not None:
                 volume.take(caller, lo, hi)
                 self.size -= caller.drop(lo, hi)
-        for identity, count in event.lists:
+        for identity, first_kept in event.lists:
             actor = self.actors.get(identity)
-            if actor is not None and actor.base < count <= actor.answered:
-                calls = actor.calls[: count - actor.base]
-                start = actor.start
+            if actor is not None and actor.base < first_kept <= actor.answered:
+                calls = actor.calls[: first_kept - actor.base]
+                old_start = actor.start
                 volume.blobs.update(blob for call in calls for blob in call.blobs)
                 volume.arguments += tuple(dict(own_blobs(call.arguments for call in calls)))
-                volume.owners[identity] = max(count - 1, volume.owners.get(identity, -1))
-                # `_forget` moves both `base` and `start` to `count`. There is no new snapshot here,
-                # so `archived` is then set to move `start` back.
-                self._forget(actor, count, actor.snapshot)
-                actor.archived = count - start
+                volume.owners[identity] = max(first_kept - 1, volume.owners.get(identity, -1))
+                # This call moves both `base` and `start` to `first_kept`. There is no new snapshot
+                # here, so `archived` is then set to move `start` back.
+                self._replace_with_snapshot(actor, first_kept, actor.snapshot)
+                actor.archived = first_kept - old_start
 
     def checkpointed(self, stages: RangeSet, calls: Range) -> None:
         """Drop the answers that nobody will ask for again after a checkpoint of the script.
@@ -453,7 +455,7 @@ class ActorTable(msgspec.Struct, array_like=True):
             # If no call follows the dropped range, a rerun must repeat only the calls before it.
             if script.end <= calls[1]:
                 script.end = min(script.end, calls[0])
-        self._remove(lambda origin: origin.root >= 0 and origin.root not in stages)
+        self._drop_obsolete_callers(lambda origin: origin.root >= 0 and origin.root not in stages)
         for stage, (root, tasks) in list(self.trimmed.items()):
             if root >= 0 and root not in stages:
                 del self.trimmed[stage]
@@ -465,7 +467,9 @@ class ActorTable(msgspec.Struct, array_like=True):
             for blob, volume in self.volumes.items()
             if (volume.script and not calls[0] <= volume.script[0] <= volume.script[1] <= calls[1])
             or (volume.roots and stages.touches(*volume.roots))
-            or any(self._repeats(*actor_and_call) for actor_and_call in volume.owners.items())
+            or any(
+                self._rebuild_repeats(*actor_and_call) for actor_and_call in volume.owners.items()
+            )
         }
 
     def _trim(self, event: ActorsTrimmed) -> None:
@@ -478,7 +482,7 @@ class ActorTable(msgspec.Struct, array_like=True):
         for identity, lo, hi in event.calls:
             if (caller := self.callers.get(identity)) is not None:
                 self.size -= caller.drop(lo, hi)
-        self._remove(lambda origin: self.was_trimmed(origin.identity))
+        self._drop_obsolete_callers(lambda origin: self.was_trimmed(origin.identity))
         for blob in self.obsolete_volumes():
             del self.volumes[blob]
 
@@ -488,7 +492,9 @@ class ActorTable(msgspec.Struct, array_like=True):
             blob
             for blob, volume in self.volumes.items()
             if not (volume.script or volume.roots)
-            and not any(self._repeats(*actor_and_call) for actor_and_call in volume.owners.items())
+            and not any(
+                self._rebuild_repeats(*actor_and_call) for actor_and_call in volume.owners.items()
+            )
         ]
 
     def was_trimmed(self, identity: bytes) -> bool:
@@ -500,18 +506,18 @@ class ActorTable(msgspec.Struct, array_like=True):
         index = bisect.bisect_right(task_ranges, task, key=lambda each: each[1])
         return index < len(task_ranges) and task_ranges[index][0] <= task
 
-    def _remove(self, is_over: Callable[[Origin], bool]) -> None:
+    def _drop_obsolete_callers(self, is_obsolete: Callable[[Origin], bool]) -> None:
         """Remove the callers that are over, and those of methods that no rebuild will repeat."""
         for caller in list(self.callers.values()):
             origin = caller.origin
-            if is_over(origin) or not self._repeats(origin.owner, origin.call):
-                self._delete(caller)
+            if is_obsolete(origin) or not self._rebuild_repeats(origin.owner, origin.call):
+                self._drop_caller(caller)
 
-    def _repeats(self, owner: bytes, call: int) -> bool:
+    def _rebuild_repeats(self, owner: bytes, call: int) -> bool:
         """Return False if `owner` is an actor whose rebuild would not repeat this call."""
         return owner not in self.actors or self.actors[owner].repeats(call)
 
-    def _delete(self, caller: Caller) -> None:
+    def _drop_caller(self, caller: Caller) -> None:
         del self.callers[caller.origin.identity]
         self.size -= 2 * RECORD_BYTES + caller.size
 

@@ -150,7 +150,7 @@ class JobState:
         self.compacted_history = SealedWork()
         self._apply: dict[type, Callable[[Any], None]] = {
             events.StageOpened: self._opened,
-            events.SegmentsCut: self._cut,
+            events.SegmentsCut: self._declare_segments,
             events.StageClosed: self._closed,
             events.RangeDone: self._done,
             events.TaskFailed: self._failed,
@@ -166,7 +166,7 @@ class JobState:
             events.Noted: self._noted,
             events.Needed: self._needed,
             events.Sealed: self._compacted,
-            events.Unsealed: self._restored,
+            events.Unsealed: self._uncount_compacted,
             events.Restarted: self._restarted,
             **dict.fromkeys(get_args(events.ActorEvent), self._actor),
         }
@@ -239,7 +239,7 @@ class JobState:
             _, stage.blobs = self.compacted_history.task_blobs.pop(event.stage)
         self.next_stage = max(self.next_stage, event.stage + 1)
 
-    def _cut(self, event: events.SegmentsCut) -> None:
+    def _declare_segments(self, event: events.SegmentsCut) -> None:
         """Declare the tasks of new segments, in place of any earlier tasks with their numbers.
 
         A segment holds the pickled arguments of consecutive tasks. `event.arguments` is the
@@ -258,7 +258,7 @@ class JobState:
             total_bytes += size
         if event.first < 0 or end > limits.TASKS_MAX:
             return
-        self._make_room(stage, event.first, end)
+        self._clear_earlier_run(stage, event.first, end)
         # A replay has declared more tasks than the run that closed the stage, so it is open again.
         if stage.total is not None and end > stage.total:
             stage.total = None
@@ -286,10 +286,10 @@ class JobState:
         if stage is None or not 0 <= event.total <= limits.TASKS_MAX:
             return
         # An earlier run of the script may have declared tasks beyond this total.
-        self._make_room(stage, event.total, limits.TASKS_MAX)
+        self._clear_earlier_run(stage, event.total, limits.TASKS_MAX)
         stage.total = event.total
 
-    def _make_room(self, stage: StageRecord, lo: int, hi: int) -> None:
+    def _clear_earlier_run(self, stage: StageRecord, lo: int, hi: int) -> None:
         """Remove anything that an earlier run of the script has recorded for the tasks [lo, hi).
 
         `stage.weight` is the stage's share of `inline_bytes`, which shrinks accordingly.
@@ -328,24 +328,24 @@ class JobState:
         for lo_failed, hi_failed in stage.failed.remove(first, last):
             for index in range(lo_failed, hi_failed):
                 del stage.failures[index]
-        self._forget(stage.results.between(first, last), stage)
+        self._subtract_from_tallies(stage.results.between(first, last), stage)
         # 3. Set aside the parts before `lo` and after `hi`, and delete the rest. `cut` removes a
         # range from a table, and returns the removed rows.
-        for a, b in ((first, lo), (hi, last)):
-            if a < b:
+        for side_lo, side_hi in ((first, lo), (hi, last)):
+            if side_lo < side_hi:
                 if stage.left_segments is None or stage.left_results is None:
                     stage.left_segments, stage.left_results = (
                         Segments(self.names),
                         Results(self.names),
                     )
-                for row in stage.segments.cut(a, b):
+                for row in stage.segments.cut(side_lo, side_hi):
                     stage.left_segments.put(*row)
-                for row in stage.results.cut(a, b):
+                for row in stage.results.cut(side_lo, side_hi):
                     stage.left_results.put(*row)
         stage.segments.cut(first, last)
         stage.results.cut(first, last)
 
-    def _forget(self, rows: list[Row], stage: StageRecord) -> None:
+    def _subtract_from_tallies(self, rows: list[Row], stage: StageRecord) -> None:
         """Subtract the tasks in `rows` from the tallies of the peers that completed them."""
         for row in rows:
             done = stage.results.read(row)
@@ -378,17 +378,17 @@ class JobState:
             or not stage.declared.covers(lo, hi)
             or not stage.results.is_free(lo, hi)
         ):
-            parts = self._open_parts(stage, lo, hi, event.turn)
+            parts = self._unfinished_parts(stage, lo, hi, event.turn)
             if not parts:
                 return
         size = len(result) if isinstance(result, bytes) else 0
-        for a, b in parts:
-            for row_lo, row_hi, turn in self._assign_turns(stage, lo, a, b, event.turn):
+        for part_lo, part_hi in parts:
+            for row_lo, row_hi, turn in self._assign_turns(stage, lo, part_lo, part_hi, event.turn):
                 stage.results.record(
                     row_lo, row_hi, event.first, result, event.peer, event.elapsed_us, turn
                 )
                 self.inline_bytes += size
-            self.tallies[event.peer] = self.tallies.get(event.peer, 0) + b - a
+            self.tallies[event.peer] = self.tallies.get(event.peer, 0) + part_hi - part_lo
         for offset, blobs in event.blobs:
             if 0 <= offset < hi - lo:
                 stage.blobs[lo + offset] = blobs
@@ -406,7 +406,7 @@ class JobState:
                     for stored in blobs[task]
                 )
 
-    def _open_parts(self, stage: StageRecord, lo: int, hi: int, turn: int) -> list[Range]:
+    def _unfinished_parts(self, stage: StageRecord, lo: int, hi: int, turn: int) -> list[Range]:
         """Return the parts of [lo, hi) that are declared and not done, failed or cancelled.
 
         There is one exception, in stages whose results get turns. Suppose that the script received
@@ -430,39 +430,39 @@ class JobState:
         return parts
 
     def _assign_turns(
-        self, stage: StageRecord, lo: int, a: int, b: int, turn: int
+        self, stage: StageRecord, event_lo: int, start: int, end: int, event_turn: int
     ) -> list[tuple[int, int, int]]:
-        """Assign turns to the tasks [a, b), and return them as a list of (start, end, first turn).
+        """Assign turns to the tasks [start, end), and return a list of (lo, hi, first turn).
 
-        The tasks belong to an event whose range starts at `lo`. If the event has a `turn`, that is
-        the turn of task `lo`. Otherwise, tasks whose results were lost get their old turns, and the
-        others get new ones.
+        The tasks belong to an event whose range starts at `event_lo`. If `event_turn` is not
+        negative, it is the turn of that task. Otherwise, tasks whose results were lost get their
+        old turns, and the others get new ones.
         """
         # Only the script's own unordered stages have turns. -1 means "no turn".
         if stage.ordered or stage.parent is not None:
-            return [(a, b, -1)]
-        if stage.lost is None and turn < 0:
-            return [(a, b, self._next_turn(b - a))]
+            return [(start, end, -1)]
+        if stage.lost is None and event_turn < 0:
+            return [(start, end, self._reserve_turns(end - start))]
         # A replay dictates the turn. The bound leaves room to add task numbers within 64 bits.
-        if 0 <= turn < NUMBER_MAX // 2:
-            self.next_turn = max(self.next_turn, turn + b - lo)
+        if 0 <= event_turn < NUMBER_MAX // 2:
+            self.next_turn = max(self.next_turn, event_turn + end - event_lo)
             if stage.lost is not None:
-                stage.lost.cut(a, b)
-            return [(a, b, turn + a - lo)]
-        # Move `a` through the range. Lost results get their old turns, and the gaps get new ones.
+                stage.lost.cut(start, end)
+            return [(start, end, event_turn + start - event_lo)]
+        # Move `start` through the range. Lost results get their old turns, and gaps get new ones.
         turn_ranges = []
         if stage.lost is not None:
-            for row in stage.lost.cut(a, b):
+            for row in stage.lost.cut(start, end):
                 lost = stage.lost.read(row)
-                if a < lost.lo:
-                    turn_ranges.append((a, lost.lo, self._next_turn(lost.lo - a)))
+                if start < lost.lo:
+                    turn_ranges.append((start, lost.lo, self._reserve_turns(lost.lo - start)))
                 turn_ranges.append((lost.lo, lost.hi, lost.turn))
-                a = lost.hi
-        if a < b:
-            turn_ranges.append((a, b, self._next_turn(b - a)))
+                start = lost.hi
+        if start < end:
+            turn_ranges.append((start, end, self._reserve_turns(end - start)))
         return turn_ranges
 
-    def _next_turn(self, count: int) -> int:
+    def _reserve_turns(self, count: int) -> int:
         turn = self.next_turn
         self.next_turn += count
         return turn
@@ -471,7 +471,7 @@ class JobState:
         stage = self.stages.get(event.stage)
         if stage is None or event.index not in stage.declared:
             return
-        if not self._open_parts(stage, event.index, event.index + 1, event.turn):
+        if not self._unfinished_parts(stage, event.index, event.index + 1, event.turn):
             return
         ((_, _, turn),) = self._assign_turns(
             stage, event.index, event.index, event.index + 1, event.turn
@@ -500,7 +500,7 @@ class JobState:
         if event.hi < 0:
             stage.cancelled = True
         if event.lo < hi:
-            for a, b in self._open_parts(stage, event.lo, hi, -1):
+            for a, b in self._unfinished_parts(stage, event.lo, hi, -1):
                 stage.cancelled_ranges.add(a, b)
 
     def _redo(self, event: events.Redo) -> None:
@@ -510,7 +510,7 @@ class JobState:
             return
         old_bytes = stage.weight
         rows = stage.results.cut(event.lo, event.hi)
-        self._forget(rows, stage)
+        self._subtract_from_tallies(rows, stage)
         # A failed task has blobs if its exception refers to files that it wrote. It is reopened
         # when those are forgotten. Other failed tasks are reopened only with `with_failures`.
         for task in among(stage.blobs, event.lo, event.hi):
@@ -556,7 +556,7 @@ class JobState:
         self.actors.checkpointed(kept_roots, event.calls)
         self.compacted_history.keep_only(kept_roots)
         self.answers[:] = [answer for answer in self.answers if answer.loop < event.loop]
-        self._drop(dropped_parts)
+        self._drop_tasks(dropped_parts)
 
     def _compacted(self, event: events.Sealed) -> None:
         """Remove the finished work that has moved to a volume on disk (see `history.py`).
@@ -588,9 +588,9 @@ class JobState:
                     # Loading a snapshot sorts `stage.blobs`. Sort here too, so that all replicas
                     # encode the same bytes, whether or not they have loaded one.
                     compacted_history.task_blobs[index] = root, dict(sorted(stage.blobs.items()))
-        self._drop(dropped_parts)
+        self._drop_tasks(dropped_parts)
 
-    def _drop(self, parts: list[tuple[StageRecord, int, int]]) -> None:
+    def _drop_tasks(self, parts: list[tuple[StageRecord, int, int]]) -> None:
         """Remove the tasks [lo, hi) of each stage, and add their outcomes to `dropped`."""
         dropped = self.dropped
         tallies = Counter(dict(self.dropped.tallies))
@@ -612,7 +612,7 @@ class JobState:
             self.stages = {index: stage.copy(self.names) for index, stage in self.stages.items()}
         self.inline_bytes = sum(stage.weight for stage in self.stages.values())
 
-    def _restored(self, event: events.Unsealed) -> None:
+    def _uncount_compacted(self, event: events.Unsealed) -> None:
         """Stop counting the outcomes of compacted tasks that a replay is about to declare again."""
         dropped = Counter(dict(self.dropped.tallies))
         # `&` takes the minimum for each peer, so no more is subtracted than was counted.
@@ -636,7 +636,7 @@ class JobState:
         self.inline_bytes = 0
 
     def _actor(self, event: events.ActorEvent) -> None:
-        self.actors.apply(event, self._next_turn)
+        self.actors.apply(event, self._reserve_turns)
 
     def _output(self, event: events.Output) -> None:
         self._write(event.fd, event.at, event.data)

@@ -77,7 +77,7 @@ _ADD_STAGE: Final = """
 
 
 @functools.lru_cache(maxsize=256)
-def _key(kind: Kind) -> bytes:
+def _kind_key(kind: Kind) -> bytes:
     return blake3(codec.encode(kind)).digest(16)
 
 
@@ -95,7 +95,7 @@ class CompactedRecord(JobRecord):
         super().__init__(job_state)
         self.blobs: dict[bytes, Stored] = {}
         """The blobs with compacted arguments and results, as far as a leader can track them."""
-        self._span = 0
+        self._fragment_tasks_max = 0
         """The largest number of tasks in a fragment."""
         self._views = BoundedTable[int, tuple[int, int, StageRecord]](VIEWS_MAX)
         """The latest result of `view` for each stage, as (lo, hi, record)."""
@@ -157,7 +157,7 @@ class CompactedRecord(JobRecord):
         results = fragment.results
         row = opened.stage, fragment.lo, fragment.hi, codec.encode(fragment)
         self._query("INSERT INTO fragments VALUES (?, ?, ?, ?)", *row)
-        self._span = max(self._span, fragment.hi - fragment.lo)
+        self._fragment_tasks_max = max(self._fragment_tasks_max, fragment.hi - fragment.lo)
         usable = kept_count(results) + len(fragment.failures) if opened.parent is None else 0
         self.usable_total += usable
         first = None
@@ -176,7 +176,7 @@ class CompactedRecord(JobRecord):
 
     def _add_stage(self, opened: StageOpened, first: First, total: int | None, usable: int) -> None:
         self._read_key(opened)
-        kind = _key((opened.function, opened.ordered, opened.parent))
+        kind = _kind_key((opened.function, opened.ordered, opened.parent))
         self._query(_ADD_STAGE, opened.stage, kind, _first_key(first), total, usable)
 
     # ---- reading ----
@@ -186,7 +186,11 @@ class CompactedRecord(JobRecord):
         # The lower limit on `lo` follows from the others, but it lets SQLite use the index.
         where = "stage = ? AND lo >= ? AND lo < ? AND hi > ?"
         return self._query(
-            f"SELECT {columns} FROM fragments WHERE {where}", stage, lo - self._span, hi, lo
+            f"SELECT {columns} FROM fragments WHERE {where}",
+            stage,
+            lo - self._fragment_tasks_max,
+            hi,
+            lo,
         )
 
     def fragments(self, stage: int, lo: int, hi: int) -> list[Fragment]:
@@ -194,9 +198,9 @@ class CompactedRecord(JobRecord):
 
     def take(self, kind: Kind, first: First) -> int | None:
         query = "SELECT stage FROM stages WHERE is_free AND kind = ? {} ORDER BY stage LIMIT 1"
-        rows = self._query(query.format("AND first IS ?"), _key(kind), _first_key(first))
+        rows = self._query(query.format("AND first IS ?"), _kind_key(kind), _first_key(first))
         if not rows and first is not None:
-            rows = self._query(query.format(""), _key(kind))
+            rows = self._query(query.format(""), _kind_key(kind))
         for (stage,) in rows:
             self._query("UPDATE stages SET is_free = 0 WHERE stage = ?", stage)
             return int(stage)
@@ -204,7 +208,7 @@ class CompactedRecord(JobRecord):
 
     def upcoming(self, kind: Kind, count: int) -> Iterator[Fragment]:
         query = "SELECT stage, total FROM stages WHERE is_free AND kind = ? ORDER BY stage LIMIT ?"
-        for stage, total in self._query(query, _key(kind), count):
+        for stage, total in self._query(query, _kind_key(kind), count):
             fragments = self.fragments(stage, 0, total or 0) if stage not in self.live else []
             if len(fragments) != 1 or (fragments[0].lo, fragments[0].hi) != (0, total):
                 return
@@ -232,10 +236,10 @@ class CompactedRecord(JobRecord):
             record = live.copy(Names())
         else:
             query = "SELECT data FROM fragments WHERE stage = ? LIMIT 1"
-            head = live or (
+            any_part = live or (
                 fragments[0] if fragments else decoder.decode(self._query(query, stage)[0][0])
             )
-            record = StageRecord(Names(), head.opened)
+            record = StageRecord(Names(), any_part.opened)
             record.total = totals[0][0]
         for fragment in fragments:
             fragment.add_to(record)
@@ -244,7 +248,7 @@ class CompactedRecord(JobRecord):
 
     def parts(self, kind: Kind) -> Iterator[StageRange]:
         query = "SELECT stage FROM stages WHERE NOT is_spent AND kind = ? ORDER BY stage"
-        for (stage,) in self._scan(query, _key(kind)):
+        for (stage,) in self._scan(query, _kind_key(kind)):
             tasks = RangeSet(self._scan("SELECT lo, hi FROM fragments WHERE stage = ?", stage))
             tasks.update(covered(self.live[stage]) if stage in self.live else ())
             yield from ((stage, lo, hi) for lo, hi in tasks)

@@ -87,13 +87,13 @@ def main(sock: socket.socket) -> int:
     return 0
 
 
-def _fail_if_interrupted(script: int) -> None:
+def _fail_if_interrupted(driver_pid: int) -> None:
     """Fail the job if a signal has interrupted a system call that the grid had intercepted.
 
-    The script may then have gone on without a file (see `grid.api.session.interruptions`). `script`
-    is the driver's process id. Its forks inherit this exit handler, and skip the check.
+    The script may then have gone on without a file (see `grid.api.session.interruptions`). The
+    driver's forks inherit this exit handler, and skip the check.
     """
-    if os.getpid() == script and open_filter.was_interrupted():
+    if os.getpid() == driver_pid and open_filter.was_interrupted():
         tell(interruptions.SCRIPT_FAILED)
         shutdown.fail()
 

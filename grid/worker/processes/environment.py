@@ -97,7 +97,7 @@ log = logging.getLogger(__name__)
 _compiling: set[Path] = set()
 """The environments that this process is compiling, or is waiting to compile."""
 
-_Packages: TypeAlias = Callable[[Path], Awaitable[None]]
+_InstallPackages: TypeAlias = Callable[[Path], Awaitable[None]]
 """A function that installs a job's packages into the virtual environment at a path."""
 
 
@@ -412,7 +412,11 @@ def _with_conda(environment: Environment, runs_job: bool) -> Environment:
 
 
 async def _open_or_build(
-    packages: _Packages, python: str, cache_dir: Path, key: str, nursery: Nursery | None
+    install_packages: _InstallPackages,
+    python: str,
+    cache_dir: Path,
+    key: str,
+    nursery: Nursery | None,
 ) -> Environment:
     """Return the environment `key`, and build it first if necessary (see `ensure`)."""
     environment = _open(cache_dir, key, python)
@@ -425,7 +429,7 @@ async def _open_or_build(
     async def install() -> None:
         with build_lock:
             try:
-                outcome.append(await _install(packages, python, cache_dir, key))
+                outcome.append(await _install(install_packages, python, cache_dir, key))
             # The error is passed to the caller of `ensure`, unless that caller has been cancelled.
             # Raising the error here would cancel all other tasks in the nursery.
             except Exception as error:
@@ -442,11 +446,13 @@ async def _open_or_build(
     return outcome[0]
 
 
-async def _install(packages: _Packages, python: str, cache_dir: Path, key: str) -> Environment:
+async def _install(
+    install_packages: _InstallPackages, python: str, cache_dir: Path, key: str
+) -> Environment:
     """Build the environment unless another build just did, and return it. Needs the build lock."""
     environment = _open(cache_dir, key, python)
     if environment is None:
-        await _build(packages, python, cache_dir, key)
+        await _build(install_packages, python, cache_dir, key)
         environment = _open(cache_dir, key, python)
     await trio.to_thread.run_sync(_evict, cache_dir, key)
     assert environment is not None, f"environment {key} is missing after its build"
@@ -500,7 +506,9 @@ async def _locked(path: Path) -> IO[bytes]:
         raise
 
 
-async def _build(packages: _Packages, python: str, cache_dir: Path, key: str) -> None:
+async def _build(
+    install_packages: _InstallPackages, python: str, cache_dir: Path, key: str
+) -> None:
     """Build an environment under a temporary name, and rename it into place. Needs the build
     lock.
     """
@@ -518,7 +526,7 @@ async def _build(packages: _Packages, python: str, cache_dir: Path, key: str) ->
             await run_uv(
                 work, "venv", "--relocatable", "--no-project", "--python", interpreter, str(venv)
             )
-            await packages(venv)
+            await install_packages(venv)
         if scope.cancelled_caught:
             raise EnvironmentFailed(
                 f"building the job's environment took longer than {BUILD_S_MAX:.0f} s: "

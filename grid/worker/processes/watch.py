@@ -227,7 +227,7 @@ class Watch:
         self._cgroup = kernel.Cgroup(limits.cgroup, *kernel_limits) if limits.cgroup else None
         self._threads: usage.Threads = {}
         """The job's thread ids by process id. `_watch_processes` updates them for all loops."""
-        self._counts = usage.Memory()
+        self._memory_counter = usage.Memory()
         self._limiter = trio.CapacityLimiter(4)
         self._written_when_full: int | None = None
         """The bytes that the job had written when the disk became nearly full, while it is."""
@@ -341,15 +341,17 @@ class Watch:
         """Check the processes whenever the machine has started one, and rarely otherwise."""
         # Give the sandbox a chance to start first.
         await trio.lowlevel.checkpoint()
-        newest = None
+        newest_pid = None
         due_s = -math.inf
         while True:
-            previous_newest = newest
-            newest = resources.newest_process()
+            previous_newest_pid = newest_pid
+            newest_pid = resources.newest_process()
             disk_room = self._free[0] - self._disk_free_min
             # The check also covers cores and a full disk, which can change without a new process.
             is_quiet = (
-                newest == previous_newest and not self._limits.cores and not is_near(disk_room)
+                newest_pid == previous_newest_pid
+                and not self._limits.cores
+                and not is_near(disk_room)
             )
             if not is_quiet or trio.current_time() > due_s:
                 _, pause_s = await self._in_thread(self._check_processes, self._watched.pids)
@@ -427,11 +429,11 @@ class Watch:
             if size := self._cgroup.memory_bytes():
                 return usage.Used(size)
         began_s = time.thread_time()
-        used = self._counts.count(self._threads, exact_above)
+        used = self._memory_counter.count(self._threads, exact_above)
         if used.size > self._memory_max and time.thread_time() - began_s < usage.HANDLES_S_MAX:
             # Measure again, because a starting subprocess briefly appears to have its parent's
             # pages.
-            return self._counts.count(self._threads, exact_above)
+            return self._memory_counter.count(self._threads, exact_above)
         return used
 
     def _memory_error(self) -> LimitError:

@@ -72,9 +72,14 @@ def make_room(jobs: Sequence[Sequence[Worker]], slots: int, bytes_max: int, now_
 
 def relieve(workers: Sequence[Worker], total: int, available: int, now_s: float) -> None:
     """End idle workers if little of the machine's `total` bytes is `available`."""
-    low, least = (int(share * total) for share in (AVAILABLE_SHARE_LOW, AVAILABLE_SHARE_MIN))
-    free([*_long_idle(workers, now_s), *(each for each in workers if each.gone)], low - available)
-    free(workers, least - available)
+    low_bytes, min_bytes = (
+        int(share * total) for share in (AVAILABLE_SHARE_LOW, AVAILABLE_SHARE_MIN)
+    )
+    free(
+        [*_long_idle(workers, now_s), *(each for each in workers if each.gone)],
+        low_bytes - available,
+    )
+    free(workers, min_bytes - available)
 
 
 def releasing(workers: Iterable[Worker]) -> int:
