@@ -187,25 +187,25 @@ class FileNode:
         return None
 
     async def _status(
-        self, peer: PeerId, leader: asked.Standing | None, *, founding: bool = False
+        self, peer: PeerId, standing: asked.Standing | None, *, founding: bool = False
     ) -> asked.Status:
         """Return this peer's status to `peer`.
 
-        If `peer` claims to lead the catalogue, `leader` describes the replica that `peer` holds.
+        If `peer` claims to lead the catalogue, `standing` describes the replica that `peer` holds.
         """
-        if leader is not None:
+        if standing is not None:
             self.wake()
-            self.group.hear(leader)
+            self.group.hear(standing)
             # The leader of a provisional catalogue (one that split off without a majority) doesn't
             # displace a known leader.
             if self.catalogue.leader != peer and (
-                self.catalogue.leader is None or not leader.provisional
+                self.catalogue.leader is None or not standing.provisional
             ):
                 # We believe a claim to lead only from a peer with the submit role (the right to
                 # submit jobs). If any other peer claims to lead, we forget who the leader is.
                 # `CatalogueClient` then asks the other peers.
                 self.catalogue.leader = peer if self.peers.may_submit(peer) else None
-            await self._last_replicas.hear(leader)
+            await self._last_replicas.hear(standing)
         holdings = self.holdings
         replica = self.group.replica
         return asked.Status(

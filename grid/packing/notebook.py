@@ -164,19 +164,19 @@ def _lock_in_time(
 
 
 def _lock(
-    wanted: _Pinned,
-    own: list[Distribution],
+    to_pin: _Pinned,
+    to_send: list[Distribution],
     resolver: Resolver,
     notes: Notes,
 ) -> str:
     """Return the lock file.
 
-    `wanted` holds the distributions to pin, and `own` holds those to send as files. A distribution
-    that the default index doesn't offer is moved from `wanted` to `own`. If resolving fails for
-    another reason, add a note and return a lock file that no machine accepts.
+    `to_pin` holds the distributions to pin, and `to_send` holds those to send as files. A
+    distribution that the default index doesn't offer is moved from `to_pin` to `to_send`. If
+    resolving fails for another reason, add a note and return a lock file that no machine accepts.
     """
     for _ in range(UNKNOWN_MAX):
-        pins = [f"{name}=={distribution.version}" for name, distribution in sorted(wanted.items())]
+        pins = [f"{name}=={distribution.version}" for name, distribution in sorted(to_pin.items())]
         if not pins:
             return ""
         try:
@@ -186,16 +186,16 @@ def _lock(
             why = error.message
             uv_error = str(error.__cause__ or error)
         else:
-            own += [wanted[each.name] for each in packages if not resolver.is_default(each)]
+            to_send += [to_pin[each.name] for each in packages if not resolver.is_default(each)]
             return "".join(map(pinned.lock_line, filter(resolver.is_default, packages)))
         unknown = [
             name
-            for name in wanted
+            for name in to_pin
             if re.search(rf"(?<![\w.-]){re.escape(name)}(?![\w.-]*\w)", uv_error)
         ]
         if not unknown:
             break
-        own += [wanted.pop(name) for name in unknown]
+        to_send += [to_pin.pop(name) for name in unknown]
     notes.append(
         f"other peers can't take part, because they can't install this session's packages: {why}"
         " (to use them, fix that, then type grid.connect().close() and grid.connect())"

@@ -254,10 +254,10 @@ class Producer(StageOwner):
         else:
             self._begin(message, None)
 
-    def _begin(self, message: wire.Stage, first: First) -> StageState:
+    def _begin(self, message: wire.Stage, first_segment: First) -> StageState:
         """Open a stage in the scheduler. In a replay, it continues a matching recorded stage.
 
-        `first` is the number of tasks and the hash of its first segment, if it has one.
+        `first_segment` is the number of tasks and the hash of its first segment, if it has one.
         """
         function = self._functions[message.fn]._replace(key=message.key)
         parent = (message.parent_stage, message.parent_index) if self._nested else None
@@ -273,23 +273,24 @@ class Producer(StageOwner):
             # The tasks' calls to actors belong to this place. A replay must not give their results
             # to an equal stage in another place, whose own calls would then never be made.
             function = function._replace(same=blake3(function.same + repr(place).encode()).digest())
-        index = None
-        submitted = message.kind == wire.CALLS
+        recorded_index = None
+        is_submitted = message.kind == wire.CALLS
         if self._replayer is not None:
             script_message = None if self._nested else message
-            index = self._replayer.open(
-                function.same, message.ordered, parent, first, script_message
+            recorded_index = self._replayer.open(
+                function.same, message.ordered, parent, first_segment, script_message
             )
         stage = self._scheduler.open_stage(
-            self, function, name, message.ordered, options, parent, index, submitted
+            self, function, name, message.ordered, options, parent, recorded_index, is_submitted
         )
-        if self._replayer is not None and index is None:
+        if self._replayer is not None and recorded_index is None:
             self._replayer.opened(stage)
-        # `key` is (executor's number, its `max_workers`). An executor's stages share one limit.
-        if (key := message.options.limit) and not self._nested:
+        # `executor` is (executor's number, its `max_workers`). An executor's stages share one
+        # limit.
+        if (executor := message.options.limit) and not self._nested:
             queue = self._scheduler.runner.queue
-            limit = CallLimit(self._scheduler.ledger, queue, key[1])
-            queue.limits[stage.index] = self._limits.setdefault(key, limit)
+            limit = CallLimit(self._scheduler.ledger, queue, executor[1])
+            queue.limits[stage.index] = self._limits.setdefault(executor, limit)
         stage.place = place
         self._actors.opened(stage)
         self._stages[message.stage] = stage
@@ -314,29 +315,29 @@ class Producer(StageOwner):
                 f"a page has {len(message.counts)} segments, but lists references for {len(refs)}"
             )
         # Each piece describes a segment: (number of tasks, size, blobs that it refers to).
-        pieces = list(zip(message.counts, message.lengths, refs, strict=True))
+        segments = list(zip(message.counts, message.lengths, refs, strict=True))
         digests = self._digests(message.lengths, body)
-        first = (pieces[0][0], digests[0]) if digests else None
+        first_segment = (segments[0][0], digests[0]) if digests else None
         # A stage's first page begins after task 0 if that task still waits for futures. (0, b"")
         # then stands for an unknown first segment, whereas None would mean an empty stage.
-        stage = self._stage(message.stage, (0, b"") if message.first else first)
+        stage = self._stage(message.stage, (0, b"") if message.first else first_segment)
         # `declare` lets the replayer or the reuser answer tasks, and returns those that must run.
         declare: Declare | None = self._replayer.declare if self._replayer is not None else None
         if self._replayer is not None:
             # Note which of the script's files the arguments name. A recorded result is invalid if
             # such a file differs in this run (see `replay/changed_files.py`).
-            table = zip(message.counts, message.lengths, strict=True)
-            self._replayer.files.search(stage.index, message.first, table, body)
+            counts_and_lengths = zip(message.counts, message.lengths, strict=True)
+            self._replayer.files.search(stage.index, message.first, counts_and_lengths, body)
         if self._reuser is not None:
             declare = self._reuser.declare(message.stage, declare)
         if message.reads:
             self._scheduler.hooks.will_read(stage.index, message.reads)
-        self._scheduler.add_page(stage, message.first, pieces, body, digests, declare)
+        self._scheduler.add_page(stage, message.first, segments, body, digests, declare)
         if message.final:
-            recorded = self._replayer is not None and self._replayer.is_closed(
+            is_end_recorded = self._replayer is not None and self._replayer.is_closed(
                 stage.index, stage.declared
             )
-            self._scheduler.close_stage(stage, stage.declared, recorded)
+            self._scheduler.close_stage(stage, stage.declared, is_end_recorded)
         self._throttle(stage)
 
     def _digests(self, lengths: Sequence[int], body: Payload) -> list[bytes]:
@@ -398,8 +399,10 @@ class Producer(StageOwner):
         # A replayed script must get unordered results in their recorded order. `in_order` may hold
         # this one back, or release others that have waited for it, even those of other stages.
         if replayer is not None and not self._nested and not stage.ordered:
-            for index, a, b, part in replayer.in_order(stage.index, lo, hi, item):
-                self._scheduler.deliver(index, a, b, part)
+            for index, ready_lo, ready_hi, ready_item in replayer.in_order(
+                stage.index, lo, hi, item
+            ):
+                self._scheduler.deliver(index, ready_lo, ready_hi, ready_item)
         else:
             self.deliver(stage.index, lo, hi, item)
 

@@ -319,7 +319,7 @@ class Slots:
             self._is_shrinking = free_slots < 0
             for each in self.runners:
                 _guarded(each, each.end_workers, busy_too=False)
-        claimed_memory = False
+        has_given_out_memory = False
         # Bids compete only while some queued task or reservation is waiting too.
         while free_slots > 0 and not queued.keys().isdisjoint(waiting):
             if (demand := self._next(waiting, queued, free_slots, free_bytes)) is None:
@@ -341,7 +341,7 @@ class Slots:
                 self.runners.remove(source)
                 self.runners.append(source)
                 in_use[source.party] = self._in_use_by(source.party)
-                claimed_memory |= demand.needs.memory_bytes > 0
+                has_given_out_memory |= demand.needs.memory_bytes > 0
                 if self.reservations.by_job and source.busy:
                     self.reservations.note_running(source.party)
             else:
@@ -366,17 +366,17 @@ class Slots:
         self.meter.read(now_s, in_use)
         # A new task may allocate its declared memory before the next measurement, so any idle
         # workers that hold that memory must end now.
-        if claimed_memory:
+        if has_given_out_memory:
             self._make_room(now_s)
         # A worker that always has its next batch queued never frees its slot, so workers may queue
         # ahead only while no other tasks wait, and no slot has to be given up.
         if (
             len(waiting) == 1
             and not self._is_shrinking
-            and (runner_ahead := queued.get(waiting[0]))
-            and not isinstance(runner_ahead, Reservations)
+            and (only_runner := queued.get(waiting[0]))
+            and not isinstance(only_runner, Reservations)
         ):
-            _guarded(runner_ahead, runner_ahead.feed_ahead, waiting[0].needs)
+            _guarded(only_runner, only_runner.feed_ahead, waiting[0].needs)
 
     def _in_use_by(self, party: Party) -> Resources:
         return reduce(Resources.plus, [each.in_use for each in self.runners if each.party == party])
@@ -424,19 +424,22 @@ class Slots:
                 [demand.party for demand in waiting if getattr(demand.needs, name)],
             )
 
-    def _next(self, waiting: list[Demand], queued: _Queued, free: int, room: int) -> Demand | None:
-        """Return the demand whose task gets some of the `free` slots next, or None if all wait.
+    def _next(
+        self, waiting: list[Demand], queued: _Queued, free_slots: int, free_bytes: int
+    ) -> Demand | None:
+        """Return the demand whose task gets some of the `free_slots` slots next, or None if all
+        wait.
 
-        `room` is the memory that is not yet given to a task.
+        `free_bytes` is the memory that is not yet given to a task.
         """
         if not self._turns and waiting[0].needs == ONE_SLOT:
             return waiting[0]  # It has no rival, and a free slot is all that it needs.
         fits: dict[str, Callable[[Demand], bool]] = {
             "gpus": lambda demand: queued[demand].has_gpus_for(demand),
             "memory_bytes": lambda demand: (
-                not self.memory_bytes or demand.needs.memory_bytes <= room
+                not self.memory_bytes or demand.needs.memory_bytes <= free_bytes
             ),
-            "cpus": lambda demand: min(demand.needs.cpus, self.total) <= free,
+            "cpus": lambda demand: min(demand.needs.cpus, self.total) <= free_slots,
         }
         # A task that takes over its job's reservation has won its turn already.
         for demand in filter(self.reservations.is_owed, waiting):
@@ -511,8 +514,8 @@ class Slots:
         self._make_room(now_s)
 
     def _make_room(self, now_s: float) -> None:
-        jobs = [runner.workers for runner in self.runners]
-        idle.make_room(jobs, self.total, self.memory_bytes, now_s)
+        workers_by_job = [runner.workers for runner in self.runners]
+        idle.make_room(workers_by_job, self.total, self.memory_bytes, now_s)
 
     def measured(self, total_bytes: int, available_bytes: int) -> int:
         """End idle workers and stop tasks if memory is short, after the pool has measured it.
@@ -524,9 +527,9 @@ class Slots:
             runner.tracer.measured()
         workers = [worker for runner in self.runners for worker in runner.workers]
         idle.relieve(workers, total_bytes, available_bytes, now_s)
-        jobs = [runner.throttle for runner in self.runners]
-        balance(jobs, self.memory_bytes // max(1, self.total), total_bytes, available_bytes)
-        if any(job.is_limited for job in jobs):
+        throttles = [runner.throttle for runner in self.runners]
+        balance(throttles, self.memory_bytes // max(1, self.total), total_bytes, available_bytes)
+        if any(throttle.is_limited for throttle in throttles):
             self.fill()
         return idle.releasing(workers)
 

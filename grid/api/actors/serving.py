@@ -111,12 +111,12 @@ class _Server(open_stages.Stage):
         self._inbox: deque[wire.ActorStart | wire.ActorWork] = deque()
         self._arrived = threading.Condition()
         self._answers: list[wire.Parcel] = []
-        self._answer_bytes = 0
+        self._buffered_bytes = 0
         self._sending = threading.RLock()
         self._can_save = not stateless
         self._was_restored = False
         """True once a snapshot of the object has been unpickled, which proves that it can be."""
-        self._unsaved_s, self._unsaved_bytes, self._save_s = 0.0, 0, 0.0
+        self._rebuild_s, self._unsaved_log_bytes, self._snapshot_s = 0.0, 0, 0.0
         """The run time and the log bytes of the calls since the last snapshot, and the time that
         making that snapshot took.
         """
@@ -163,7 +163,7 @@ class _Server(open_stages.Stage):
             _, args, kwargs = parcels.unpack_call(arguments)()
             began_s = time.monotonic()
             self._object = self._as_caller(-1, factory, args, kwargs)
-            self._unsaved_s = time.monotonic() - began_s
+            self._rebuild_s = time.monotonic() - began_s
             return
         self._object, generators = parcels.load(parcels.fetch(start.snapshot))
         self._was_restored = True
@@ -180,8 +180,8 @@ class _Server(open_stages.Stage):
                 answer = self._answer(arguments, recorded)
                 self._number += 1
                 self._add(answer, is_last=not self._inbox and len(work.calls) == 1)
-                self._unsaved_s += time.monotonic() - began_s
-                self._unsaved_bytes += (
+                self._rebuild_s += time.monotonic() - began_s
+                self._unsaved_log_bytes += (
                     wire.ACTOR_ITEM_BYTES + len(arguments.data) + len(answer.data)
                 )
                 self._stored_bytes += parcels.stored_bytes(arguments)
@@ -189,8 +189,8 @@ class _Server(open_stages.Stage):
                 # A snapshot is due if it saves enough time in a rebuild, room in the log, or room
                 # in blobs. The `SAVE_` constants give the reasons.
                 if self._can_save and (
-                    self._unsaved_s > max(SAVE_AFTER_S, self._save_s / SAVE_SHARE)
-                    or self._unsaved_bytes
+                    self._rebuild_s > max(SAVE_AFTER_S, self._snapshot_s / SAVE_SHARE)
+                    or self._unsaved_log_bytes
                     > max(SAVE_AFTER_BYTES, self._snapshot_bytes if self._credit_bytes else 0)
                     or self._stored_bytes > max(SAVE_AFTER_STORED_BYTES, self._snapshot_bytes)
                 ):
@@ -252,12 +252,14 @@ class _Server(open_stages.Stage):
         with self._sending:
             self._answers.append(answer)
             self._sent_bytes += len(answer.data) + len(answer.printed)
-            self._answer_bytes += len(answer.data) + wire.ACTOR_ITEM_BYTES * (1 + len(answer.blobs))
-            self._answer_bytes += sum(map(len, answer.error)) + len(answer.printed)
+            self._buffered_bytes += len(answer.data) + wire.ACTOR_ITEM_BYTES * (
+                1 + len(answer.blobs)
+            )
+            self._buffered_bytes += sum(map(len, answer.error)) + len(answer.printed)
             if (
                 is_last
                 or len(self._answers) >= BATCH_ANSWERS_MAX
-                or self._answer_bytes >= wire.ACTOR_FRAME_BYTES
+                or self._buffered_bytes >= wire.ACTOR_FRAME_BYTES
             ):
                 self.flush()
             elif len(self._answers) == 1:
@@ -271,7 +273,7 @@ class _Server(open_stages.Stage):
                 interruptions.exit_if_interrupted(self._session)
                 answers = tuple(self._answers)
                 self._answers = []
-                self._answer_bytes = 0
+                self._buffered_bytes = 0
                 self._session.send(wire.ActorDone(answers))
 
     def _save(self) -> None:
@@ -296,7 +298,11 @@ class _Server(open_stages.Stage):
         self._session.send(wire.ActorSnapshot(snapshot))
         self._stored_bytes = 0
         self._snapshot_bytes = parcels.stored_bytes(snapshot) if snapshot is not None else 0
-        self._unsaved_s, self._unsaved_bytes, self._save_s = 0.0, 0, time.monotonic() - began_s
+        self._rebuild_s, self._unsaved_log_bytes, self._snapshot_s = (
+            0.0,
+            0,
+            time.monotonic() - began_s,
+        )
 
 
 def _pack_value(value: Any, inline_bytes_max: int) -> wire.Parcel:

@@ -209,8 +209,8 @@ class _Scope:
       them into the user's functions and classes. It doesn't follow a variable that is already
       exempt.
 
-    `_reloaded` chooses among the candidates, so it runs after `_add_carried`. It adds to both
-    collections.
+    `_exempt_reloaded` chooses among the candidates, so it runs after `_add_carried`. It adds to
+    both collections.
     """
 
     def __init__(self, frame: FrameType, source: LoopSource, is_stream: bool) -> None:
@@ -247,12 +247,14 @@ class _Scope:
         walker = self._walker
         # 1. Collect the members. A stream's dictionary is not one: it is refilled in place, so
         # references to it stay valid.
-        in_place = [state] if self._is_stream else []
+        stream_dicts = [state] if self._is_stream else []
         # `state` may be None, with a line such as `if saved: model = saved` after `resume`.
         replaced_values = [self._value(use.path) for use in uses(*self._loading_nodes) if use.binds]
-        state_parts = walker.parts((state, *replaced_values), _only_holds_values)
+        state_parts = walker.parts((state, *replaced_values), _is_container_or_record)
         members = [
-            part for part in state_parts if _is_mutable(part) and id(part) not in map(id, in_place)
+            part
+            for part in state_parts
+            if _is_mutable(part) and id(part) not in map(id, stream_dicts)
         ]
         if not members:
             return {}
@@ -266,7 +268,9 @@ class _Scope:
         # 3. Drop the members that are loaded in place. For example, a model shares memory with its
         # `state_dict()`, but `load_state_dict` keeps all references to that memory valid.
         reloaded = [
-            each for each in self._values(self._reloaded()) if not is_among(each, rebound_keys)
+            each
+            for each in self._values(self._exempt_reloaded())
+            if not is_among(each, rebound_keys)
         ]
         reloaded_keys = keys_of(walker.parts(reloaded)) - rebound_keys
         members = [part for part in members if not is_among(part, reloaded_keys)]
@@ -274,7 +278,7 @@ class _Scope:
         # 4. Search each variable for members, without descending into the state itself. A variable
         # that is itself a member counts only if the loop uses it.
         member_keys = keys_of(members)
-        boundary_keys = keys_of(members + in_place)
+        boundary_keys = keys_of(members + stream_dicts)
         referrers = {}
         for place, variable in self._candidates.items():
             value = variable.value(self.local)
@@ -295,16 +299,18 @@ class _Scope:
             [*((name,) for name in unknown), *self._set_by_resume(), *self._in_save_conditions()]
         )
         self._add_carried(self._iteration_uses())
-        reloaded = self._reloaded()
+        reloaded = self._exempt_reloaded()
         # The loop may change the parts that a restart restores. Which ones those are depends on the
         # variable through which it reaches them.
         rebound_names = {".".join(path) for path in self._rebound}
-        in_place = [variable for variable in reloaded if variable.name not in rebound_names]
-        streams = [resumed] if self._is_stream else []
+        reloaded_in_place = [
+            variable for variable in reloaded if variable.name not in rebound_names
+        ]
+        stream_dicts = [resumed] if self._is_stream else []
         # These objects keep their identity when they are restored, as with `load_state_dict`, so
         # they are right through any variable.
-        in_place_keys = keys_of([*_global_generators(), *streams])
-        in_place_keys |= keys_of(walker.parts(self._values(in_place), _restores_its_parts))
+        in_place_keys = keys_of([*_global_generators(), *stream_dicts])
+        in_place_keys |= keys_of(walker.parts(self._values(reloaded_in_place), _restores_its_parts))
         # The objects added here are replaced with copies. Only a variable that is assigned from
         # `resume` on (`rebound_roots`) can lead to the copies.
         restored_keys = in_place_keys | keys_of(walker.parts(resumed))
@@ -352,7 +358,7 @@ class _Scope:
                     ):
                         yield path
 
-    def _reloaded(self) -> list[_Variable]:
+    def _exempt_reloaded(self) -> list[_Variable]:
         """Return the variables that are both loaded after `resume` and saved, and skip them.
 
         One of the script's objects may be restored only in part. If the code loads and saves
@@ -397,15 +403,15 @@ class _Scope:
         ]
         return head + uses(loop.target, *loop.body)
 
-    def _add_carried(self, found: list[Use]) -> None:
+    def _add_carried(self, ordered_uses: list[Use]) -> None:
         """Add to `_candidates` the variables that may carry a value into the next iteration.
 
-        `found` lists uses in the order of evaluation. A variable that is always assigned before it
-        is read carries nothing, and is excluded from all later searches.
+        `ordered_uses` lists uses in the order of evaluation. A variable that is always assigned
+        before it is read carries nothing, and is excluded from all later searches.
         """
         read_paths: set[Path] = set()
         conditionally_assigned: list[Path] = []
-        for path, binds, is_certain in found:
+        for path, binds, is_certain in ordered_uses:
             if not binds:
                 # If a branch reads what a branch has assigned, assume that it reads the new value.
                 if is_certain or path not in conditionally_assigned:
@@ -488,7 +494,7 @@ def _global_generators() -> list[Any]:
     return [getattr(sys.modules.get(module), name, _UNBOUND) for module, name in places]
 
 
-def _only_holds_values(part: Any) -> bool:
+def _is_container_or_record(part: Any) -> bool:
     """Return True for a container, a namespace or a dataclass that can't be called."""
     kind = type(part)
     is_record = hasattr(kind, "__dataclass_fields__") and not callable(part)

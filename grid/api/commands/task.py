@@ -57,15 +57,15 @@ def run(settings: plan.Settings, line: str) -> Result:
     GridError or OSError if an input can't be fetched or copied.
     """
     call = plan.read_call(line)
-    created: list[str] = []
-    copies: dict[str, tuple[int, ...] | None] = {}
-    removed = 0
+    created_folders: list[str] = []
+    states_after_copy: dict[str, tuple[int, ...] | None] = {}
+    removed_inputs = 0
     try:
         for folder in (*call.folders, *map(os.path.dirname, call.files)):
-            _create(folder, created)
+            _create(folder, created_folders)
         for path, mode in call.files.items():
             _copy(path, mode)
-            copies[path] = _state(path)
+            states_after_copy[path] = _state(path)
         # A job's conda packages may include another Python than the one that runs this process.
         python = os.environ.get("GRID_CONDA_PYTHON", sys.executable)
         program = python if call.argv[0] == plan.JOB_PYTHON else call.argv[0]
@@ -86,14 +86,14 @@ def run(settings: plan.Settings, line: str) -> Result:
     finally:
         for path in call.files:
             state = _state(path)
-            removed += state is None
-            # A file that is missing from `copies` was copied only in part.
-            if state is not None and state == copies.get(path, state):
+            removed_inputs += state is None
+            # A file that is missing from `states_after_copy` was copied only in part.
+            if state is not None and state == states_after_copy.get(path, state):
                 with contextlib.suppress(PermissionError):
                     unlink(path)
             elif state is not None:
                 opens.note_overwritten(os.path.abspath(path))
-        for folder in reversed(created):
+        for folder in reversed(created_folders):
             with contextlib.suppress(OSError):  # The folder holds output.
                 os.rmdir(folder)
     if ended.status:
@@ -103,7 +103,7 @@ def run(settings: plan.Settings, line: str) -> Result:
             raise GridError(why)
         current().trace_failure(why)
     report_system()
-    return Result(ended, removed)
+    return Result(ended, removed_inputs)
 
 
 def report_system() -> None:

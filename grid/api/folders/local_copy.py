@@ -64,7 +64,7 @@ class LocalCopy:
         large_files.unwatched_root = "" if self.watch.active else root
         self._shared: set[str] = set()
         """The names of the large inputs that are hard links, not copies (see `large_files.py`)."""
-        self.first = self._lower_states() if large_files.overlays else self._copy_all(room_bytes)
+        self.first = self._overlay_states() if large_files.overlays else self._copy_all(room_bytes)
         """The state of each file right after the base snapshot was copied, by name."""
         self.since_task: Events = {}
         """The events since a task's changes were last collected. Only workers record them."""
@@ -93,13 +93,13 @@ class LocalCopy:
         # mtime would then be hard to detect (see `large_files.reveal_edits`).
         if self.watch.active:
             room_bytes = min(room_bytes, large_files.SCRIPT_COPY_BYTES_MAX)
-        self._shared = self._too_large(submitted, room_bytes)
+        self._shared = self._inputs_to_share(submitted, room_bytes)
         os.makedirs(self.root, exist_ok=True)
         for name in submitted:
             self.copy_submitted(name)
         return changes.scan(self.root)
 
-    def _lower_states(self) -> States:
+    def _overlay_states(self) -> States:
         """Return the states in a new overlay. One worker scans the snapshot for all others."""
         cache_path = f"{os.path.dirname(self.root)}/.states-{changes.compares_ctime}"
         with large_files.locked(self.root):
@@ -123,7 +123,7 @@ class LocalCopy:
                 if name in table and _looks_same(table[name], state):
                     table[name] = state
 
-    def _too_large(self, submitted: States, room_bytes: int) -> set[str]:
+    def _inputs_to_share(self, submitted: States, room_bytes: int) -> set[str]:
         """Return the inputs to hard-link. The others, smallest first, fit into `room_bytes`."""
         # Only inputs can be shared. In the snapshot, they are symbolic links or stubs. A stub needs
         # no room, unless it is "unguarded": this process has no seccomp filter that would fill it.
@@ -256,7 +256,7 @@ class LocalCopy:
                 and self._has_new_content(name, current_states[name], events.get(name, 0))
             )
         }
-        return self._with_other_names(differences, before)
+        return self._with_hard_links(differences, before)
 
     def _updated(self, name: str, old: State, state: State) -> State:
         """Return the state with which to compare a file's current `state`, in place of `old`.
@@ -271,7 +271,7 @@ class LocalCopy:
         path = self.path(name)
         first = self.first.get(name)
         # If this is true, the old contents are still available in the base snapshot.
-        is_lower = large_files.overlays is not None and old == first
+        is_old_in_snapshot = large_files.overlays is not None and old == first
         if large_files.overlays and large_files.overlays.is_original(os.path.realpath(path)):
             old = old._replace(inode=state.inode)
         if old == state or not _looks_same(old, state):
@@ -283,7 +283,9 @@ class LocalCopy:
         elif old.content:
             is_same = large_files.has_content(path, self.root, old.content)
         else:
-            is_same = is_lower and large_files.are_equal(path, f"{self.base_snapshot}/{name}")
+            is_same = is_old_in_snapshot and large_files.are_equal(
+                path, f"{self.base_snapshot}/{name}"
+            )
         return state if is_same else old
 
     def _has_new_content(self, name: str, state: State, mask: int) -> bool:
@@ -301,7 +303,7 @@ class LocalCopy:
         is_replaced = bool(mask & (CREATE | MOVED)) and name not in self._private
         return is_replaced and stat.S_ISREG(state.mode)
 
-    def _with_other_names(self, found: Changed, before: States) -> Changed:
+    def _with_hard_links(self, found: Changed, before: States) -> Changed:
         """Add the hard links of the changed files, and warn that other copies won't have links.
 
         The kernel reports a write only under the name by which the file was opened.

@@ -238,8 +238,8 @@ class Journal:
         self._pid = os.getpid()
         self._read_offset = 0
         """The number of bytes of the journal that this worker has read."""
-        self._allowance_bytes = SENT_BYTES_MAX
-        self._repeat_bytes = REPEATED_BYTES_MAX
+        self._new_bytes_left = SENT_BYTES_MAX
+        self._repeated_bytes_left = REPEATED_BYTES_MAX
         """These two counts are what remains of the sandbox's limits on new and repeated bytes."""
         # The walk is needed only for its side effect: it starts to watch each folder.
         for root in private.roots:
@@ -292,8 +292,8 @@ class Journal:
         The script or other workers caused those events. An event is kept if this worker may also be
         writing the file.
         """
-        for path, is_folder in list(self._watch.elsewhere.items()):
-            if not is_folder and not self._is_mine(path):
+        for path, is_recursive in list(self._watch.elsewhere.items()):
+            if not is_recursive and not self._is_used_here(path):
                 # The path may be a new folder, which must be watched even if its event is dropped.
                 list(self._private.files(path, self._watch.follow_outside))
                 del self._watch.elsewhere[path]
@@ -317,7 +317,7 @@ class Journal:
             # A walk can't find removed files, so add those that the journal knows.
             paths.update((path, None) for path in touched if path in self._versions)
             if folder_prefixes := tuple(
-                f"{path}/" for path, is_folder in touched.items() if is_folder
+                f"{path}/" for path, is_recursive in touched.items() if is_recursive
             ):
                 paths.update(
                     (path, None) for path in self._versions if path.startswith(folder_prefixes)
@@ -342,7 +342,7 @@ class Journal:
         paths = self._removed | {held.rstrip("/") for held in self._held} & touched.keys()
         return [Leftover(self._private.name(path)) for path in paths if not exists(path)]
 
-    def _is_mine(self, path: str) -> bool:
+    def _is_used_here(self, path: str) -> bool:
         """Return True if this worker may be writing `path`, even if another task holds it."""
         return path in self._held or path in self._held_earlier or path in self._reported
 
@@ -352,7 +352,7 @@ class Journal:
         The result is False only if another task holds the path or a parent folder, and nothing
         shows that this worker uses the path too.
         """
-        if self._is_mine(path):
+        if self._is_used_here(path):
             return True
         lock_path = path
         # Probe the file and then each parent: "/tmp/a/b.csv", "/tmp/a/". Holds are shared locks, so
@@ -379,73 +379,77 @@ class Journal:
         data = os.pread(self._fd, os.fstat(self._fd).st_size - self._read_offset, self._read_offset)
         self._read_offset += len(data)
         for line in data.splitlines():
-            path, sent_bytes, repeated_bytes, *fields = json.loads(line)
+            path, new_bytes, repeated_bytes, *fields = json.loads(line)
             self._versions[path] = Version(*fields)
-            self._allowance_bytes -= sent_bytes
-            self._repeat_bytes -= repeated_bytes
+            self._new_bytes_left -= new_bytes
+            self._repeated_bytes_left -= repeated_bytes
 
     def _report(self, path: str) -> Iterator[Leftover]:
         """Yield the change for `path`, if there is one to report, and record it in the journal.
 
-        Three versions are involved: `reported` is the last that this worker sent, `old` is the last
-        that any worker recorded, and `new` is the current one. For a file that only grows:
+        Three versions are involved: `reported` is the last that this worker sent, `recorded` is the
+        last that any worker recorded, and `current` is the current one. For a file that only grows:
 
             0 ............. reported.size ................ old.size ............ new.size
               not sent again                repeated_bytes            sent_bytes
         """
-        old = self._versions.get(path)
+        recorded = self._versions.get(path)
         reported = self._reported.get(path)
-        new, data = self._compare(path, old)
+        current, data = self._compare(path, recorded)
         # Skip a version that this worker has reported, unless the task has held the file since.
         # Also skip the unchanged work of another worker's finished task, and a file that was gone
         # (size -1) before any worker recorded it.
-        is_already_reported = (new == reported and path not in self._held) or (
-            new is old and new.held and not self._is_mine(path)
+        is_already_reported = (current == reported and path not in self._held) or (
+            current is recorded and current.held and not self._is_used_here(path)
         )
-        if is_already_reported or (old is None and new.size < 0):
+        if is_already_reported or (recorded is None and current.size < 0):
             return
         # If the file has only grown since this worker reported it, the result needs just its end.
         start = (
             reported.size
-            if reported is not None and reported.base == new.base and new.size > SMALL_BYTES
+            if reported is not None and reported.base == current.base and current.size > SMALL_BYTES
             else 0
         )
         # `data` has only the bytes that no result has included. Bytes that only other workers have
         # sent could be lost, because those workers' results may be discarded. We therefore add them
         # if the allowance permits.
-        sent_bytes = len(data)
-        repeated_bytes = new.size - start - sent_bytes
-        if new.checksum >= 0 and 0 < repeated_bytes <= max(SMALL_BYTES, self._repeat_bytes // 4):
+        new_bytes = len(data)
+        repeated_bytes = current.size - start - new_bytes
+        if current.checksum >= 0 and 0 < repeated_bytes <= max(
+            SMALL_BYTES, self._repeated_bytes_left // 4
+        ):
             with contextlib.suppress(OSError), open(path, "rb") as file:
-                content = file.read(new.size)
-                if zlib.crc32(content) == new.checksum:
+                content = file.read(current.size)
+                if zlib.crc32(content) == current.checksum:
                     data = content[start:]
-        costs = (0, 0) if new.size <= SMALL_BYTES else (sent_bytes, len(data) - sent_bytes)
-        if new is not old or any(costs):
-            os.write(self._fd, json.dumps([path, *costs, *new]).encode() + b"\n")
+        charged_bytes = (
+            (0, 0) if current.size <= SMALL_BYTES else (new_bytes, len(data) - new_bytes)
+        )
+        if current is not recorded or any(charged_bytes):
+            os.write(self._fd, json.dumps([path, *charged_bytes, *current]).encode() + b"\n")
             self._catch_up()
-        self._reported[path] = new
-        yield Leftover(new.name, new._replace(start=start, held=path in self._held), data)
+        self._reported[path] = current
+        yield Leftover(current.name, current._replace(start=start, held=path in self._held), data)
 
-    def _compare(self, path: str, old: Version | None) -> tuple[Version, bytes]:
+    def _compare(self, path: str, recorded: Version | None) -> tuple[Version, bytes]:
         """Return the file's current version and its new bytes.
 
         The new bytes are at the end of the file, and no result has included them yet.
 
-        The version is `old` itself if the file hasn't changed. The bytes are empty if they exceed
-        the allowance.
+        The version is `recorded` itself if the file hasn't changed. The bytes are empty if they
+        exceed the allowance.
         """
         # Start from a version that means "removed", and add fields as they become known. Its number
         # and base are both the journal's size, so it counts as a rewrite until an append is proven.
         # A return before the checksum is set reports the file without its data.
-        new = Version(
+        current = Version(
             self._private.sandbox.id, self._private.name(path), self._read_offset, self._read_offset
         )
         now_ns = changes.now_ns()
         state = changes.state_of(path)
         if state is None or not stat.S_ISREG(state.mode):
-            return old if old is not None and old.size < 0 else new, b""
-        new = new._replace(
+            return recorded if recorded is not None and recorded.size < 0 else current, b""
+        current = current._replace(
             size=state.size,
             mode=state.mode,
             time_ns=state.changed_ns if state.changed_ns < now_ns else -1,
@@ -453,33 +457,40 @@ class Journal:
             held=path in self._held,
         )
         # Assume that a file which has grown was appended to. The checksum tests that below.
-        start = old.size if old is not None and old.checksum >= 0 and old.size < state.size else 0
+        start = (
+            recorded.size
+            if recorded is not None and recorded.checksum >= 0 and recorded.size < state.size
+            else 0
+        )
         # Trust an unchanged size and time for a large file. A small one is cheap to read again.
         if (
-            old is not None
-            and (old.size, old.time_ns) == (state.size, state.changed_ns)
+            recorded is not None
+            and (recorded.size, recorded.time_ns) == (state.size, state.changed_ns)
             and state.size > SMALL_BYTES
         ):
-            return old, b""
-        bytes_max = max(SMALL_BYTES, self._allowance_bytes // 4)
+            return recorded, b""
+        bytes_max = max(SMALL_BYTES, self._new_bytes_left // 4)
         if state.size - start > bytes_max:
-            return new, b""
+            return current, b""
         try:
             with open(path, "rb") as file:
                 data = file.read(state.size)
         except OSError:
-            return new, b""
+            return current, b""
         checksum = zlib.crc32(data)
         identity = checksum, state.changed_ns, state.mode
-        if old is not None and (old.checksum, old.changed_ns, old.mode) == identity:
-            return old, b""
+        if (
+            recorded is not None
+            and (recorded.checksum, recorded.changed_ns, recorded.mode) == identity
+        ):
+            return recorded, b""
         # If the old content is a prefix of the new, only the appended bytes are new.
         if (
-            old is not None
+            recorded is not None
             and SMALL_BYTES < start < len(data)
-            and zlib.crc32(memoryview(data)[:start]) == old.checksum
+            and zlib.crc32(memoryview(data)[:start]) == recorded.checksum
         ):
-            new = new._replace(base=old.base, start=start)
-        if len(data) - new.start > bytes_max:
-            return new, b""
-        return new._replace(size=len(data), checksum=checksum), data[new.start :]
+            current = current._replace(base=recorded.base, start=start)
+        if len(data) - current.start > bytes_max:
+            return current, b""
+        return current._replace(size=len(data), checksum=checksum), data[current.start :]

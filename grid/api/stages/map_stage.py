@@ -149,7 +149,7 @@ class MapStage(Stage):
         self._failures_arrived = 0
         self._has_files = False
         """True if any result has come with files or printed text."""
-        self._files_arrived = False
+        self._files_written = False
         """True if `absorb` has already written the files that came with the results."""
         self._files_error: GridError | None = None
         """The error that occurred while the files of unread results were being written, if any."""
@@ -182,7 +182,7 @@ class MapStage(Stage):
         """Pickle and add one item, and send a page if one is due. Pickling errors propagate."""
         with self._lock:
             writer = self._writer
-            cuts = self._cuts
+            recorded_counts = self._cuts
             old_size = writer.size
             try:
                 writer.add(item)
@@ -192,12 +192,12 @@ class MapStage(Stage):
             if self._inputs is not None:
                 self._input_reads += self._inputs.of(self.sent, item)
             self.sent += 1
-            if not cuts:
+            if not recorded_counts:
                 is_full = writer.size >= SEGMENT_BYTES or writer.count >= SEGMENT_TASKS_MAX
             # In a replay, end the segment where the earlier run did, or sooner if it grows too
             # large: to twice the usual size, or by the usual size through this item alone.
             else:
-                is_full = writer.count >= cuts[0] or writer.size >= min(
+                is_full = writer.count >= recorded_counts[0] or writer.size >= min(
                     2 * SEGMENT_BYTES, old_size + SEGMENT_BYTES
                 )
             if is_full:
@@ -458,7 +458,7 @@ class MapStage(Stage):
                 lo = arrived.lo
                 skip = arrived.skip
                 data = open_results(self.session.requests, arrived.body, arrived.path)
-                files = {} if self._files_arrived else effects.in_segment(data)
+                files = {} if self._files_written else effects.in_segment(data)
                 values = serialize.load_results(data, skip, skip + arrived.tasks)
                 del arrived, data
                 if files:
@@ -529,7 +529,7 @@ class MapStage(Stage):
         Return a key for each task that has files or printed text. The key holds this map's position
         among the process's calls to the grid, and the task's index in the map.
         """
-        if self._files_arrived:
+        if self._files_written:
             return []
         data = serialize.map_file(arrived.path) if arrived.path else arrived.body
         keys = []
@@ -555,9 +555,9 @@ class MapStage(Stage):
         if not self._cuts:
             super().flush()
         elif self._writer.count or self._segments:
-            self._flush_recorded()
+            self._flush_in_replay()
 
-    def _flush_recorded(self) -> None:
+    def _flush_in_replay(self) -> None:
         """Flush during a replay: send complete segments, and a partial one if input stalls."""
         with self._lock:
             if self.held or self.over or self.total is not None:
@@ -590,7 +590,7 @@ class MapStage(Stage):
         self.session.wait(self.changed, lambda: self.over)
         for arrived in list(self._ready):
             self._write_effects(arrived)
-        self._files_arrived = True
+        self._files_written = True
 
     def finish(self) -> None:
         if self.reading:

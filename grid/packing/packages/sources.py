@@ -59,17 +59,17 @@ def of_project(
     `group_options` are the `--extra` and `--group` options that `names` call for.
     """
 
-    def compiled(file: Path, versions: Sequence[Package], *options: str) -> Packages:
+    def resolve_file(file: Path, versions: Sequence[Package], *options: str) -> Packages:
         """Resolve the requirements in `file`, preferring `versions`."""
         request = Request(files=[file], preferred=versions, folder=file.parent, options=options)
         return resolver.resolve(request)
 
-    def unlocked(versions: Sequence[Package], *options: str) -> Packages:
+    def resolve_pyproject(versions: Sequence[Package], *options: str) -> Packages:
         """Resolve `pyproject.toml`, and add the project itself if it can be built."""
         file = main_project.pyproject_path
         # uv runs in a temporary project, so each group must name the file that defines it.
         uv_options = (each.replace("--group=", f"--group={file}:") for each in options)
-        packages = compiled(file, versions, *uv_options)
+        packages = resolve_file(file, versions, *uv_options)
         if not main_project.name or "build-system" not in main_project.pyproject:
             return packages
         project_package = Package(
@@ -77,7 +77,7 @@ def of_project(
         )
         return [*(each for each in packages if each.name != project_package.name), project_package]
 
-    def locked(*options: str) -> Packages:
+    def export_lock(*options: str) -> Packages:
         """Export `uv.lock`. If it is outdated, resolve again and prefer its versions."""
         # uv writes paths relative to the workspace's root.
         member_options = ["--package", main_project.name] if main_project.name else []
@@ -92,9 +92,9 @@ def of_project(
             return locked_versions
         # The only possible option is --no-default-groups, which leaves out the group "dev".
         selected = group_options if options else group_options + dev_options
-        return unlocked(locked_versions, *selected)
+        return resolve_pyproject(locked_versions, *selected)
 
-    def unreadable() -> Packages:
+    def check_pyproject() -> Packages:
         """Report the syntax error, if any, of a `pyproject.toml` that names no project."""
         read_toml(project.pyproject_path)
         return []
@@ -105,20 +105,22 @@ def of_project(
     group_options = _options_for(main_project, names)
     dev_options = ["--group=dev"] if "dev" in groups else []
     if PYPROJECT in main_project.files and main_project.pyproject and lock.is_file():
-        yield Source(lock, partial(locked, "--no-default-groups"))
-        yield Source(lock, locked)
+        yield Source(lock, partial(export_lock, "--no-default-groups"))
+        yield Source(lock, export_lock)
     elif main_project.name:
-        yield Source(main_project.pyproject_path, partial(unlocked, preferred, *group_options))
+        yield Source(
+            main_project.pyproject_path, partial(resolve_pyproject, preferred, *group_options)
+        )
         if dev_options:
             yield Source(
                 main_project.pyproject_path,
-                partial(unlocked, preferred, *group_options, *dev_options),
+                partial(resolve_pyproject, preferred, *group_options, *dev_options),
             )
     elif PYPROJECT in project.files:
-        yield Source(project.pyproject_path, unreadable)
+        yield Source(project.pyproject_path, check_pyproject)
     for each in [each for each in project.outwards if REQUIREMENTS in each.files][:1]:
         file = each.root / REQUIREMENTS
-        yield Source(file, partial(compiled, file, preferred))
+        yield Source(file, partial(resolve_file, file, preferred))
 
 
 def declaring(project: Project) -> Project:

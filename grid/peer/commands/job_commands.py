@@ -186,13 +186,15 @@ class Commands:
             await call.note(warning)
         # A warning means that this machine must stay on. Otherwise the answer names the other
         # machines that keep the job. `report` adds whether the job has started or is queued.
-        copies = [] if warning else [self.presence.name(peer) for peer in self.hosted.copies(job)]
+        other_holders = (
+            [] if warning else [self.presence.name(peer) for peer in self.hosted.copies(job)]
+        )
         notes = [*reasons, *self.submissions.notes(spec, submission)]
-        if copies and script_machine == "here":
+        if other_holders and script_machine == "here":
             notes.append("if you close this machine, the script starts again on another one")
         if spec.options.distrusts_leaders:
             notes += self._leader_warning(job, spec)
-        accepted = Accepted(job.hex(), copies, notes, not warning)
+        accepted = Accepted(job.hex(), other_holders, notes, not warning)
         if hosted_job is not None:
             accepted.status, queue_notes = await report(
                 hosted_job, script_machine, queue.starts.placer, self.queries
@@ -327,10 +329,10 @@ class Commands:
         files: list[File] = []
         for _ in range(FILE_PARTS_MAX):
             params = {"index": len(files), HAS_ENDED: has_ended or bool(files)}
-            part, state = await self.queries.ask(job, "files", params)
-            # `state` is b"more" or b"end". An older release sends the whole list, with b"".
-            files = files + part if state else part
-            if state != b"more":
+            part, continuation = await self.queries.ask(job, "files", params)
+            # `continuation` is b"more" or b"end". An older release sends the whole list, with b"".
+            files = files + part if continuation else part
+            if continuation != b"more":
                 return files
         raise ControlError(
             "output",

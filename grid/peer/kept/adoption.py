@@ -105,12 +105,16 @@ class Adoption:
         if entry is None:
             return None
         # A replica that has missed the end may one day find no other holder than this new one.
-        if (end := self._jobs.archived.end_of(job)) is not None:
-            self.hosted.led.gossip.send(order.peer, end)
+        if (end_announcement := self._jobs.archived.end_of(job)) is not None:
+            self.hosted.led.gossip.send(order.peer, end_announcement)
         identity = self.access.membership.identity
-        proof = lineage.extend(own_lineage, job, order.peer, identity) if entry.has_record else ()
+        receiver_lineage = (
+            lineage.extend(own_lineage, job, order.peer, identity) if entry.has_record else ()
+        )
         age_s = max(0.0, time.time() - entry.since_s)
-        request = Adopt(job, signed_spec, proof, age_s, entry.fetched, order.blobs, order.sources)
+        request = Adopt(
+            job, signed_spec, receiver_lineage, age_s, entry.fetched, order.blobs, order.sources
+        )
         size = sum(size for _, size in order.blobs)
         timeout_s = CLOSING_S + COPY_TIMEOUT_S + size / COPY_TIMEOUT_BYTES_PER_S
         answer = await try_request(self.holdings.mesh, order.peer, request, timeout_s, Have)

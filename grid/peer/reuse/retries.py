@@ -126,8 +126,11 @@ class Retries:
         ]
 
         async def fetch(sizes: Mapping[bytes, int], holders: list[PeerId]) -> dict[bytes, Path]:
-            get = self.reuse.fetcher.fetch
-            return {b: await get(BlobId(b), size, holders, owner=pins) for b, size in sizes.items()}
+            fetch_blob = self.reuse.fetcher.fetch
+            return {
+                blob: await fetch_blob(BlobId(blob), size, holders, owner=pins)
+                for blob, size in sizes.items()
+            }
 
         try:
             # The spec names the code, the wheels and the manifest. The manifest in turn names the
@@ -135,7 +138,9 @@ class Retries:
             paths = await fetch(input_copies.named(spec), holders)
             if spec.inputs is not None:
                 manifest = await trio.to_thread.run_sync(Manifest.read, paths[spec.inputs.id])
-                paths |= await fetch({b: pack.size for b, pack in manifest.packs.items()}, holders)
+                paths |= await fetch(
+                    {blob: pack.size for blob, pack in manifest.packs.items()}, holders
+                )
         except (ValueError, *BLOB_ERRORS) as error:
             raise ControlError(
                 "not-reusable",

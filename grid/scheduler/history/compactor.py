@@ -79,25 +79,27 @@ class Compactor(Extension):
         """Compact the history whenever the state has grown enough, until the leadership ends."""
         recorder = self._recorder
         state = self._replica.job_state
-        retirements = -1  # `recorder.retirements` changes with each checkpoint.
-        last_progress = last_inline_bytes = 0  # These are the values at the latest compaction.
+        checkpoints_seen = -1  # `recorder.retirements` changes with each checkpoint.
+        progress_at_compaction = inline_bytes_at_compaction = (
+            0  # These are the values at the latest compaction.
+        )
         with contextlib.suppress(NotLeadingError):
             while True:
                 await next_tick(POLL_S)
-                if recorder.retirements != retirements:
+                if recorder.retirements != checkpoints_seen:
                     # What a checkpoint or an earlier leader has left in the state counts as new.
-                    retirements = recorder.retirements
-                    last_inline_bytes = 0
+                    checkpoints_seen = recorder.retirements
+                    inline_bytes_at_compaction = 0
                     await recorder.flushed()
                     rows = sum(stage.rows for stage in state.stages.values())
-                    last_progress = self._progress - rows
-                events = self._progress - last_progress
+                    progress_at_compaction = self._progress - rows
+                new_events = self._progress - progress_at_compaction
                 is_due = (
-                    events >= COMPACT_EVENTS
-                    or state.inline_bytes - last_inline_bytes >= INLINE_JOB_BYTES // 2
+                    new_events >= COMPACT_EVENTS
+                    or state.inline_bytes - inline_bytes_at_compaction >= INLINE_JOB_BYTES // 2
                 )
                 if is_due:
-                    last_progress = self._progress
+                    progress_at_compaction = self._progress
                     try:
                         while await self._compact():
                             pass
@@ -105,7 +107,7 @@ class Compactor(Extension):
                         self._run.disk_failed(OSError(errno.ENOSPC, in_one_line(error)))
                     except OSError as error:
                         self._run.disk_failed(error)
-                    last_inline_bytes = min(state.inline_bytes, INLINE_JOB_BYTES)
+                    inline_bytes_at_compaction = min(state.inline_bytes, INLINE_JOB_BYTES)
 
     async def _compact(self) -> bool:
         """Write one volume. Return True if more finished work may be waiting."""
@@ -114,36 +116,39 @@ class Compactor(Extension):
         store = self._store
         # The state lags behind the ledger. Once the events up to this moment are applied, nothing
         # changes the record of the tasks that are settled at this moment.
-        settled = {stage.index: stage.settled.copy() for stage in ledger.live}
-        opened = ledger.opened.copy()
-        retirements = recorder.retirements
+        settled_tasks = {stage.index: stage.settled.copy() for stage in ledger.live}
+        opened_stages = ledger.opened.copy()
+        checkpoints_before = recorder.retirements
         await recorder.flushed()
         if minority.may_repeat_failures(self._replica):
-            self._leave_failures_out(opened, settled)
-        draft = fragments.Draft(self._replica.job_state, opened, settled)
+            self._leave_failures_out(opened_stages, settled_tasks)
+        draft = fragments.Draft(self._replica.job_state, opened_stages, settled_tasks)
         if not draft.fragments:
             return False
-        merged = await self._mergeable()
-        volume = await store.disk.run(fragments.encode, draft.fragments, merged.values())
+        volumes_to_merge = await self._mergeable()
+        volume = await store.disk.run(fragments.encode, draft.fragments, volumes_to_merge.values())
         blob = bytes(await store.put(volume, durable=True, owner=recorder.owner))
-        if recorder.retirements == retirements and recorder.keep is not None:
+        if recorder.retirements == checkpoints_before and recorder.keep is not None:
             await recorder.keep({blob: len(volume)})
         # A checkpoint deletes the blobs that the state doesn't name, which includes the new one.
-        if recorder.retirements != retirements:
+        if recorder.retirements != checkpoints_before:
             return False
-        event = Sealed(blob, len(volume), tuple(draft.parts), tuple(draft.finished), bool(merged))
+        event = Sealed(
+            blob, len(volume), tuple(draft.parts), tuple(draft.finished), bool(volumes_to_merge)
+        )
         await recorder.shorten(event)
-        if merged:
-            await self._delete(list(merged))
+        if volumes_to_merge:
+            await self._delete(list(volumes_to_merge))
         return draft.is_full
 
-    def _leave_failures_out(self, opened: RangeSet, settled: StageTasks) -> None:
-        """Remove the failed tasks from `settled`, because a compacted task can't be reopened."""
-        room = OPEN_FAILURES_MAX
+    def _leave_failures_out(self, opened_stages: RangeSet, settled_tasks: StageTasks) -> None:
+        """Remove the failed tasks from `settled_tasks`, because a compacted task can't be
+        reopened."""
+        failures_left = OPEN_FAILURES_MAX
         for index, stage in sorted(self._replica.job_state.stages.items(), reverse=True):
-            if 0 < len(stage.failures) <= room and opened.contains(index):
-                room -= len(stage.failures)
-                tasks = settled.setdefault(index, RangeSet([(0, TASKS_MAX)]))
+            if 0 < len(stage.failures) <= failures_left and opened_stages.contains(index):
+                failures_left -= len(stage.failures)
+                tasks = settled_tasks.setdefault(index, RangeSet([(0, TASKS_MAX)]))
                 for lo, hi in stage.failed:
                     tasks.remove(lo, hi)
 

@@ -61,7 +61,7 @@ def classify(
     # The task found the file missing, so what it wrote may depend on that, as after a read.
     if old is None and path in opens.missing:
         return change._replace(kind=EDIT)
-    kind = _by_flags(path, state, old, is_read)
+    kind = _kind_from_open_flags(path, state, old, is_read)
     if kind != WHOLE or old is not None:
         return change._replace(kind=kind)
     # The file is new and seems to be written whole. In a plain loop, the task might have found an
@@ -78,12 +78,12 @@ def _has_looked(path: str) -> bool:
     return opens.seen.get((open_log.SOUGHT, path)) == 0 or (open_log.UNREAD, path) in opens.seen
 
 
-def _was_touched(path: str) -> bool:
+def _was_created_by_touch(path: str) -> bool:
     """Return True if the file was created by a call that would have kept an existing one."""
     return opens.seen.get((open_log.KEPT, path)) == open_log.ABSENT
 
 
-def _by_flags(path: str, state: State, old: State | None, is_read: bool) -> int:
+def _kind_from_open_flags(path: str, state: State, old: State | None, is_read: bool) -> int:
     """Return the kind of change that the flags of the task's `open` calls imply.
 
     If no flags were recorded, a database is an `EDIT`, and so is an existing file that was read
@@ -98,7 +98,9 @@ def _by_flags(path: str, state: State, old: State | None, is_read: bool) -> int:
         # `: > log; echo x >> log`. That counts as O_TRUNC. For a new file, the sign is that the
         # append found size 0 instead of `ABSENT`, although nothing like `touch` had created it.
         if old is None:
-            is_emptied = opens.seen.get((open_log.APPENDED, path)) == 0 and not _was_touched(path)
+            is_emptied = opens.seen.get(
+                (open_log.APPENDED, path)
+            ) == 0 and not _was_created_by_touch(path)
         else:
             is_emptied = (
                 bool(first_flags & opens.WAS_EMPTY and old.size) or old.inode != state.inode
@@ -136,11 +138,11 @@ def _header(path: str, state: State, old: State | None) -> tuple[Basis, int]:
         # The task wrote `size` bytes before its first append. They are a header if it might have
         # skipped them for a file with contents. We can't see whether a task tests an existing file
         # for being empty, so we assume that it does.
-        if old is not None or _was_touched(path) or _has_looked(path):
+        if old is not None or _was_created_by_touch(path) or _has_looked(path):
             return Basis.HEADER, size
         return (Basis.ASSUMED_HEADER, size) if opens.is_by_program(path) else (Basis.NONE, 0)
     # The first append found no contents, so only the first line of a new file can be a header.
-    if old is not None or _by_flags(path, state, old, is_read=False) != APPENDED:
+    if old is not None or _kind_from_open_flags(path, state, old, is_read=False) != APPENDED:
         return Basis.NONE, 0
     size = len(first_line(changes.read(path)))
     if _has_looked(path) and size:
@@ -169,7 +171,7 @@ def _is_unsure(path: str, is_moved: bool) -> bool:
     if path in opens.opened:
         first_flags, _ = opens.opened[path]
         return bool(first_flags & opens.WAS_EMPTY)
-    return _was_touched(path) or not (opens.sees_programs or is_moved)
+    return _was_created_by_touch(path) or not (opens.sees_programs or is_moved)
 
 
 def compared(change: FileChange, path: str, is_sure: bool) -> FileChange:
@@ -184,14 +186,14 @@ def compared(change: FileChange, path: str, is_sure: bool) -> FileChange:
     old_data = memoryview(changes.read(path))
     data = memoryview(change.data)
     first_flags, _ = opens.opened.get(path, (0, 0))
-    is_appended = bool(first_flags & os.O_APPEND)
+    was_opened_to_append = bool(first_flags & os.O_APPEND)
     # A program that keeps the old contents must have opened the file while it had the old size.
-    is_appended |= opens.seen.get((open_log.APPENDED, path)) == old_data.nbytes
+    was_opened_to_append |= opens.seen.get((open_log.APPENDED, path)) == old_data.nbytes
     # Every file begins with the contents of an empty one, so that alone proves no append.
-    is_kept = 0 < old_data.nbytes == opens.seen.get((open_log.KEPT, path))
-    may_be_appended = not is_sure and (is_kept or not opens.sees_programs)
+    was_opened_intact = 0 < old_data.nbytes == opens.seen.get((open_log.KEPT, path))
+    may_be_appended = not is_sure and (was_opened_intact or not opens.sees_programs)
     has_grown = data.nbytes > old_data.nbytes
-    if (is_appended or (has_grown and may_be_appended)) and _begins_with(data, old_data):
+    if (was_opened_to_append or (has_grown and may_be_appended)) and _begins_with(data, old_data):
         return change._replace(kind=APPENDED, data=pickle.PickleBuffer(data[old_data.nbytes :]))
     # It is no append. Without evidence of a change in place, treat it as an overwrite. If the old
     # file was empty, an append would look the same, so the basis is `UNSURE`.
