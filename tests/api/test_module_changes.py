@@ -505,3 +505,16 @@ def test_plugin_that_only_tasks_import_survives_a_change_beside_it(tmp_path, bui
         """
     plugin = "import lib\nlib.PLUGINS['str'] = str"
     assert output(tmp_path, script, lib=library, plugin=plugin) == sweep
+
+
+def test_imported_global_that_only_the_script_names_starts_as_submitted(tmp_path):
+    script = """
+        import os, grid, lib
+        from lib import TABLE
+        os.environ["GRID_CHECK_CHANGES"] = "0"
+        def read(_): return TABLE.setdefault(0, lib.double(n))
+        for n in (1, 2, 3, 1):
+            TABLE.clear()
+            print(*set(grid.map(read, range(8))), end="")
+        """
+    assert output(tmp_path, script, lib="TABLE = {}\ndef double(n): return 2 * n") == "2462"

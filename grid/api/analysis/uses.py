@@ -44,6 +44,8 @@ ARGUMENT: Final = "its argument"
 """A synthetic name for the task's arguments. The name appears in error messages."""
 _IMPLICIT_METHODS: Final = ("__init__", "__post_init__", "__call__")
 """The methods that run when a class or an object is called, although the call doesn't name them."""
+_LOOKUPS: Final = ("LOAD_ATTR", "LOAD_METHOD", "IMPORT_FROM")
+"""The operations by which code reads a name from another module."""
 
 Variables: TypeAlias = dict[str, Callable[[], Any]]
 
@@ -188,7 +190,9 @@ class _Search:
                         self._add_variable((name,), get)
                     else:
                         self._add_variable((name, f".{name}"), get)
-                        self.module_ids.add(id(get()))
+                        # After `from config import OPTIONS`, the script's global has that name too.
+                        if namespace is function.__globals__ or name in operands(code, *_LOOKUPS):
+                            self.module_ids.add(id(get()))
             # Any name may be that of a method of one of the user's objects found so far.
             self.pending += [
                 _class_member(owner, name) for name in code.co_names for owner in self.owners
