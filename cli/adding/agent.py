@@ -73,7 +73,7 @@ HINTS: Final = dict.fromkeys(
 """Replacements for the hints of errors, by code. The usual hints assume a user at the host."""
 
 
-def _last_line(*words: str | Path) -> str:
+def _run_for_last_line(*words: str | Path) -> str:
     """Run a program, and return the last line of its output, or "" if it fails."""
     with suppress(OSError, subprocess.SubprocessError):
         options: Any = {"input": b"", "timeout": PROBE_S, "start_new_session": True}
@@ -90,17 +90,17 @@ def _login_variables() -> dict[str, str]:
     # only as its sole flag.
     dump = "import json, os; print(); print(json.dumps(dict(os.environ)))"
     flags = "-ic" if shell.endswith("csh") else "-ilc"
-    line = _last_line(shell, flags, f"exec '{sys.executable}' -I -c '{dump}'")
+    line = _run_for_last_line(shell, flags, f"exec '{sys.executable}' -I -c '{dump}'")
     return dict(json.loads(line)) if line.startswith('{"') else {}
 
 
 def _is_release(release: str, since_s: float, *program: str | Path) -> bool:
     """Return whether a `grid` program is `release`, with no file changed after time `since_s`."""
-    program_release, _, changed_s = _last_line(*program, "add", "--identify").partition(" ")
+    program_release, _, changed_s = _run_for_last_line(*program, "add", "--identify").partition(" ")
     return program_release == release and float(changed_s) <= since_s
 
 
-def _grid(python: str, env: Mapping[str, str], *words: str, stdin: str = "") -> None:
+def _run_grid(python: str, env: Mapping[str, str], *words: str, stdin: str = "") -> None:
     """Run `grid WORDS` from the installation of the interpreter `python`. Raises ControlError."""
     argv = [python, "-P", "-m", "cli", words[0], "--json", *words[1:]]
     env = {name: value for name, value in env.items() if name != "PYTHONPATH"}
@@ -125,8 +125,8 @@ def _why_no_service(home: Home) -> str:
     except ControlError:
         return "it has no systemd user session. After each reboot, type there: grid join -d"
     user = getpass.getuser()
-    _last_line("loginctl", "--no-ask-password", "enable-linger")
-    lingers = _last_line("loginctl", "show-user", user, "--property=Linger") == "Linger=yes"
+    _run_for_last_line("loginctl", "--no-ask-password", "enable-linger")
+    lingers = _run_for_last_line("loginctl", "show-user", user, "--property=Linger") == "Linger=yes"
     return (
         ""
         if lingers or service.unit_path(home).exists()
@@ -142,7 +142,7 @@ def _start(home: Home, options: JoinOptions, invite: str) -> None:
         "-d" if no_service_reason else "--service",
         *as_arguments(replace(options, invite=invite, invites=NEVER)),
     ]
-    _grid(sys.executable, os.environ, "join", *words, stdin=invite)
+    _run_grid(sys.executable, os.environ, "join", *words, stdin=invite)
     if no_service_reason:
         tell("note", text=f"its peer won't start again after a reboot, because {no_service_reason}")
 
@@ -166,8 +166,8 @@ def _update(home: Home, options: JoinOptions, release: str) -> str:
     new_settings, old_settings = (
         _saved_settings(home.settle(each, save=False)) for each in (options, JoinOptions())
     )
-    has_settings = json.dumps(new_settings) == json.dumps(old_settings)
-    if not (is_current and has_settings):
+    has_same_settings = json.dumps(new_settings) == json.dumps(old_settings)
+    if not (is_current and has_same_settings):
         # This blocks until `rollout.py` finds the restart safe.
         ask("restart")
     # 2. Upgrade. `grid set --restart` replaces the peer with one of the installation that runs the
@@ -175,19 +175,21 @@ def _update(home: Home, options: JoinOptions, release: str) -> str:
     start_flag = "--service" if service.unit_path(home).exists() else "-d"
     try:
         if not is_current:
-            _grid(sys.executable, env, "set", "--restart")
+            _run_grid(sys.executable, env, "set", "--restart")
     except ControlError as error:
         if not _running_version(home):
-            _grid(python, env, "join", start_flag)
+            _run_grid(python, env, "join", start_flag)
         message = f"{error.message}. It was not upgraded, and its earlier peer is running"
         raise ControlError(error.code, message, error.hint) from None
-    _link(release)
+    _activate_release(release)
     # 3. Change the settings. A peer that can't start with them returns to its old ones by itself.
-    if not has_settings:
-        _grid(sys.executable, env, "set", *as_arguments(JoinOptions(**_saved_settings(options))))
+    if not has_same_settings:
+        _run_grid(
+            sys.executable, env, "set", *as_arguments(JoinOptions(**_saved_settings(options)))
+        )
     if not is_current:
         return "upgraded"
-    return "current" if has_settings else "changed"
+    return "current" if has_same_settings else "changed"
 
 
 def _saved_settings(options: JoinOptions) -> dict[str, Any]:
@@ -203,7 +205,7 @@ def _is_used(release: Path) -> bool:
     return any(release.name in each for each in references)
 
 
-def _link(release: str) -> None:
+def _activate_release(release: str) -> None:
     """Make `grid` run this release on this machine, and remove the release that it ran before."""
     # 1. Point this machine's link at the new release. Delete the old release if `grid add`
     # installed it and nothing uses it.
@@ -236,7 +238,7 @@ def _link(release: str) -> None:
     if shutil.which("grid") is None:
         shell = Path(os.environ.get("SHELL", "sh")).name
         variables = f"SHELL={SHELL_LIKE.get(shell, shell)}", f"UV_TOOL_BIN_DIR={launcher.parent}"
-        _last_line("env", *variables, OWN / "bin/uv", "tool", "update-shell")
+        _run_for_last_line("env", *variables, OWN / "bin/uv", "tool", "update-shell")
         os.environ["PATH"] = _login_variables().get("PATH", os.environ["PATH"])
     if not (grid_on_path := shutil.which("grid")) or not launcher.samefile(grid_on_path):
         tell("note", text=f"to type grid there, put {launcher.parent} first on its PATH")
@@ -281,7 +283,7 @@ def _enrol() -> str:
     # `order` makes versions comparable. `version` is "" if no peer is running.
     version = _running_version(home)
     launcher = Path.home() / ".local/bin/grid"
-    installed = version or _last_line(launcher, "--version").removeprefix("grid ")
+    installed = version or _run_for_last_line(launcher, "--version").removeprefix("grid ")
     if order(installed) > order(__version__):
         message = f"it runs the newer peergrid {installed}, and was left alone"
         raise ControlError("newer", message, "upgrade this machine first")
@@ -289,7 +291,7 @@ def _enrol() -> str:
         outcome = _update(home, options, orders["release"])
     else:
         # Link first, so that the user can type `grid doctor` there if the join fails.
-        _link(orders["release"])
+        _activate_release(orders["release"])
         _start(home, options, "" if stored_membership else ask("invite"))
         outcome = "started" if stored_membership else "added"
     # Report a new member too, because `rollout.py` waits for its id to appear in the grid.

@@ -420,8 +420,8 @@ class OpenFunctions:
         self._lock = threading.RLock()
         self._entries: dict[Any, _Entry] = {}
         """The open stages. They are looked up without the lock, which guards only changes."""
-        self._kinds: dict[Any, int] = {}
-        """The number of new stages that were needed, by the callable's `_kind` and its caller."""
+        self._stage_counts: dict[Any, int] = {}
+        """The number of new stages that were needed, by `_code_key` and caller."""
 
     def submit(
         self,
@@ -455,7 +455,7 @@ class OpenFunctions:
                         continue
                     if entry is not None:
                         entries.pop(key).stage.close()
-                    if self._is_fresh(function, (session.task, options.pool), entry):
+                    if self._exceeds_stage_limit(function, (session.task, options.pool), entry):
                         break
                     arguments = (*args, *kwargs.values())
                     stage_name = name or function_name(function)
@@ -473,7 +473,7 @@ class OpenFunctions:
         name = function_name(function)
         self.submit(session, future, _apply, options, (function, *args), kwargs, name)
 
-    def _is_fresh(self, function: Function, caller: object, old: _Entry | None) -> bool:
+    def _exceeds_stage_limit(self, function: Function, caller: object, old: _Entry | None) -> bool:
         """Count a function that needs a new stage. Return True if it should go to `_apply`.
 
         Each `caller` has its own count, because tasks and executors can't share stages.
@@ -487,10 +487,10 @@ class OpenFunctions:
         # doesn't count towards `FRESH_CALLABLES_MAX`.
         if function is _apply or (old is not None and process_state.changed(old.states)):
             return False
-        kind = (_kind(function), caller)
-        count = self._kinds[kind] = self._kinds.get(kind, 0) + 1
-        if len(self._kinds) > 16 * OPEN_STAGES_MAX:
-            self._kinds.clear()
+        kind = (_code_key(function), caller)
+        count = self._stage_counts[kind] = self._stage_counts.get(kind, 0) + 1
+        if len(self._stage_counts) > 16 * OPEN_STAGES_MAX:
+            self._stage_counts.clear()
         return count > FRESH_CALLABLES_MAX
 
 
@@ -502,7 +502,7 @@ def identity_of(function: Function) -> object:
     return id(function)
 
 
-def _kind(function: Function) -> Any:
+def _code_key(function: Function) -> Any:
     """Return a key that is equal for callables with the same code, such as a loop's lambdas."""
     if isinstance(function, types.FunctionType):
         return function.__code__

@@ -71,9 +71,9 @@ AHEAD_MAX = 12
 """After `STREAK_MIN` quick calls in a row, each further one lets one more call be sent ahead, up to
 this many. These calls can't be cancelled, so the number is small in case they turn out to be slow.
 """
-_calls = itertools.count()
-_executors = itertools.count()
-_limited: dict[int, object] = {}
+_call_numbers = itertools.count()
+_executor_numbers = itertools.count()
+_claimed_limit_numbers: dict[int, object] = {}
 """The numbers by which the leader knows the executors with `max_workers`. `shutdown` frees its
 executor's number, so that the leader's table stays small.
 """
@@ -91,7 +91,7 @@ class LimitedFuture(GridFuture):
 
     def __init__(self, session: Session) -> None:
         super().__init__(session)
-        self.number = next(_calls)
+        self.number = next(_call_numbers)
         """The order of submission. It is also the hash, since a queued call has no stage yet."""
 
     def __hash__(self) -> int:
@@ -186,15 +186,15 @@ class Executor(concurrent.futures.Executor):
             free_numbers = (
                 number
                 for number in itertools.count()
-                if _limited.setdefault(number, claim) is claim
+                if _claimed_limit_numbers.setdefault(number, claim) is claim
             )
             self._limit_number = next(free_numbers)
             limit = self._limit_number, int(min(max_workers, 1 << 30))
         base_options = (options or call_options or DEFAULT)._options
-        key = os.getpid(), next(_executors)
+        key = os.getpid(), next(_executor_numbers)
         # `limit` tells the leader (executor's number, most calls at once). `pool` stays in this
         # process, where it keeps the calls of different executors in separate stages.
-        self._calls = Options(msgspec.structs.replace(base_options, limit=limit, pool=key))
+        self._call_options = Options(msgspec.structs.replace(base_options, limit=limit, pool=key))
         self._initializer = initializer
         self._initargs = initargs
         # Workers use this key to remember that they have run the initializer.
@@ -204,7 +204,7 @@ class Executor(concurrent.futures.Executor):
         """The lock that guards the attributes below. The thread that receives all results takes
         this lock, so no code may block while holding it.
         """
-        self._room = threading.Condition(self._lock)
+        self._room_changed = threading.Condition(self._lock)
         """Notified when `_running` falls, and when the backlog has been sent."""
         self._idle = threading.Condition(self._lock)
         """Notified when `_futures` becomes empty."""
@@ -214,17 +214,17 @@ class Executor(concurrent.futures.Executor):
         """The initializer's error message, once it has failed."""
         # These are the unfinished futures, by `id()`, in the order of their calls.
         self._futures: dict[int, GridFuture] = {}
-        self._printed: list[int] = []
+        self._calls_with_output: list[int] = []
         """The ids of calls that have ended, but still have printed output to show. `shutdown` shows
         that output.
         """
         self._stages: weakref.WeakSet[MapStage | DependentMap] = weakref.WeakSet()
         self._backlog: deque[_Call] = deque()
-        self._feeding = False
+        self._is_sending_backlog = False
         """True while a thread sends the backlog (see `_send_backlog`)."""
         # With `max_workers`, this counts the calls that have been sent and have not ended.
         self._running = 0
-        self._streak = 0
+        self._quick_streak = 0
         """The number of the backlog's latest calls that have all taken less than `QUICK_S`."""
 
     @property
@@ -262,7 +262,7 @@ class Executor(concurrent.futures.Executor):
         session = current()
         future: Future[Any]
         if session.in_process is not None:
-            future = self._calls.submit(function, *args, **kwargs)
+            future = self._call_options.submit(function, *args, **kwargs)
         else:
             future = GridFuture(session) if self._limit is None else LimitedFuture(session)
         if self._initializer is not None:
@@ -322,7 +322,7 @@ class Executor(concurrent.futures.Executor):
 
     def _start_map(self, function: Function, iterables: Iterables) -> MapStage | DependentMap:
         """Start an unlimited map of a function from `_prepare`, and return its stage."""
-        stage = self._calls.start(function, iterables, ordered=True, return_exceptions=False)
+        stage = self._call_options.start(function, iterables, ordered=True, return_exceptions=False)
         self._stages.add(stage)
         return stage
 
@@ -351,12 +351,12 @@ class Executor(concurrent.futures.Executor):
                 flush_all(session)
                 session.wait(self._idle, lambda: not self._futures)
                 session.wait_for_callbacks()
-            for call in sorted(self._printed):
+            for call in sorted(self._calls_with_output):
                 task_output.show((call, 0))
             for stage in stages:
                 stage.absorb()
             with self._lock:
-                _limited.pop(self._limit_number, None)
+                _claimed_limit_numbers.pop(self._limit_number, None)
                 self._limit_number = -1
 
     def _abort(self, wait: bool = True) -> int:
@@ -389,7 +389,7 @@ class Executor(concurrent.futures.Executor):
     def _send_now(self, session: Session, call: _Call, may_raise: bool = False) -> None:
         """Send a call. If that fails, raise the error or else set it on the future."""
         try:
-            self._calls.send(session, *call)
+            self._call_options.send(session, *call)
         except BaseException as error:
             if may_raise or isinstance(error, KeyboardInterrupt):
                 GridFuture.cancel(call.future)
@@ -411,12 +411,12 @@ class Executor(concurrent.futures.Executor):
         with self._lock:
             del self._futures[id(future)]
             if task_output.holds((future.call, 0)):
-                self._printed.append(future.call)
+                self._calls_with_output.append(future.call)
             if isinstance(future, LimitedFuture) and future.begun:
                 self._running -= 1
                 is_quick = time.monotonic() - future.begun_s < QUICK_S
-                self._streak = self._streak + 1 if is_quick else 0
-                self._room.notify_all()
+                self._quick_streak = self._quick_streak + 1 if is_quick else 0
+                self._room_changed.notify_all()
             if not self._futures:
                 self._idle.notify_all()
 
@@ -426,16 +426,16 @@ class Executor(concurrent.futures.Executor):
         """Send the call if the limit allows it and the backlog is empty. Otherwise queue it."""
         assert self._limit is not None
         with self._lock:
-            has_room = not self._feeding and self._running < self._limit
-            starts_feeding = not has_room and not self._feeding
+            has_room = not self._is_sending_backlog and self._running < self._limit
+            starts_backlog = not has_room and not self._is_sending_backlog
             if has_room:
                 self._running += 1
             else:
                 self._backlog.append(call)
-                self._feeding = True
+                self._is_sending_backlog = True
         if has_room:
-            self._send(session, call)
-        elif starts_feeding:
+            self._send_counted(session, call)
+        elif starts_backlog:
             pool_hints.calls_wait(self._limit)
             session.start_threads()
             session.callbacks.begin_backlog()
@@ -448,7 +448,9 @@ class Executor(concurrent.futures.Executor):
         """Wait until all calls so far are pickled, and the next one could be sent at once."""
         if (limit := self._limit) is not None and (session := self._session) is not None:
             flush_all(session)
-            session.wait(self._room, lambda: not self._feeding and self._running < limit)
+            session.wait(
+                self._room_changed, lambda: not self._is_sending_backlog and self._running < limit
+            )
 
     def _send_backlog(self, session: Session) -> None:
         """Send the calls of the backlog as the limit allows, until the backlog is empty.
@@ -472,7 +474,7 @@ class Executor(concurrent.futures.Executor):
             # The leader knows the order of the unfinished calls only if they have one function, and
             # none of them waits for futures.
             if may_send_ahead and is_uniform and session.dependents is None:
-                return min(AHEAD_MAX, max(0, self._streak - STREAK_MIN))
+                return min(AHEAD_MAX, max(0, self._quick_streak - STREAK_MIN))
             return 0
 
         def has_room() -> bool:
@@ -484,20 +486,20 @@ class Executor(concurrent.futures.Executor):
                     flush_all(session)
                     # When sending ahead, wait until only `limit` calls remain. No worker is idle by
                     # then, and the next calls can be sent together.
-                    session.wait(self._room, lambda: self._running < limit + bool(ahead()))
+                    session.wait(self._room_changed, lambda: self._running < limit + bool(ahead()))
                 with self._lock:
                     if not self._backlog:
-                        self._feeding = False
-                        self._room.notify_all()
+                        self._is_sending_backlog = False
+                        self._room_changed.notify_all()
                         break
                     # Another function may be slow, so it must earn a streak of its own.
                     if self._backlog[0].function is not function:
                         function = self._backlog[0].function
                         is_uniform = False
-                        self._streak = 0
+                        self._quick_streak = 0
                         first_call = self._backlog[0].future.number
                     # The earlier functions are done once the oldest unfinished call has this one.
-                    if not is_uniform and self._streak >= STREAK_MIN:
+                    if not is_uniform and self._quick_streak >= STREAK_MIN:
                         oldest: Any = next(iter(self._futures.values()))
                         is_uniform = oldest.number >= first_call
                     if not has_room():
@@ -506,21 +508,21 @@ class Executor(concurrent.futures.Executor):
                     self._running += 1
                 # Let the call be buffered. `flush_all` sends the batch before we wait or return.
                 call.future.more_follow = True
-                self._send(session, call)
+                self._send_counted(session, call)
                 # Don't keep the arguments alive during the next wait.
                 del call
             flush_all(session)
         finally:
             session.callbacks.end_backlog()
 
-    def _send(self, session: Session, call: _Call) -> None:
+    def _send_counted(self, session: Session, call: _Call) -> None:
         """Send a call that `_running` already counts. If sending fails, set the error on the
         future.
         """
         if not call.future.begin():
             with self._lock:
                 self._running -= 1
-                self._room.notify_all()
+                self._room_changed.notify_all()
             return
         self._send_now(session, call)
 
@@ -647,8 +649,8 @@ class _Prepared:
             self._name = function_name(initializer)
         outcome = self._done.get(self._number)
         # Two executors may pass different arguments to an initializer that sets up a module.
-        if outcome is None or _latest.get(self._name) != self._number:
-            _latest[self._name] = self._number
+        if outcome is None or _last_key_by_initializer.get(self._name) != self._number:
+            _last_key_by_initializer[self._name] = self._number
             try:
                 self._done[self._number] = initializers.run(self._initializer, self._initargs)
             except Exception as error:
@@ -662,10 +664,10 @@ class _Prepared:
         return self.func(*args, **kwargs)
 
 
-_latest: dict[str, _InitializerKey] = {}
+_last_key_by_initializer: dict[str, _InitializerKey] = {}
 """The key of the executor for which each initializer has last run in this worker, by its name."""
 _numbering = threading.Lock()
-_numbered: _InitializerKey = (-1, -1, 0, -1)
+_last_key: _InitializerKey = (-1, -1, 0, -1)
 """The latest key: the caller's stage, task and attempt, and a counter within that attempt."""
 
 
@@ -673,8 +675,8 @@ def _number_initializer() -> _InitializerKey:
     """Return a new key for an executor's initializer. Every run of the script produces the same
     sequence of keys.
     """
-    global _numbered
+    global _last_key
     task = current().task
     with _numbering:
-        _numbered = *task, _numbered[-1] + 1 if _numbered[:-1] == task else 0
-        return _numbered
+        _last_key = *task, _last_key[-1] + 1 if _last_key[:-1] == task else 0
+        return _last_key

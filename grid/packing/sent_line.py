@@ -34,12 +34,12 @@ COMPANIONS_MAX: Final = 6
 """The line names this many files that share a stem with an input. An index of bwa has six."""
 OTHERS_MAX: Final = 4
 """Each further rank adds at most this many names, so that none crowds out a later one."""
-OF_TOOLS: Final = re.compile(
+TOOL_PATHS: Final = re.compile(
     r"/(\.(git\w*|hg\w*|svn|jj|tox|idea|vscode|editorconfig|DS_Store|\w*history|[^/]*\.swp)"
     r"|__pycache__|node_modules|[^/]*\.egg-info)(/|\Z)"
 )
 """Matches a path of version control, an editor or a package manager. The line ignores these."""
-FOR_READERS: Final = re.compile(
+DOCUMENTATION: Final = re.compile(
     r"/(?i:readme[^/]*|(licen[cs]e|copying|changelog|contributing)(\.(md|rst|txt))?)\Z"
     r"|/[A-Z-]*(LICEN[CS]E|COPYING|COPYRIGHT|NOTICE|AUTHORS)(S/)?[^/]*\Z"
 )
@@ -84,7 +84,7 @@ def describe(
     count = 0
     is_count_partial = False
     for path, shown_path, rank in _ranked(scan, collector):
-        if FOR_READERS.search(path) or path.endswith(ignored_suffixes) or path in item_lists:
+        if DOCUMENTATION.search(path) or path.endswith(ignored_suffixes) or path in item_lists:
             continue
         if is_whole_project and (rank > _Rank.MENTIONED or whole_project.is_secret(path)):
             continue
@@ -112,12 +112,12 @@ def _ranked(scan: unsent.Scan, collector: FileCollector) -> Iterator[tuple[str, 
     dotfiles count.
     """
     script = collector.script
-    # `OF_TOOLS` is sought only below `top`, because the project may itself lie in such a folder.
+    # `TOOL_PATHS` is sought only below `top`, because the project may itself lie in such a folder.
     top = os.path.commonpath(collector.bases)
     main_folders = f"{collector.cwd}/", f"{collector.cwd if collector.module else script.parent}/"
     input_stems = {_stem(path) for path in scan.sent - {str(script)} if not path.endswith(".py")}
     for path in dict.fromkeys([*scan.missing, *filter(scan.lacks, collector.hidden)]):
-        if OF_TOOLS.search(path, len(top)):
+        if TOOL_PATHS.search(path, len(top)):
             continue
         name = os.path.basename(path)
         outermost = scan.outermost(path)

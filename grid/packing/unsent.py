@@ -95,19 +95,21 @@ class Scan:
         folder which may hold more.
         """
         self._snapshot = snapshot
-        self._names: list[tuple[str, str, str]] = []
+        self._listed: list[tuple[str, str, str]] = []
         """The list so far, as (prefix "" or "./", absolute path, suffix "" or "/")."""
         self._empty_folders: list[str] = []
         self._bases = dict.fromkeys(map(str, bases))
-        self._occupied = _with_parents([*map(os.path.dirname, self.sent), *self._bases])
+        self._sent_folders = _with_parents([*map(os.path.dirname, self.sent), *self._bases])
         """The base folders, and the folders of which something is sent."""
-        self._folders = self._occupied | _with_parents([*map(str, snapshot.folders), *folders])
+        self._job_folders = self._sent_folders | _with_parents(
+            [*map(str, snapshot.folders), *folders]
+        )
         """The folders of the job's copy."""
         self.oversized = oversized
         self._logs = re.compile(logs)
-        self._waiting: deque[str] = deque()
+        self._absent_folders: deque[str] = deque()
         """The folders that are still to be scanned, and that the job doesn't have."""
-        self._read = 0
+        self._entries_read = 0
         """The number of unsent entries that have been read, which `ENTRIES_MAX` limits."""
         self._run(str(snapshot.top))
 
@@ -123,7 +125,7 @@ class Scan:
         created = _with_parents(self._empty_folders)
         names = [
             prefix + snapshot.name(Path(path)) + suffix
-            for prefix, path, suffix in self._names
+            for prefix, path, suffix in self._listed
             if suffix or path not in created
         ]
         linked = (
@@ -138,12 +140,12 @@ class Scan:
 
     def lacks(self, path: str) -> bool:
         """Return whether nothing of a file or folder is sent, although it could be."""
-        absent = _with_parents([path]) - self._occupied
+        absent = _with_parents([path]) - self._sent_folders
         return bool(absent) and path not in self.sent and not any(map(is_private, absent))
 
     def outermost(self, path: str) -> str:
         """Return the highest folder above `path` of which nothing is sent, or else `path`."""
-        while (folder := os.path.dirname(path)) not in self._occupied:
+        while (folder := os.path.dirname(path)) not in self._sent_folders:
             path = folder
         return path
 
@@ -154,20 +156,20 @@ class Scan:
         subfolders, breadth first, and last the job's other folders.
         """
         folders = self._folders_of_job(root)
-        near_folders = dict.fromkeys(filter(self._is_near, folders))
-        for folder in near_folders:
+        folders_in_bases = dict.fromkeys(filter(self._is_in_base_folder, folders))
+        for folder in folders_in_bases:
             self._scan_present(folder, "")
-        while self._waiting:
-            self._scan_absent(self._waiting.popleft())
+        while self._absent_folders:
+            self._scan_absent(self._absent_folders.popleft())
         for folder in reversed(folders):
-            if folder not in near_folders:
+            if folder not in folders_in_bases:
                 self._scan_present(folder, "./")
-        self.missing += [path + suffix for _, path, suffix in self._names if suffix]
+        self.missing += [path + suffix for _, path, suffix in self._listed if suffix]
 
     def _folders_of_job(self, root: str) -> list[str]:
         """Return the folders of the job's copy whose entries may be listed, with parents first."""
         folders = {root: None, **self._bases}
-        for path in sorted(self._folders):
+        for path in sorted(self._job_folders):
             parent, name = os.path.split(path)
             if (
                 parent in folders
@@ -177,7 +179,7 @@ class Scan:
                 folders[path] = None
         return [folder for folder in folders if folder != root or folder in self._bases]
 
-    def _is_near(self, folder: str) -> bool:
+    def _is_in_base_folder(self, folder: str) -> bool:
         """Return whether a folder lies in a base folder, and not in one that is too large."""
         ancestors = _with_parents([folder])
         return not ancestors.isdisjoint(self._bases) and not any(
@@ -185,7 +187,7 @@ class Scan:
         )
 
     def _has_room(self) -> bool:
-        return len(self._names) < NAMES_MAX and self._read < ENTRIES_MAX
+        return len(self._listed) < NAMES_MAX and self._entries_read < ENTRIES_MAX
 
     def _scan_present(self, folder: str, prefix: str) -> None:
         """List the unsent entries of a folder that the job has, each with `prefix`.
@@ -201,7 +203,7 @@ class Scan:
             room = 0
         self._add(entries[:room], prefix)
         if len(entries) > room:
-            self._names.append(("./", folder, "/"))
+            self._listed.append(("./", folder, "/"))
 
     def _scan_absent(self, folder: str) -> None:
         """List all entries of a folder that the job doesn't have, or "folder/" if too many."""
@@ -210,22 +212,22 @@ class Scan:
             if not entries:
                 self._empty_folders.append(folder)
         else:
-            self._names.append(("", folder, "/"))
+            self._listed.append(("", folder, "/"))
 
     def _add(self, entries: Iterable[os.DirEntry[str]], prefix: str) -> None:
         """Add unsent entries to the list, and queue their subfolders. `prefix` is "" or "./"."""
         for entry in entries:
             if entry.path in self.oversized:
-                self._names.append(("./", entry.path, ""))
+                self._listed.append(("./", entry.path, ""))
             elif not entry.is_dir():
-                self._names.append((prefix, entry.path, ""))
+                self._listed.append((prefix, entry.path, ""))
             elif not is_private(entry.path):
-                self._names.append((prefix, entry.path, ""))
+                self._listed.append((prefix, entry.path, ""))
                 # Links and folders with the prefix "./" are not entered, so they may hold anything.
                 if prefix or entry.is_symlink():
-                    self._names.append((prefix, entry.path, "/"))
+                    self._listed.append((prefix, entry.path, "/"))
                 else:
-                    self._waiting.append(entry.path)
+                    self._absent_folders.append(entry.path)
 
     def _entries(self, folder: str, most: int) -> list[os.DirEntry[str]]:
         """Return at most `most` of a folder's unsent entries, sorted by name.
@@ -236,7 +238,7 @@ class Scan:
         entries: list[os.DirEntry[str]] = []
         with contextlib.suppress(OSError), os.scandir(folder) as listing:
             for entry in filter(self._is_unsent, listing):
-                self._read += 1
+                self._entries_read += 1
                 is_dotted = entry.name.startswith(".")
                 if (is_dotted or len(entries) < NAMES_MAX) and entry.is_file():
                     self.missing.append(entry.path)
@@ -247,7 +249,7 @@ class Scan:
         return sorted(entries, key=lambda entry: entry.name)
 
     def _is_unsent(self, entry: os.DirEntry[str]) -> bool:
-        if entry.path in self.sent or entry.path in self._folders:
+        if entry.path in self.sent or entry.path in self._job_folders:
             return False
         if GRID_OUTPUT.fullmatch(entry.name) or self._logs.fullmatch(entry.path):
             return False

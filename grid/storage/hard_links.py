@@ -61,7 +61,7 @@ class HardLinks:
         self._relinked = relinked
         self._links: OrderedDict[bytes, _Link] = OrderedDict()
         """The linked blobs, in the order in which they are next checked for deletion."""
-        self._names = 0
+        self._named_count = 0
         """The number of extra links that `name` has made, for all blobs together."""
         self._lock = trio.Lock()
 
@@ -83,7 +83,7 @@ class HardLinks:
                 self.end(blob)
                 self._unlink_deleted_blobs()
                 try:
-                    self._change(blob, source, lambda: os.link(source, path))
+                    self._relink(blob, source, lambda: os.link(source, path))
                 # A hard link is impossible if the store is on another file system, so the file is
                 # copied.
                 except OSError:
@@ -105,14 +105,14 @@ class HardLinks:
     def name(self, blob: bytes, name: str) -> Path:
         """Give a linked blob the extra link `name`, and return it. Raises ValueError or OSError."""
         link = self._links.get(blob)
-        if link is None or "/" in name or name in (".", "..") or self._names >= NAMES_MAX:
+        if link is None or "/" in name or name in (".", "..") or self._named_count >= NAMES_MAX:
             raise ValueError(f"can't create a link named {name!r} to blob {short_hash(blob)}")
         path = self.folder / (blob.hex() + wire.NAMES_SUFFIX) / name
         path.parent.mkdir(exist_ok=True)
         with contextlib.suppress(FileExistsError):
-            self._change(blob, link.source, lambda: os.link(self.folder / blob.hex(), path))
+            self._relink(blob, link.source, lambda: os.link(self.folder / blob.hex(), path))
             link.names.append(name)
-            self._names += 1
+            self._named_count += 1
         return path
 
     def end(self, blob: bytes) -> None:
@@ -123,8 +123,8 @@ class HardLinks:
             (self.folder / blob.hex()).unlink(missing_ok=True)
 
         if (link := self._links.pop(blob, None)) is not None:
-            self._names -= len(link.names)
-            self._change(blob, link.source, remove)
+            self._named_count -= len(link.names)
+            self._relink(blob, link.source, remove)
 
     def release(self, needed: Container[bytes]) -> list[bytes]:
         """Remove the links to blobs that the store has deleted, except those with extra links from
@@ -152,7 +152,7 @@ class HardLinks:
             if not link.names and not link.source.exists():
                 self.end(blob)
 
-    def _change(self, blob: bytes, source: Path, change: Callable[[], None]) -> None:
+    def _relink(self, blob: bytes, source: Path, change: Callable[[], None]) -> None:
         """Call `change`, which adds or removes links, and report the old and the new ctime."""
         before_ns = _ctime_ns(source)
         change()

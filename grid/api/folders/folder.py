@@ -108,14 +108,14 @@ class Folder:
     Two sources tell what a task has done:
 
     - `Events` map each name to a mask of inotify's events. `copy.since_task` collects them whenever
-      `copy.poll` is called. Comparing those names with `_at_start` gives the real changes.
+      `copy.poll` is called. Comparing those names with `_start_states` gives the real changes.
     - The module `opens` knows what inotify doesn't, such as whether a file was opened to append. It
       uses absolute paths, which `path[root_length:]` turns into names.
 
     Three attributes describe the applied layers. `_layers` and `_layer_names` have one entry for
-    each layer. `_layered` has, for each name, a stack with its versions from those layers. Undoing
-    a layer pops the stack of each of its names, and recreates the file from the version below, or
-    else from the base snapshot. `_at_start` holds the metadata of the resulting files.
+    each layer. `_layer_versions` has, for each name, a stack with its versions from those layers.
+    Undoing a layer pops the stack of each of its names, and recreates the file from the version
+    below, or else from the base snapshot. `_start_states` has the metadata of the resulting files.
 
     This class also reports to `touches`, which records the files that the worker's results depend
     on. A restarted script uses that to decide which results are still valid.
@@ -126,11 +126,11 @@ class Folder:
         self.copy = LocalCopy(root, base_snapshot, worker, room_bytes)
         self.layer_builder = LayerBuilder(self.copy)
         """The builder of the layers that are sent with this process's own calls."""
-        self._at_start = dict(self.copy.first)
+        self._start_states = dict(self.copy.first)
         """The state that each file must have at the start of a task, by name."""
         self._layers: Layers = ()
         """The caller's layers that are currently applied on top of the base snapshot."""
-        self._layered: dict[str, list[Change]] = {}
+        self._layer_versions: dict[str, list[Change]] = {}
         """The changes in the applied layers, by name. Each change describes the whole file, so only
         the last change in a list is in effect.
         """
@@ -138,11 +138,11 @@ class Folder:
         """The names that each applied layer changes. They are needed to undo the layer."""
         self._left_open: set[str] = set()
         """The names of the files that tasks have left open, and of their parent folders."""
-        self._filled: dict[str, int] = {}
+        self._filled_sizes: dict[str, int] = {}
         """The sizes of the stubs that tasks have filled, least recently read first."""
         self._digests: dict[str, bytes] = {}
         """The latest known digest of each file that is updated in place and may stay open."""
-        self._stored: Changed = {}
+        self._stored_states: Changed = {}
         """The files that the task has passed to `grid.store`. Each real path maps to the file's
         state at the time of that call.
         """
@@ -167,11 +167,11 @@ class Folder:
     def changed(self) -> Changed:
         """Return the state of each name that has changed since the last `take`. Undo nothing."""
         self.copy.poll()
-        return self.copy.changed(self.copy.since_task, self._at_start)
+        return self.copy.changed(self.copy.since_task, self._start_states)
 
     def base_state(self, name: str) -> State | None:
         """Return the state that a name had at the start of the task, or None if it was absent."""
-        return self._at_start.get(name)
+        return self._start_states.get(name)
 
     def note_read(self, name: str) -> None:
         """Record that an earlier attempt of the task read a file before it changed the file."""
@@ -185,13 +185,15 @@ class Folder:
         """
         path = os.path.realpath(path)
         if path.startswith(os.path.realpath(self.copy.root) + os.sep):
-            self._stored[path] = changes.state_of(path)
+            self._stored_states[path] = changes.state_of(path)
 
     def made_private(self, path: str, inode: int) -> None:
         """Accept the copy that has replaced a shared file, so that it doesn't count as a change."""
         for name in self.copy.relink(path, inode):
-            if name in self._at_start and self._at_start[name].inode == inode:
-                self._at_start[name] = self._at_start[name]._replace(inode=os.stat(path).st_ino)
+            if name in self._start_states and self._start_states[name].inode == inode:
+                self._start_states[name] = self._start_states[name]._replace(
+                    inode=os.stat(path).st_ino
+                )
 
     def fetch_first(self) -> None:
         """Download the contents of all stubs now, if this worker can't do so when they are opened.
@@ -200,7 +202,9 @@ class Folder:
         """
         if large_files.is_unpaused:
             large_files.can_fetch = True
-            self._restore(n for n in self._at_start if large_files.content_of(self.copy.path(n)))
+            self._restore(
+                n for n in self._start_states if large_files.content_of(self.copy.path(n))
+            )
             self._settle()
 
     def take(self) -> TaskEffects:
@@ -218,10 +222,10 @@ class Folder:
         self.copy.poll()
         events = self.copy.since_task
         self.copy.since_task = {}
-        touches.current.add_events(events, self._layered)
-        changed = self.copy.changed(events, self._at_start)
-        stored_states = self._stored
-        self._stored = {}
+        touches.current.add_events(events, self._layer_versions)
+        changed = self.copy.changed(events, self._start_states)
+        stored_states = self._stored_states
+        self._stored_states = {}
         opens.complete()
         reads = self._collect_reads(events)
         damaged = self._damage_reports(events, changed)
@@ -250,7 +254,7 @@ class Folder:
         # Only closed regular files get an entry, so all other changes sort before them.
         closed_mtimes: dict[str, int] = {}
         for name, state in changed.items():
-            old = self._at_start.get(name)
+            old = self._start_states.get(name)
             path = self.copy.path(name)
             if state is None or name in damaged:
                 continue
@@ -287,13 +291,13 @@ class Folder:
             if change.kind == EDIT and change.name in closed_mtimes and not change.is_stored
         ]
         removal_changes = [
-            FileChange(each.name, REMOVED) for each in removals(changed, self._at_start)
+            FileChange(each.name, REMOVED) for each in removals(changed, self._start_states)
         ]
         # Undo the changes. Open files and their parent folders stay for the next task.
         for name in list(still_open):
             while name := os.path.dirname(name):
-                still_open[name] = changed.get(name) or self._at_start[name]
-        self._at_start.update(still_open)
+                still_open[name] = changed.get(name) or self._start_states[name]
+        self._start_states.update(still_open)
         self._left_open.update(still_open)
         self._restore(name for name in changed if name not in still_open)
         # The old contents are back on disk, so files that seem edited can be compared with them.
@@ -327,12 +331,12 @@ class Folder:
         read_names.update(
             name
             for name in closed_names
-            if name in self._at_start and not self._at_start[name].size
+            if name in self._start_states and not self._start_states[name].size
         )
         files = {
             name
             for name in read_names
-            if name in self._at_start and not self._at_start[name].is_folder
+            if name in self._start_states and not self._start_states[name].is_folder
         }
         # A task that reads a file to which it appends would see the rows of earlier tasks.
         for kind, path in opens.seen:
@@ -352,8 +356,8 @@ class Folder:
         if not large_files.has_shared():
             return reports
         # The key `watcher.RESCAN_ALL` means that any file may have changed.
-        for name in self._at_start if watcher.RESCAN_ALL in events else {**events, **changed}:
-            if (old := self._at_start.get(name)) is None:
+        for name in self._start_states if watcher.RESCAN_ALL in events else {**events, **changed}:
+            if (old := self._start_states.get(name)) is None:
                 continue
             is_same_file = (state := changed.get(name)) is not None and state.inode == old.inode
             is_written = is_same_file and bool(events.get(name, 0) & MODIFY)
@@ -382,14 +386,16 @@ class Folder:
         """
         # Inserting a name again moves it to the end, as the most recently read.
         for name in filter(self._is_filled, events):
-            self._filled.pop(name, None)
-            self._filled[name] = self._at_start[name].size
+            self._filled_sizes.pop(name, None)
+            self._filled_sizes[name] = self._start_states[name].size
         kept_bytes_max = min(EAGER_BYTES_MAX, large_files.share_bytes)
-        excess_bytes = sum(self._filled.values()) - kept_bytes_max
+        excess_bytes = sum(self._filled_sizes.values()) - kept_bytes_max
         evicted_names = []
-        for name in list(self._filled) if excess_bytes > 0 and large_files.may_defer() else ():
+        for name in (
+            list(self._filled_sizes) if excess_bytes > 0 and large_files.may_defer() else ()
+        ):
             if excess_bytes > 0 and name not in events:
-                excess_bytes -= self._filled.pop(name)
+                excess_bytes -= self._filled_sizes.pop(name)
                 evicted_names.append(name)
         self._restore(filter(self._is_filled, evicted_names))
         return bool(evicted_names)
@@ -398,15 +404,19 @@ class Folder:
         """Return True if a file takes room, and `_restore` would make it a stub again."""
         source = os.path.join(self.copy.base_snapshot, name)
         return bool(
-            (self._is_in_blob(name) if name in self._layered else large_files.content_of(source))
-            and name in self._at_start
+            (
+                self._is_in_blob(name)
+                if name in self._layer_versions
+                else large_files.content_of(source)
+            )
+            and name in self._start_states
             and name not in self._left_open
             and not large_files.content_of(self.copy.path(name))
         )
 
     def _is_in_blob(self, name: str) -> bool:
         # The comparison matches `DEFERRED` and `_SHARED`.
-        return name in self._layered and self._layered[name][-1].kind >= DEFERRED
+        return name in self._layer_versions and self._layer_versions[name][-1].kind >= DEFERRED
 
     def _open_denied_folders(
         self, events: Events, changed: Changed
@@ -426,7 +436,7 @@ class Folder:
                 os.chmod(self.copy.path(name), folder.mode | stat.S_IRWXU)
                 restrictive_modes[name] = FileChange(name, FOLDER, folder.mode)
             # The key `watcher.RESCAN_ALL` asks for a scan of the whole copy.
-            changed = self.copy.changed({**events, watcher.RESCAN_ALL: 0}, self._at_start)
+            changed = self.copy.changed({**events, watcher.RESCAN_ALL: 0}, self._start_states)
         return changed, [*restrictive_modes.values()]
 
     def _read_first(self, events: Events, names: Iterable[str]) -> set[str]:
@@ -464,26 +474,26 @@ class Folder:
         # Sorting puts each folder before its contents, so we remove backwards and create forwards.
         names = sorted(names)
         for name in reversed(names):
-            is_folder = name in self._at_start and self._at_start[name].is_folder
+            is_folder = name in self._start_states and self._start_states[name].is_folder
             # If a link has replaced a parent folder, the path leads to an unrelated file, which
             # must not be removed.
             if not is_folder and not changes.is_behind_link(self.copy.root, name):
                 changes.remove(self.copy.path(name))
         for name in names:
-            if name in self._at_start:
+            if name in self._start_states:
                 self._recreate(name)
 
     def _recreate(self, name: str) -> None:
         """Recreate a file or folder from the last layer that has it, or from the base snapshot."""
-        if versions := self._layered.get(name):
+        if versions := self._layer_versions.get(name):
             if versions[-1].kind != FOLDER:
                 changes.remove(self.copy.path(name))
-            self._make(versions[-1])
+            self._apply_change(versions[-1])
         elif os.path.lexists(os.path.join(self.copy.base_snapshot, name)):
             self.copy.copy_submitted(name)
         self._accept_state(name)
 
-    def _make(self, change: Change) -> None:
+    def _apply_change(self, change: Change) -> None:
         """Apply one change of a layer."""
         if change.kind != _SHARED:
             changes.make(self.copy.root, change)
@@ -498,9 +508,9 @@ class Folder:
     def _accept_state(self, name: str) -> None:
         """Accept the current state of a file or folder as the state that tasks start with."""
         if (state := changes.state_of(self.copy.path(name))) is None:
-            self._at_start.pop(name, None)
+            self._start_states.pop(name, None)
         else:
-            self._at_start[name] = state
+            self._start_states[name] = state
             if state.is_folder:
                 self.copy.watch.follow([name])
 
@@ -536,10 +546,10 @@ class Folder:
             return
         # 1. Account for what has happened since the last task.
         self.copy.poll()
-        touches.current.add_events(self.copy.since_task, self._layered)
+        touches.current.add_events(self.copy.since_task, self._layer_versions)
         # A module may have written files while it was imported, after the last task. The module
         # won't be imported again to recreate those files, so keep them for later tasks.
-        for name in self.copy.changed(self.copy.since_task, self._at_start):
+        for name in self.copy.changed(self.copy.since_task, self._start_states):
             self._accept_state(name)
         # Note the path of each open descriptor now, before a layer replaces its file.
         open_paths = writers(f"{self.copy.root}/") if self._left_open else {}
@@ -552,7 +562,7 @@ class Folder:
         ):
             common_count += 1
         undone_changes = {
-            name: self._layered[name][-1]
+            name: self._layer_versions[name][-1]
             for layer_names in self._layer_names[common_count:]
             for name in layer_names
         }
@@ -574,7 +584,7 @@ class Folder:
         # Read the state of those files again.
         for name in self._left_open:
             self._accept_state(name)
-        self._left_open = {name for name in self._left_open if name in self._at_start}
+        self._left_open = {name for name in self._left_open if name in self._start_states}
         touches.current.refresh_finders()
         self._settle()
 
@@ -585,7 +595,9 @@ class Folder:
         """
         added = (name for layer in self._layer_names[kept_count:] for name in layer)
         for name in dict.fromkeys((*replaced, *added)):
-            if name not in self._layered or self._layered[name][-1] != replaced.get(name):
+            if name not in self._layer_versions or self._layer_versions[name][-1] != replaced.get(
+                name
+            ):
                 yield name
 
     def _reopen(self, fd: int, name: str) -> None:
@@ -594,7 +606,7 @@ class Folder:
         The caller's version of the file may be shorter or longer than this worker's, or may lack
         the file. The next write would then leave a hole, overwrite other bytes, or be lost.
         """
-        is_removed = name in self._layered and self._layered[name][-1].kind == REMOVED
+        is_removed = name in self._layer_versions and self._layer_versions[name][-1].kind == REMOVED
         if name in self._left_open and not is_removed:
             with contextlib.suppress(OSError):
                 flags = os.O_WRONLY | os.O_CREAT | fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND
@@ -608,13 +620,13 @@ class Folder:
         names = [name for layer in self._layer_names[kept_count:] for name in layer]
         self._layers, self._layer_names = self._layers[:kept_count], self._layer_names[:kept_count]
         for name in names:
-            self._layered[name].pop()
+            self._layer_versions[name].pop()
         names = list(dict.fromkeys(names))
         for name in names:
-            if versions := self._layered[name]:
+            if versions := self._layer_versions[name]:
                 kind = versions[-1].kind
             else:
-                del self._layered[name]
+                del self._layer_versions[name]
                 submitted_state = self.copy.first.get(name)
                 if submitted_state is None:
                     kind = REMOVED
@@ -623,10 +635,10 @@ class Folder:
                 else:
                     kind = WHOLE
             # `_restore` needs only the type of each name, so a dummy state is enough. It removes
-            # everything except folders, and recreates the names that are in `_at_start`.
-            self._at_start[name] = State(stat.S_IFDIR if kind == FOLDER else stat.S_IFREG)
+            # everything except folders, and recreates the names that are in `_start_states`.
+            self._start_states[name] = State(stat.S_IFDIR if kind == FOLDER else stat.S_IFREG)
             if kind == REMOVED:
-                del self._at_start[name]
+                del self._start_states[name]
         self._restore(names)
         for name in names:
             self._index_special_file(name)
@@ -638,15 +650,15 @@ class Folder:
             layer = self._with_shared_files(layer, outdated)
         self._layer_names.append([change.name for change in layer])
         for change in layer:
-            self._layered.setdefault(change.name, []).append(change)
+            self._layer_versions.setdefault(change.name, []).append(change)
         for change in layer:
             if change.name not in outdated:
-                self._make(change)
+                self._apply_change(change)
         for change in layer:
             # Don't examine the path of a removed file. A link may have replaced its parent folder,
             # and the path would then lead to an unrelated file.
-            if self._layered[change.name][-1].kind == REMOVED:
-                self._at_start.pop(change.name, None)
+            if self._layer_versions[change.name][-1].kind == REMOVED:
+                self._start_states.pop(change.name, None)
             else:
                 self._accept_state(change.name)
             self._index_special_file(change.name)
@@ -659,14 +671,18 @@ class Folder:
 
     def _index_special_file(self, name: str) -> None:
         """Update the tables of databases and logs after a layer changed `name`."""
-        change = self._layered[name][-1] if name in self._layered else Change(name, REMOVED)
+        change = (
+            self._layer_versions[name][-1]
+            if name in self._layer_versions
+            else Change(name, REMOVED)
+        )
         path = self.copy.path(name)
         self._sqlite_logs.pop(path, None)
         if change.kind == REMOVED:
             self._digests.pop(name, None)
         elif change.kind == WHOLE and kinds.is_database(change.data):
             self._digests[name] = changes.digest(path)
-        if change.kind != REMOVED and name.endswith(sqlite_wal.LOG) and name in self._at_start:
+        if change.kind != REMOVED and name.endswith(sqlite_wal.LOG) and name in self._start_states:
             self._sqlite_logs[path] = None
 
     def _settle(self) -> None:
@@ -675,9 +691,9 @@ class Folder:
         # reads one would change it, since closing the last connection moves the log into the file.
         self._locks.close()
         sqlite_wal.lock(self._sqlite_logs, self._locks)
-        self.copy.adapt(self._at_start)
+        self.copy.adapt(self._start_states)
         self.copy.settle()
-        self.layer_builder.begin(self._at_start, self._layers)
+        self.layer_builder.begin(self._start_states, self._layers)
 
     def _with_shared_files(self, layer: list[Change], outdated: set[str]) -> list[Change]:
         """Return `layer` with the kind `_SHARED` for large files that this worker won't copy.
@@ -686,10 +702,10 @@ class Folder:
         """
         # The `data` of such a change is its blob's (hash, size).
         other_large_files = filter(
-            self._is_in_blob, self._layered.keys() - {each.name for each in layer}
+            self._is_in_blob, self._layer_versions.keys() - {each.name for each in layer}
         )
         room_bytes = EAGER_BYTES_MAX - sum(
-            self._layered[name][-1].data[1] for name in other_large_files
+            self._layer_versions[name][-1].data[1] for name in other_large_files
         )
         new_layer = []
         for change in layer:

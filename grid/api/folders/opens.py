@@ -293,10 +293,10 @@ def complete() -> None:
     has_run_programs = observer.has_run_programs()
     if _root:
         for entry in observer.reports(_log, remove=_script_log is None):
-            _take(entry)
+            _add_report(entry)
 
 
-def _take(entry: Entry) -> None:
+def _add_report(entry: Entry) -> None:
     """Add one of the observer's reports to `seen`, and an append to the other tables too."""
     kind, name, number = entry
     path = f"{_root}/{name}".removesuffix("/.")
@@ -338,7 +338,7 @@ def recall_appends(path: str) -> None:
     """If we couldn't see how a new file was opened, use what `pass_on_appends` saved for it."""
     if not sees_programs and path not in opened:
         for entry in _saved_appends().get(path[len(_root) + 1 :], ()):
-            _take(entry)
+            _add_report(entry)
 
 
 @functools.cache

@@ -55,7 +55,7 @@ Only a loop of short stages that capture megabytes reaches that limit.
 LOOKING_S: Final = 0.05
 LOOKING_SHARE: Final = 0.01
 """Looking for temporary files may take `LOOKING_S`, plus this share of the script's run time."""
-_OUTLINED: Final = ("setups", "modules", "process", "main", "folder", HISTORY)
+_HASHED_SEPARATELY: Final = ("setups", "modules", "process", "main", "folder", HISTORY)
 """The kinds of process state that `_describe` hashes specially, and not as plain pickles."""
 SAME_RESULTS_SINCE: Final = "0.8.0"
 """The first release of peergrid under which a call gives the same result as under this one. Set it
@@ -182,7 +182,7 @@ def _describe(data: bytes, states: States) -> Described:
             name: name == FRESH or state
             for name, state in states.items()
             # The four other entries only tell workers which variables to watch for changes.
-            if name not in (*_OUTLINED, DOUBTFUL, LAZY_READS, LOADED, PATHS)
+            if name not in (*_HASHED_SEPARATELY, DOUBTFUL, LAZY_READS, LOADED, PATHS)
         },
     )
     digests = b"".join([each.digest for each in (*outlines, *settings)])

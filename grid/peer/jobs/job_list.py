@@ -149,7 +149,7 @@ class JobList:
         """
         if len(text) == ID_CHARS and ID_START.fullmatch(text):
             return Resolved(text)
-        rows = self._here(text)
+        rows = self._local_rows(text)
         is_known_id = ID_START.fullmatch(text) and any(row.id.startswith(text) for row in rows)
         answered: list[PeerId] = []
         if not is_known_id:
@@ -170,7 +170,7 @@ class JobList:
             "unknown-job", f"no job {text!r} is known to this grid", "list jobs with: grid jobs"
         )
 
-    def _here(self, text: str) -> list[JobRow]:
+    def _local_rows(self, text: str) -> list[JobRow]:
         """Return this peer's own rows: its recent jobs, and archived ones that match `text`."""
         return [*self.jobs.known(self.jobs.archived.matching(text, MATCHES_MAX)).values()]
 
@@ -185,7 +185,7 @@ class JobList:
         match = text.encode(errors="backslashreplace").decode()
         table = await self._ask_other_peers(answered=answered, match=match)
         rows = [report.row for report in table.values()]
-        rows += [row for row in self._here(text) if row.id not in table]
+        rows += [row for row in self._local_rows(text) if row.id not in table]
         return sorted(rows, key=lambda row: -row.submitted_s)
 
     def _by_name(self, named: list[JobRow], answer_count: int) -> Resolved:

@@ -82,7 +82,7 @@ class JobQueue:
 
     1. `_matches` has it once the machines that fit it were looked for, even if there are none.
     2. `_entries` has it while some machine could start it. This is the queue proper.
-    3. `_near` has it too while it is new, near the front, or requested on some machine.
+    3. `_planned_each_round` has it too while it is new, near the front, or requested somewhere.
     4. `starts.under_way` takes it over when a reservation is granted.
 
     Independently of these, it is in `starts.waiters` while it is awake, led here and blocked in
@@ -98,19 +98,19 @@ class JobQueue:
         self._replicas = dormancy.hosted.replicas
         self._entries: dict[JobId, Entry] = {}
         """The jobs that some machine could start. The others hold no place."""
-        self._near: dict[JobId, None] = {}
+        self._planned_each_round: dict[JobId, None] = {}
         """The jobs for which every round plans. Some may have left the queue."""
         self._matches: dict[JobId, _Match] = {}
         """A cache of the machines that fit each job."""
         self._unswept: list[JobId] = []
         """The dormant jobs that have yet to be looked at, with the first of the queue last."""
         self._next_sweep_s = -math.inf
-        self._sorted_s = -math.inf
+        self._sweep_began_s = -math.inf
         """The time at which `_unswept` was last filled and sorted."""
-        self._widened_s = -math.inf
+        self._searched_s = -math.inf
         """The time at which this peer last connected to more machines, in search of room."""
-        self._planned_s = -math.inf
-        """The time of the last round that planned for the whole queue, and not only for `_near`."""
+        self._full_plan_s = -math.inf
+        """The time of the last round that planned for the whole queue."""
         self._changed = trio.Event()
 
     def declare(self, wiring: Wiring) -> None:
@@ -157,7 +157,7 @@ class JobQueue:
         while True:
             self._changed = trio.Event()
             is_busy = self._round()
-            await trio.sleep(PAUSE_S_PER_JOB * max(1, len(self._near)))
+            await trio.sleep(PAUSE_S_PER_JOB * max(1, len(self._planned_each_round)))
             with trio.move_on_at(next_tick_s(limits.HEARTBEAT_S if is_busy else IDLE_S)):
                 await self._changed.wait()
 
@@ -176,10 +176,10 @@ class JobQueue:
         if queued_here or self._entries or self._matches:
             self._offers.refresh()
         for held in queued_here:
-            self._match(held)
+            self._place_in_queue(held)
         # 2. Take the grants first, so that the new plan covers only the jobs that still wait.
         self._take_grants()
-        front = self._request()
+        front = self._request_reservations()
         # 3. Keep the front of the queue awake, and let the other waiting jobs sleep.
         for job in front:
             self._dormancy.keep_awake(hosted[job])
@@ -197,8 +197,8 @@ class JobQueue:
         self._next_sweep_s = next_tick_s(limits.HEARTBEAT_S)
         # When machines come or go, this peer may become responsible for other jobs. The sweep then
         # begins again, so that those jobs enter the queue in the order of their ranks.
-        if not self._unswept or self._sorted_s <= self._offers.resized_s:
-            self._sorted_s = trio.current_time()
+        if not self._unswept or self._sweep_began_s <= self._offers.resized_s:
+            self._sweep_began_s = trio.current_time()
             self._unswept = [job for job, held in hosted.items() if held.dormant is not None]
             self._unswept.sort(key=lambda job: queueing.rank_of(hosted[job].spec), reverse=True)
         return [self._unswept.pop() for _ in range(min(SWEPT_MAX, len(self._unswept)))]
@@ -260,7 +260,7 @@ class JobQueue:
         is_mine = self._dormancy.queued_on(held) == self._jobs.me
         return is_mine or (is_electing and held.job in self._entries)
 
-    def _match(self, held: HostedJob) -> None:
+    def _place_in_queue(self, held: HostedJob) -> None:
         """Enter a job into the queue with the machines that could start it, if there are any.
 
         There are four outcomes:
@@ -285,18 +285,19 @@ class JobQueue:
             rank = queueing.rank_of(spec)
             needs = queueing.needs_of(spec)
             if job not in self._entries:
-                self._near[job] = None
+                self._planned_each_round[job] = None
             self._entries[job] = Entry(rank, job, spec.owner, needs, machines)
-            # For a waiter, `_request` records this phase, and only if the job can't start at once.
+            # For a waiter, `_request_reservations` records this phase, and only if the job can't
+            # start at once.
             if job not in self.starts.waiters:
-                self._decide(held, Phase.QUEUED)
+                self._record_wait(held, Phase.QUEUED)
             return
         self._entries.pop(job, None)
         # Some machines are large enough, but all of them have failed to start such a job.
         if any_machine_fits:
             self.starts.begin_unreserved(held)
         if job not in self.starts.under_way:
-            self._decide(held, Phase.QUEUED if any_machine_fits else Phase.AWAITING_MACHINE)
+            self._record_wait(held, Phase.QUEUED if any_machine_fits else Phase.AWAITING_MACHINE)
 
     def _may_still_run(self, held: HostedJob) -> bool:
         """Return True if the job's script may have survived an election on another machine.
@@ -339,7 +340,7 @@ class JobQueue:
                 continue
             # The entry may be old, and the machine may have lost its right to the job since.
             self._matches.pop(job, None)
-            self._match(hosted[job])
+            self._place_in_queue(hosted[job])
             machines = self._entries[job].machines if job in self._entries else ()
             granting = [peer for peer in machines if peer in offers and job in offers[peer].granted]
             if granting:
@@ -348,7 +349,7 @@ class JobQueue:
                 machine = self._jobs.me if self._jobs.me in granting else granting[0]
                 self.starts.begin(self._jobs.hosted[job], machine)
 
-    def _request(self) -> list[JobId]:
+    def _request_reservations(self) -> list[JobId]:
         """Ask the machines for reservations, and return the jobs at the front of the queue."""
         queue = in_order(self._entries_to_plan())
         plan = make_plan(queue, self._offers.latest, self.starts.budget)
@@ -358,38 +359,40 @@ class JobQueue:
                 plan.requests[start.machine].insert(0, job)
         self._offers.request(plan.requests)
         requested = (job for jobs in plan.requests.values() for job in jobs if job in self._entries)
-        self._near = dict.fromkeys([*(entry.job for entry in queue[:NEAR_JOBS]), *requested])
+        self._planned_each_round = dict.fromkeys(
+            [*(entry.job for entry in queue[:NEAR_JOBS]), *requested]
+        )
         for job in self.starts.waiters:
             if job in self._entries and job not in plan.placed:
-                self._decide(self._jobs.hosted[job], Phase.QUEUED)
+                self._record_wait(self._jobs.hosted[job], Phase.QUEUED)
         return [entry.job for entry in queue[:AWAKE_JOBS]]
 
     def _entries_to_plan(self) -> list[Entry]:
         """Return the entries for which this round plans.
 
-        These are normally the jobs in `_near`. The whole queue is taken when `_near` runs low, and
-        at intervals (`PLAN_S_PER_JOB`), so that a job far back can use a machine that fits no
-        earlier one.
+        These are normally the jobs in `_planned_each_round`. The whole queue is taken when few of
+        those are left, and at intervals (`PLAN_S_PER_JOB`), so that a job far back can use a
+        machine that fits no earlier one.
         """
         now_s = trio.current_time()
-        jobs = self._near
+        jobs = self._planned_each_round
         is_running_out = len(jobs) < min(len(self._entries), NEAR_JOBS // 2)
-        if is_running_out or now_s >= self._planned_s + PLAN_S_PER_JOB * len(self._entries):
-            self._planned_s, jobs = now_s, dict.fromkeys([*self._entries, *self._matches])
+        if is_running_out or now_s >= self._full_plan_s + PLAN_S_PER_JOB * len(self._entries):
+            self._full_plan_s, jobs = now_s, dict.fromkeys([*self._entries, *self._matches])
         for job in jobs:
             if job not in self._jobs.hosted:
                 self._remove(job)
         return [self._entries[job] for job in jobs if job in self._entries]
 
-    def _decide(self, held: HostedJob, phase: Phase) -> None:
+    def _record_wait(self, held: HostedJob, phase: Phase) -> None:
         """Record why a job waits, and end it if it has waited too long for a machine.
 
         Only the job's leader can write to its log or end it. A dormant job is woken for that only
         if it has a `--timeout`.
         """
         # A machine that is not connected yet may have room for the job.
-        if trio.current_time() > self._widened_s + WIDEN_S:
-            self._widened_s = trio.current_time()
+        if trio.current_time() > self._searched_s + WIDEN_S:
+            self._searched_s = trio.current_time()
             self._dormancy.hosted.nursery.start_soon(self._placer.candidates.connect_widely)
         note = queueing.read_note(held.notes)
         timeout_s = held.spec.options.timeout_s

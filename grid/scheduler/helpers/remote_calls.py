@@ -67,7 +67,7 @@ class RemoteCalls:
         token = message.token
         frame = relayed(message, wire.from_child_decoder)
         task = wire.calling_task(frame)
-        if task is not None and not self._admits(peer, message, *task):
+        if task is not None and not self._may_make_calls(peer, message, *task):
             self.end(peer, token, "given back")
             return
         body: payloads.Payload = message.body
@@ -84,7 +84,7 @@ class RemoteCalls:
             payloads.release(body)
             self.end(peer, token, str(error))
 
-    def _admits(self, peer: PeerId, message: Relay, stage: int, task: int) -> bool:
+    def _may_make_calls(self, peer: PeerId, message: Relay, stage: int, task: int) -> bool:
         """Return whether a task on `peer` may make calls."""
         scheduler = self._scheduler
         if not scheduler.granted.allows(peer, stage, task, task + 1):

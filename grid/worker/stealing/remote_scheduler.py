@@ -156,7 +156,7 @@ class RemoteScheduler:
         """The sender of batches waits here while more results gather (`_collect_results`)."""
         self._has_actor_answers = False
         """True if the current leader has told a task here something that may depend on an actor."""
-        self._relays = Relays(data, self._relay, self._end_child)
+        self._relays = Relays(data, self._relay, self._end_worker)
 
     def attach(self, runner: TaskRunner) -> None:
         """Connect this object to its runner. Call this before any other method."""
@@ -175,7 +175,7 @@ class RemoteScheduler:
             chain=intake.chains.behind,
         )
         runner.room.data = self._data
-        runner.checkpoints.connect(self._data, self._about_checkpoint)
+        runner.checkpoints.connect(self._data, self._send_checkpoint_request)
 
     def inherit(self, functions: dict[int, bytes], stored: Iterable[StoredBlob]) -> None:
         """Take over the tasks that this peer began while it was the job's leader.
@@ -187,17 +187,19 @@ class RemoteScheduler:
         self.runner.scheduler = self
         self.intake.functions = functions
         tasks_by_stage = self.held()
-        works = tuple((stage, *part) for stage, tasks in tasks_by_stage.items() for part in tasks)
-        # A helper's result names its arguments by `held.blob` (see `_segment`). A leader may not
-        # have set that hash for tasks that it ran itself.
-        for stage, lo, hi in works:
+        task_ranges = tuple(
+            (stage, *part) for stage, tasks in tasks_by_stage.items() for part in tasks
+        )
+        # A helper's result names its arguments by `held.blob` (see `_segment_name`). A leader may
+        # not have set that hash for tasks that it ran itself.
+        for stage, lo, hi in task_ranges:
             if held_stage := self.runner.store.stages.get(stage):
                 for held in (
                     held_stage.held[segment.first]
                     for segment in held_stage.segments.overlapping(lo, hi)
                 ):
                     held.blob = held.digest or hash_of(held.body or b"")
-        grant = Grant(self.job, self.epoch, self._me, 0, works, ())
+        grant = Grant(self.job, self.epoch, self._me, 0, task_ranges, ())
         self.intake.chains.add([Link(self._me, grant, sign(grant, GRANT_DOMAIN, self._identity))])
         self._stored_blobs.extend(stored)
 
@@ -241,14 +243,14 @@ class RemoteScheduler:
             self._post(message)
         self._claim()
         self._renew_session()
-        self._ask_again()
+        self._repeat_feature_requests()
         self.runner.slots.fill()
 
     def _renew_session(self) -> None:
         sibling_sessions = [each.completions.session for each in self._siblings]
         self.completions.renew(self.epoch, max(sibling_sessions, default=0))
 
-    def _ask_again(self) -> None:
+    def _repeat_feature_requests(self) -> None:
         """Repeat the tasks' requests to use optional protocol features (`wire.Need`).
 
         A request or its answer may have been lost. A worker ignores a second answer.
@@ -277,15 +279,15 @@ class RemoteScheduler:
 
     def _have_messages(self, blobs: list[StoredBlob]) -> list[Have]:
         return [
-            self._have(*blobs[start : start + limits.HAVE_MAX])
+            self._have_message(*blobs[start : start + limits.HAVE_MAX])
             for start in range(0, len(blobs), limits.HAVE_MAX)
         ]
 
     def _stored(self, task: Task, blob: bytes, size: int, is_file: bool) -> None:
         self._stored_blobs.append((blob, size, task, is_file))
-        self._post(self._have(self._stored_blobs[-1]))
+        self._post(self._have_message(self._stored_blobs[-1]))
 
-    def _have(self, *stored: StoredBlob) -> Have:
+    def _have_message(self, *stored: StoredBlob) -> Have:
         """Return the message that tells the leader which tasks have stored these blobs here."""
         blobs, sizes, tasks, are_files = zip(*stored, strict=True)
         return Have(self.job, blobs, (), sizes, tasks, tuple(compress(blobs, are_files)))
@@ -307,7 +309,7 @@ class RemoteScheduler:
         haves = self._have_messages(blobs)
         for message in (*self.intake.proofs(), *haves, *self.completions.unacknowledged()):
             self._post(message)
-        self._ask_again()
+        self._repeat_feature_requests()
 
     def disconnected(self) -> None:
         """Kill the workers whose tasks made nested calls. The connection to the leader has ended,
@@ -333,22 +335,22 @@ class RemoteScheduler:
         """
         if self._verified and granter != self.leader:
             raise RefusedError("with --verify, only the job's leader may grant tasks")
-        grant, works = await self.intake.accept(granter, give)
+        grant, task_ranges = await self.intake.accept(granter, give)
         # Tasks that we gave away may have come back. Our own grant must not requeue them too.
-        self.granter.forget(works)
+        self.granter.forget(task_ranges)
         # A new leader may grant tasks that this peer already holds. They must not be queued twice.
         held_tasks = by_stage(self.completions.offered(), self._with_siblings(self._unfinished()))
         nothing = RangeSet()
-        new_works = [
+        new_ranges = [
             TaskRange(granted_range.stage, *part)
-            for granted_range in works
+            for granted_range in task_ranges
             for part in held_tasks.get(granted_range.stage, nothing).gaps(
                 granted_range.lo, granted_range.hi
             )
         ]
-        self.runner.push(new_works)
-        if new_works != works:
-            self._release_segments(works)
+        self.runner.push(new_ranges)
+        if new_ranges != task_ranges:
+            self._release_segments(task_ranges)
         if granter != self.leader:
             for proof in self.intake.proofs(latest=True):
                 self._post(proof)
@@ -356,7 +358,7 @@ class RemoteScheduler:
             # them first, so that the leader never finds them unclaimed.
             self._claim()
         self._outgoing.post(granter, GrantTaken(self.job, grant.number))
-        count = sum(work.size for work in works)
+        count = sum(work.size for work in task_ranges)
         self._data.lane.mark(trace.STEAL, granter, count)
         self._forget_old_stages()
         return count
@@ -382,7 +384,7 @@ class RemoteScheduler:
     def result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
         """Queue the results of the tasks [lo, hi) for sending to the leader."""
         function = self.intake.functions[stage]
-        segment = self._segment(stage, lo)
+        segment = self._segment_name(stage, lo)
         # A retired workspace may lack the segment, if this peer freed it while it was the leader.
         # The new leader couldn't tell which arguments the result is for, so it is not sent.
         if segment or not self.runner.is_retired:
@@ -405,13 +407,13 @@ class RemoteScheduler:
             failure.traceback[-limits.TEXT_MAX // _bytes_per_character(failure.traceback) :],
             exception,
             failure.elapsed_us,
-            self._segment(stage, failure.index),
+            self._segment_name(stage, failure.index),
         )
         if report.segment or not self.runner.is_retired:
             self.completions.failure(report)
         self._stop_collecting_if_due()
 
-    def _segment(self, stage: int, index: int) -> bytes:
+    def _segment_name(self, stage: int, index: int) -> bytes:
         """Return the id of the segment that holds a task's arguments.
 
         A segment is a block of pickled arguments. Return b"" if this peer doesn't have the segment.
@@ -443,11 +445,11 @@ class RemoteScheduler:
             worker.post(wire.Reply(message.id, error))
             return
         task = wire.calling_task(message)
-        segment = self._segment(*task) if task and task[0] in self.runner.store.stages else b""
+        segment = self._segment_name(*task) if task and task[0] in self.runner.store.stages else b""
         relay = self._data.relay(worker.token, message, body, epoch=self.epoch, segment=segment)
         self._outgoing.post(self.leader, relay)
 
-    def _about_checkpoint(self, request: TaskResume | TaskCheckpoint) -> None:
+    def _send_checkpoint_request(self, request: TaskResume | TaskCheckpoint) -> None:
         """Send the leader a request about a task's checkpoint."""
         if self._lacks(self.leader, features.TASK_CHECKPOINTS):
             why = "the machine that leads the job is of an earlier release; update peergrid there"
@@ -456,7 +458,7 @@ class RemoteScheduler:
             self._post(request)
         elif (function := self.intake.functions.get(request.stage)) is not None:
             # Name the function and the arguments with which the task runs here.
-            runs = function + self._segment(request.stage, request.index)
+            runs = function + self._segment_name(request.stage, request.index)
             self._post(msgspec.structs.replace(request, runs=runs))
 
     def relay_closed(self, worker: WorkerHandle) -> None:
@@ -475,10 +477,10 @@ class RemoteScheduler:
         Return True if there were any. A task whose worker was killed waits again only when that
         process has exited, so it never runs here and elsewhere at once.
         """
-        works = self.runner.surrender()
-        if works:
-            self._claim(works)
-        return bool(works)
+        task_ranges = self.runner.surrender()
+        if task_ranges:
+            self._claim(task_ranges)
+        return bool(task_ranges)
 
     # ---- messages ----
 
@@ -514,21 +516,21 @@ class RemoteScheduler:
                 )
             case Drop(ranges=ranges):
                 stages = self.runner.store.stages
-                works = [
+                task_ranges = [
                     TaskRange(stage, lo, hi)
                     for stage, parts in ranges
                     if stage in stages
                     for lo, hi in parts
                     if lo < hi
                 ]
-                for work in works:
+                for work in task_ranges:
                     self.runner.drop(*work, lets_load=True)
-                self.granter.forget(works)
-                self._release_segments(works)
+                self.granter.forget(task_ranges)
+                self._release_segments(task_ranges)
             case TaskSaved():
                 self.runner.checkpoints.answer(message)
             case Release():
-                self._checkpointed(message)
+                self._on_script_checkpoint(message)
             case Discard(blobs=blobs):
                 self._data.delete(blobs)
                 gone = set(blobs)
@@ -539,11 +541,11 @@ class RemoteScheduler:
                 self._relays.take(peer, message)
             case RelayClosed(token=token, why=why):
                 self._relays.forget(peer, token)
-                self._end_child(peer, token, why)
+                self._end_worker(peer, token, why)
             case _:
                 raise RefusedError(f"a helper does not accept {type(message).__name__} messages")
 
-    def _checkpointed(self, message: Release) -> None:
+    def _on_script_checkpoint(self, message: Release) -> None:
         """Free the stages and blobs that the script's checkpoint has made obsolete. A checkpoint is
         a saved state from which the script can resume.
         """
@@ -594,7 +596,7 @@ class RemoteScheduler:
                 worker.post(frame, path.read_bytes() if path else message.body)
                 return
 
-    def _end_child(self, peer: PeerId, token: int, why: str) -> None:
+    def _end_worker(self, peer: PeerId, token: int, why: str) -> None:
         for worker in self.runner.workers:
             if worker.token == token and worker.has_nested_calls:
                 worker.end(why or "dropped")
@@ -639,7 +641,7 @@ class RemoteScheduler:
         own_tasks = self.held()
         self.intake.chains.keep(own_tasks)
         all_tasks = [TaskRange(stage, 0, limits.TASKS_MAX) for stage in self.runner.store.stages]
-        self._release(own_tasks, all_tasks)
+        self._release_unused_segments(own_tasks, all_tasks)
         claimed_ranges = tuple(
             (stage, tuple(ranges)) for stage, ranges in self._with_siblings(own_tasks).items()
         )
@@ -732,9 +734,9 @@ class RemoteScheduler:
 
     def _release_segments(self, ranges: list[TaskRange]) -> None:
         """Free the arguments of these tasks, except segments that an unfinished task also uses."""
-        self._release(self._unfinished(), ranges)
+        self._release_unused_segments(self._unfinished(), ranges)
 
-    def _release(self, held: StageTasks, ranges: list[TaskRange]) -> None:
+    def _release_unused_segments(self, held: StageTasks, ranges: list[TaskRange]) -> None:
         """Free the segments in `ranges` that none of the `held` tasks uses."""
         store = self.runner.store
         nothing = RangeSet()

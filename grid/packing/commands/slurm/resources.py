@@ -50,7 +50,7 @@ def request(
         )
 
     # Add up the GPUs, cores and memory of one run.
-    gpu_option = _last(
+    gpu_option = _last_given(
         sbatch_values, "gres", "gpus", "gpus-per-node", "gpus-per-socket", "gpus-per-task"
     )
     gpu_factor = tasks if gpu_option == "gpus-per-task" else 1
@@ -60,7 +60,7 @@ def request(
     if "cpus" in given:
         cpus = given["cpus"]
         cpus_per_task = max(1, given["cpus"] // tasks)
-    memory_option = _last(sbatch_values, "mem", "mem-per-cpu", "mem-per-gpu")
+    memory_option = _last_given(sbatch_values, "mem", "mem-per-cpu", "mem-per-gpu")
     memory_factor = {"mem-per-cpu": cpus, "mem-per-gpu": gpus}.get(memory_option, 1)
     mebibytes = int(sbatch_values.get(memory_option, 0) * memory_factor)
 
@@ -126,6 +126,6 @@ def local_peer(peers: int) -> Machine:
     return Machine("", "", slots=slots, memory_bytes=machine_bytes()[0], gpus=gpus)
 
 
-def _last(asked: Mapping[str, Any], *names: str) -> str:
+def _last_given(asked: Mapping[str, Any], *names: str) -> str:
     """Return the last of the script's options among `names`, or "" if it has none of them."""
     return next((name for name in reversed([*asked]) if name in names), "")
