@@ -55,7 +55,7 @@ def leaderless(why: str, job_state: JobState | None) -> list[Reason]:
     return [Reason("no-leader", text, tasks)]
 
 
-def why_held(lead: JobRun, names: NamesOf, what: str = "its output is shown") -> str:
+def why_held(run: JobRun, names: NamesOf, what: str = "its output is shown") -> str:
     """Return why the output of a job is being held back, or "" if it is not.
 
     Several machines store a replica of the job's log. If most of them become unreachable, the rest
@@ -64,18 +64,18 @@ def why_held(lead: JobRun, names: NamesOf, what: str = "its output is shown") ->
     message that says what is delayed.
     """
     # `provisional` is set during that time. Its `groups` list the log's former voters.
-    provisional = lead.replica.job_state.provisional if lead.replica is not None else None
-    if lead.replica is None or provisional is None:
+    provisional = run.replica.job_state.provisional if run.replica is not None else None
+    if run.replica is None or provisional is None:
         return ""
     former_voters = dict.fromkeys(peer for group in provisional.groups for peer in group)
-    not_awaited = {*lead.replica.voters, *lead.replica.revoked()}
+    not_awaited = {*run.replica.voters, *run.replica.revoked()}
     missing = [PeerId(peer) for peer in former_voters if peer not in not_awaited]
     who = (
         names(missing[:NAMED_MAX])
         if 0 < len(missing) <= NAMED_MAX
         else "most machines that store the job"
     )
-    wait = f"{lead.spec.options.alone_after_s:g} s"
+    wait = f"{run.spec.options.alone_after_s:g} s"
     return (
         f"{who} can't be reached and may be running the job, too: "
         f"{what} once they are back, or after {wait}"
@@ -88,48 +88,48 @@ def names_or_count(peers: list[PeerId], names: NamesOf) -> str:
 
 
 def explain(
-    lead: JobRun,
-    here: str,
+    run: JobRun,
+    own_name: str,
     names: NamesOf,
     machines: Machines | None = None,
 ) -> list[Reason]:
     """Return the reasons why tasks are waiting in a job that this peer leads.
 
-    `here` is this machine's name, and `names` returns the names of other machines. Without
+    `own_name` is this machine's name, and `names` returns the names of other machines. Without
     `machines`, the reasons say nothing about what the other machines offer or who holds them.
     """
-    if lead.is_ending:
+    if run.is_ending:
         text = (
-            why_held(lead, names, "the job's end becomes final")
-            or f"the job was stopped on {here}, but its log does not record that yet"
+            why_held(run, names, "the job's end becomes final")
+            or f"the job was stopped on {own_name}, but its log does not record that yet"
         )
         return [Reason("ending", text)]
-    if lead.scheduler is None or lead.place is None:
-        if lead.installing:
-            return [_installing(here)]
-        return [Reason("starting", f"the job is being set up on {here}")]
-    hold_reason = why_held(lead, names)
+    if run.scheduler is None or run.place is None:
+        if run.installing:
+            return [_installing(own_name)]
+        return [Reason("starting", f"the job is being set up on {own_name}")]
+    hold_reason = why_held(run, names)
     reasons = [Reason("held", hold_reason)] if hold_reason else []
-    helpers = lead.helpers
-    runner = lead.place.runner
+    helpers = run.helpers
+    runner = run.place.runner
     peer_reasons = [
         Reason("peer", f"{names([peer])} can't run the job: {why}")
         for peer, why in (list(helpers.reasons.items())[:PEERS_MAX] if helpers is not None else ())
     ]
     # These peers' processes must have stopped before their tasks may run again.
-    if fenced := lead.scheduler.claims.fenced:
+    if fenced := run.scheduler.claims.fenced:
         text = f"waiting until the job is sure to have stopped on {names_or_count(fenced, names)}"
         reasons.append(Reason("fence", text))
-    if lead.scheduler.is_idle:
-        text = f"the script itself is running on {here}; no task is waiting"
+    if run.scheduler.is_idle:
+        text = f"the script itself is running on {own_name}; no task is waiting"
         reasons += [] if fenced else [Reason("driver", text)]
-        return reasons + (peer_reasons if lead.spec.in_place else [])
+        return reasons + (peer_reasons if run.spec.in_place else [])
     if helpers is not None and pauses.is_paused(helpers):
-        reasons.append(Reason("no-room", pauses.PAUSED, lead.scheduler.unsettled))
+        reasons.append(Reason("no-room", pauses.PAUSED, run.scheduler.unsettled))
     if helpers is not None and helpers.installing:
         reasons.append(_installing(names_or_count(list(helpers.installing), names)))
-    reasons += _unqueued_reasons(lead.scheduler, runner, helpers, here, names)
-    reasons += _queued_reasons(runner, here, machines)
+    reasons += _unqueued_reasons(run.scheduler, runner, helpers, own_name, names)
+    reasons += _queued_reasons(runner, own_name, machines)
     return reasons + peer_reasons
 
 
@@ -146,14 +146,14 @@ def _unqueued_reasons(
     scheduler: Scheduler,
     runner: TaskRunner,
     helpers: Helpers | None,
-    here: str,
+    own_name: str,
     names: NamesOf,
 ) -> Iterator[Reason]:
     """Yield the reasons for the unfinished tasks that are not in the leader's own queue."""
     running = runner.assigned_tasks
     if running:
         yield _reason_with_count(
-            "running", running, f"is running on {here}", f"are running on {here}"
+            "running", running, f"is running on {own_name}", f"are running on {own_name}"
         )
     if reserved := sum(stage.reserved.count for stage in scheduler.ledger.live):
         what = "waiting for the results of other tasks"
@@ -195,7 +195,9 @@ def _handed_out_reason(
     return _reason_with_count(code, tasks, f"is {where}", f"are {where}")
 
 
-def _queued_reasons(runner: TaskRunner, here: str, machines: Machines | None) -> Iterator[Reason]:
+def _queued_reasons(
+    runner: TaskRunner, own_name: str, machines: Machines | None
+) -> Iterator[Reason]:
     """Yield the reasons for the tasks in the leader's queue, and those that lie with machines."""
     # The key is the tasks' needs, and whether this machine would leave before such a task ends.
     tasks_by_needs: Counter[tuple[Resources, bool]] = Counter()
@@ -205,7 +207,7 @@ def _queued_reasons(runner: TaskRunner, here: str, machines: Machines | None) ->
     # Tasks that are counted alike share a reason, such as all that the leader could run itself.
     tasks_by_reason: Counter[tuple[str, str, str]] = Counter()
     for (needs, is_too_long), tasks in tasks_by_needs.items():
-        tasks_by_reason[_waits_for(needs, is_too_long, runner.slots, here, machines)] += tasks
+        tasks_by_reason[_waits_for(needs, is_too_long, runner.slots, own_name, machines)] += tasks
     for (code, one, many), tasks in list(tasks_by_reason.items())[:PEERS_MAX]:
         yield _reason_with_count(code, tasks, one, many)
     if machines is not None:
@@ -219,7 +221,7 @@ def _queued_reasons(runner: TaskRunner, here: str, machines: Machines | None) ->
 
 
 def _waits_for(
-    needs: Resources, is_too_long: bool, slots: Slots, here: str, machines: Machines | None
+    needs: Resources, is_too_long: bool, slots: Slots, own_name: str, machines: Machines | None
 ) -> tuple[str, str, str]:
     """Return the code for queued tasks with these needs, and its texts for one task and for many.
 
@@ -238,10 +240,10 @@ def _waits_for(
     elif not slots.working:
         now = " at the moment" if slots.total else ""
         code = "no-slot"
-        what = f"another machine: {here} runs no tasks{now}"
+        what = f"another machine: {own_name} runs no tasks{now}"
     elif is_too_long:
         code = "no-slot"
-        what = f"another machine: {here} leaves too soon to finish such a task"
+        what = f"another machine: {own_name} leaves too soon to finish such a task"
     elif needs.gpus:
         code = "no-free-slot"
         what = "a free core and GPU"

@@ -72,8 +72,8 @@ costs as much as copying a few megabytes.
 """
 
 GENERATORS = (types.GeneratorType, types.AsyncGeneratorType, types.CoroutineType)
-_RESULT = "the task's result", UnpicklableResult
-_ARGUMENT = "the task's input", TypeError
+_RESULT_LOAD_ERROR = "the task's result", UnpicklableResult
+_ARGUMENT_LOAD_ERROR = "the task's input", TypeError
 """These pairs hold the wording and the error type for an item that fails to load."""
 
 
@@ -111,9 +111,9 @@ class SegmentWriter:
         segment.
         """
         self._table = ClassTable() if table is None else table
-        self._run: list[Any] = []
+        self._pending_scalars: list[Any] = []
         """Consecutive scalars that wait to be pickled together, which saves time."""
-        self._run_size = 0
+        self._pending_scalar_bytes = 0
         self._rows: list[bytes] = []
         """The encoded rows of the chunk table (see `_Rows`)."""
         self._parts: list[Buffer] = []
@@ -129,10 +129,10 @@ class SegmentWriter:
     def add(self, value: Any) -> None:
         """Add one value in its current state. If pickling raises an exception, nothing is added."""
         if type(value) in SCALARS and not is_large(value):
-            self._run.append(value)
+            self._pending_scalars.append(value)
             self.count += 1
             if type(value) is str or type(value) is bytes:
-                self._run_size += len(value)
+                self._pending_scalar_bytes += len(value)
                 self.size += len(value)
             return
         self.add_pickled(self._pickle(value))
@@ -145,24 +145,24 @@ class SegmentWriter:
     def add_scalars(self, values: list[Any]) -> None:
         """Add a list of numbers. They are pickled with the scalars before and after them."""
         size = len(pickle.dumps(values, 5))
-        self._run += values
-        self._run_size += size
+        self._pending_scalars += values
+        self._pending_scalar_bytes += size
         self.size += size
         self.count += len(values)
 
     def flush(self) -> None:
         """Pickle the scalars that are waiting."""
-        if self._run:
-            self.count -= len(self._run)
-            self.size -= self._run_size
-            self._run_size = 0
-            scalars = self._run
-            self._run = []
+        if self._pending_scalars:
+            self.count -= len(self._pending_scalars)
+            self.size -= self._pending_scalar_bytes
+            self._pending_scalar_bytes = 0
+            scalars = self._pending_scalars
+            self._pending_scalars = []
             self.add_batch(scalars)
 
     def add_batch(self, values: Sequence[Any]) -> None:
         """Add all values of a range or of a sequence of scalars, as a single pickle."""
-        if self._run:
+        if self._pending_scalars:
             self.flush()
         data = relocatable(pickle.dumps(values, 5))
         self._rows.append(CHUNK.pack(len(data), len(values), 0))
@@ -172,7 +172,7 @@ class SegmentWriter:
 
     def add_pickled(self, item: bytes | Pickled) -> None:
         """Add an item that `pickle_value` or `pickle_call` has pickled with this writer's table."""
-        if self._run:
+        if self._pending_scalars:
             self.flush()
         self.count += 1
         if type(item) is bytes:
@@ -402,7 +402,7 @@ def _load_chunks(
                     else loads(chunk)
                 )
             except Exception as error:
-                what, error_type = _RESULT if is_result else _ARGUMENT
+                what, error_type = _RESULT_LOAD_ERROR if is_result else _ARGUMENT_LOAD_ERROR
                 unloadable.explain(
                     error,
                     what,

@@ -133,7 +133,7 @@ class PickledSegment(Outcome):
     """
 
     _splitter: placeholders.Splitter | None = None
-    _stored: Ref[Any] | None = None
+    _blob_ref: Ref[Any] | None = None
 
     def __init__(self, session: Session, body: Body, path: str, offset: int) -> None:
         self.failed = False
@@ -144,9 +144,9 @@ class PickledSegment(Outcome):
         self.size = os.stat(path).st_size if path else len(body)
         self._is_from_peer = bool(path)
         if path:
-            self._own(path)
+            self._remove_when_freed(path)
 
-    def _own(self, path: str) -> None:
+    def _remove_when_freed(self, path: str) -> None:
         """Have the file at `path` removed when this object is freed."""
         session = self._session
         weakref.finalize(self, session.flusher.soon, _Removal(session, path)).atexit = False
@@ -164,7 +164,7 @@ class PickledSegment(Outcome):
             return
         with contextlib.suppress(GridError):
             self._path = self._session.requests.spool([self._body])
-            self._own(self._path)
+            self._remove_when_freed(self._path)
             self._body = b""
             self._splitter = None
 
@@ -195,11 +195,11 @@ class PickledSegment(Outcome):
         if (small_segment := splitter.small(index + self.offset)) is not None:
             refs += _refs_in(small_segment)
             return small_segment
-        if self._stored is None:
-            self._stored = Ref(self._store(), self.size)
-            self._session.dependents.discard_later(self._stored)
-        refs.append(self._stored)
-        location = placeholders.Stored(self._stored.name, self.size, index + self.offset)
+        if self._blob_ref is None:
+            self._blob_ref = Ref(self._store(), self.size)
+            self._session.dependents.discard_later(self._blob_ref)
+        refs.append(self._blob_ref)
+        location = placeholders.Stored(self._blob_ref.name, self.size, index + self.offset)
         return placeholders.segment_of(location)
 
     def _store(self) -> str:
@@ -266,7 +266,7 @@ class Values(Outcome):
         self._lo = lo
         self._hi = hi
         self._values: list[Any] | None = None
-        self._singly = False
+        self._loads_one_by_one = False
 
     def load(self, index: int) -> Loaded:
         if self._data is None:
@@ -279,7 +279,7 @@ class Values(Outcome):
             except GridError as error:
                 return None, error
         offset = self.kept.offset
-        if self._values is None and not self._singly:
+        if self._values is None and not self._loads_one_by_one:
             try:
                 self._values = list(
                     serialize.load_results(self._data, self._lo + offset, self._hi + offset)
@@ -289,7 +289,7 @@ class Values(Outcome):
             # One of the values can't be unpickled. Load them one by one instead, so that only that
             # value's future fails.
             except Exception:
-                self._singly = True
+                self._loads_one_by_one = True
         if self._values is not None:
             return self._values[index - self._lo], None
         try:

@@ -173,7 +173,7 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
 
     `runs_script` means that their Python, if they include one, must be able to run peergrid.
     """
-    with _reported(declared):
+    with _as_pack_error(declared):
         channels = Channels.configured()
     records_by_platform: dict[str, _Records] = {}
     failures: list[PackError] = []
@@ -190,7 +190,7 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
                 except PackError:
                     suffix = "t" if _is_free_threaded(records) else ""
                     raise PackError(
-                        f"{declared.names} has Python {_python(records)}{suffix}, "
+                        f"{declared.names} has Python {_python_version(records)}{suffix}, "
                         "but a script needs 3.11 to 3.15",
                         "list such a version of python there. "
                         "A script that doesn't import grid can run as a command: "
@@ -201,12 +201,12 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
             continue
         records_by_platform[platform] = records
         # Machines exchange pickles, so all need the same version of Python.
-        version = _python(records)
+        version = _python_version(records)
         constraints = [f"python {version.rpartition('.')[0]}.*"] if version else []
     if not records_by_platform:
         raise failures[0]
     first_records = next(iter(records_by_platform.values()))
-    with _reported(declared):
+    with _as_pack_error(declared):
         solutions = {
             name: _solution(each, channels, declared) for name, each in records_by_platform.items()
         }
@@ -222,7 +222,7 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
         if any(spec.split()[0] in ("python", "python_abi") for spec in each.depends)
         and re.fullmatch(r"\d+(\.\d+)*((a|b|rc|\.post|\.dev)\d+)*", each.version)
     ]
-    python = _python(first_records)
+    python = _python_version(first_records)
     return Solved(
         lock.Lock(solutions, runs_script and bool(python)),
         python,
@@ -236,11 +236,11 @@ def _solve_platform(
     channels: Channels,
     resolver: Resolver,
     platform: str,
-    limits: list[str],
+    constraints: list[str],
 ) -> _Records:
     """Solve for one platform, or return the cached solution. Raises PackError.
 
-    `limits` are further constraints for the solver, such as "python 3.12.*".
+    `constraints` are further constraints for the solver, such as "python 3.12.*".
     """
     entries = list(declared.channels)
     if "nodefaults" not in declared.channels:
@@ -261,7 +261,7 @@ def _solve_platform(
     request: dict[str, Any] = {
         "channels": [*dict.fromkeys(urls)],
         "specs": specs,
-        "limits": limits,
+        "limits": constraints,
         "platform": platform,
         "priority": PRIORITIES.get(str(channels.channel_priority).lower(), "Flexible"),
     }
@@ -270,13 +270,13 @@ def _solve_platform(
     with contextlib.suppress(OSError, msgspec.DecodeError):
         if is_fresh(path):
             return msgspec.json.decode(path.read_bytes(), type=_Records)
-    with _reported(declared):
-        records = msgspec.convert(trio.run(_ask, channels, resolver, request), _Records)
+    with _as_pack_error(declared):
+        records = msgspec.convert(trio.run(_run_solver, channels, resolver, request), _Records)
     resolver.remember(msgspec.json.encode(records), path)
     return records
 
 
-async def _ask(channels: Channels, resolver: Resolver, request: dict[str, Any]) -> Any:
+async def _run_solver(channels: Channels, resolver: Resolver, request: dict[str, Any]) -> Any:
     """Run py-rattler's solver, in an environment of its own. Raises EnvironmentFailed."""
     cache = resolver.cache.parent
     with contextlib.suppress(OSError):
@@ -290,7 +290,7 @@ async def _ask(channels: Channels, resolver: Resolver, request: dict[str, Any]) 
 
 
 @contextlib.contextmanager
-def _reported(declared: Declared) -> Iterator[None]:
+def _as_pack_error(declared: Declared) -> Iterator[None]:
     """Turn a failure in a `with` block into a PackError of one line."""
     try:
         yield
@@ -315,11 +315,15 @@ def _solution(records: _Records, channels: Channels, declared: Declared) -> lock
     virtual_packages = {
         spec for record in records for spec in record.depends if spec.startswith("__")
     }
-    entry = {"packages": packages, "python": _python(records), "system": sorted(virtual_packages)}
+    entry = {
+        "packages": packages,
+        "python": _python_version(records),
+        "system": sorted(virtual_packages),
+    }
     return msgspec.convert(entry, lock.Solution)
 
 
-def _python(records: _Records) -> str:
+def _python_version(records: _Records) -> str:
     """Return the version of the Python among the packages, without any suffix, or else ""."""
     version = next((each.version for each in records if each.name == "python"), "")
     return re.sub(r"[a-z].*", "", version)
@@ -330,7 +334,7 @@ def _is_free_threaded(records: _Records) -> bool:
 
 
 def _can_run_scripts(records: _Records) -> bool:
-    version = _python(records)
+    version = _python_version(records)
     return not version or (
         version in SpecifierSet(SCRIPTS_PYTHON) and not _is_free_threaded(records)
     )

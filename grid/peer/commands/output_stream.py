@@ -81,11 +81,11 @@ class OutputStream:
         self._queries = queries
         self._job = job
         self._output = {"stdout": Transcript(1, stdout), "stderr": Transcript(2, stderr)}
-        self._print = prints
+        self._next_print = prints
         """The position of the next print to ask for, or -1 if the command wants no prints."""
         self._by = by
         """The leader that has numbered the prints, as "PEER_ID:EPOCH", or "" if unknown."""
-        self._before = list(shown)
+        self._shown_before = list(shown)
         """The hashes of the output that the command showed before this stream began."""
         self._history = UNKNOWN
         """The name of the branch to which the output so far belongs."""
@@ -131,14 +131,14 @@ class OutputStream:
             body_offset = await self._forward_output(answer, body)
             # This poll asked for prints at a position of the old leader. The new leader numbers its
             # own from 0, so discard the answer's prints and ask again from there.
-            if has_new_leader and self._print >= 0:
-                self._print = 0
+            if has_new_leader and self._next_print >= 0:
+                self._next_print = 0
                 continue
             for stage, index, fd, peer, length in answer.prints:
                 details = Printed(stage, index, fd, peer, answer.print_next, self._by)
                 await self._call.event("print", details, body[body_offset : body_offset + length])
                 body_offset += length
-            self._print = answer.print_next
+            self._next_print = answer.print_next
             if answer.final:
                 await self._progress(answer)
                 return ending
@@ -171,11 +171,16 @@ class OutputStream:
     async def _poll(self, seen: int, wait_s: float) -> tuple[Poll, bytes]:
         """Ask for the output after the positions reached, and for progress after version `seen`."""
         shown_spans = [
-            *self._before,
+            *self._shown_before,
             *(span for transcript in self._output.values() for span in transcript.spans()),
         ]
         positions = {name: transcript.at for name, transcript in self._output.items()}
-        params = {**positions, "print": self._print, "history": self._history, "shown": shown_spans}
+        params = {
+            **positions,
+            "print": self._next_print,
+            "history": self._history,
+            "shown": shown_spans,
+        }
         return await self._queries.ask(self._job, "poll", params | {"seen": seen, "wait_s": wait_s})
 
     async def _forward_output(self, answer: Poll, body: bytes) -> int:

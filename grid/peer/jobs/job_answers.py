@@ -479,7 +479,7 @@ async def _verify_shown_output(output: JobOutput, history: str, params: QueryPar
       then keep "history" and request no output. The check is then repeated at the next poll.
     - If the output differs, or this peer lacks a part of it, ControlError is raised.
     """
-    _check_here(output, params)
+    _check_no_gap(output, params)
     verified = {key: value for key, value in params.items() if key != "history"}
     if params.get("history", history) == history:
         return verified
@@ -499,7 +499,7 @@ async def _verify_shown_output(output: JobOutput, history: str, params: QueryPar
     return verified
 
 
-def _check_here(output: JobOutput, params: QueryParams) -> None:
+def _check_no_gap(output: JobOutput, params: QueryParams) -> None:
     """Raise ControlError if a requested position lies in a gap of this peer's output."""
     logs = ((output.stdout, params.get("stdout", -1)), (output.stderr, params.get("stderr", -1)))
     if any(0 <= offset < stream.length and not stream.readable(offset) for stream, offset in logs):

@@ -65,7 +65,7 @@ class Waiter(NamedTuple):
 class Start(NamedTuple):
     """A job that has left the queue, and still needs its reservation."""
 
-    held: HostedJob
+    hosted: HostedJob
     machine: PeerId | None
     """The machine with the reservation, or None if the job starts without one."""
     since_s: float
@@ -89,22 +89,22 @@ class Starts:
     def budget(self) -> int:
         """The number of further jobs that may begin to start."""
         since_s = trio.current_time() - STARTING_S
-        recent = [start.held for start in self.under_way.values() if start.since_s > since_s]
-        return STARTING_MAX - sum(held.life.phase not in BEGUN for held in recent)
+        recent = [start.hosted for start in self.under_way.values() if start.since_s > since_s]
+        return STARTING_MAX - sum(hosted.life.phase not in BEGUN for hosted in recent)
 
-    def begin(self, held: HostedJob, machine: PeerId | None) -> None:
+    def begin(self, hosted: HostedJob, machine: PeerId | None) -> None:
         """Start a job for which `machine` has granted a reservation."""
-        start = self.under_way[held.job] = Start(held, machine, trio.current_time())
+        start = self.under_way[hosted.job] = Start(hosted, machine, trio.current_time())
         self.dormancy.hosted.nursery.start_soon(self._start, start)
 
-    def begin_unreserved(self, held: HostedJob) -> None:
+    def begin_unreserved(self, hosted: HostedJob) -> None:
         """Start a job here, after all machines with enough resources have failed to prepare it.
 
         It then runs, or fails with their reasons. Jobs that are alike do so one at a time.
         """
-        others = [start.held.spec for start in self.under_way.values() if start.machine is None]
-        if self.budget > 0 and trial_key(held.spec) not in map(trial_key, others):
-            self.begin(held, None)
+        others = [start.hosted.spec for start in self.under_way.values() if start.machine is None]
+        if self.budget > 0 and trial_key(hosted.spec) not in map(trial_key, others):
+            self.begin(hosted, None)
 
     def moves_to(self, machine: PeerId, spec: JobSpec) -> bool:
         """Return True if a job whose reservation is on `machine` must be led there."""
@@ -121,10 +121,10 @@ class Starts:
 
     async def _start(self, start: Start) -> None:
         """Take the steps that this module's docstring lists. Returning frees the reservation."""
-        held, machine, _ = start
+        hosted, machine, _ = start
         try:
             # Step 1: become the job's leader.
-            if (waiter := await self._lead(held)) is None:
+            if (waiter := await self._become_leader(hosted)) is None:
                 return
             run = waiter.run
             run.advance(Event.ADMITTED)
@@ -138,7 +138,7 @@ class Starts:
             elif not await self._prepare(run, machine):
                 return
             elif self.moves_to(machine, run.spec):
-                await self._move(held, run, machine)
+                await self._move(hosted, run, machine)
                 return
             # The job starts here: this lets `JobQueue.admit` return.
             waiter.admitted.set()
@@ -150,28 +150,28 @@ class Starts:
             with trio.move_on_after(UNUSED_S if is_reserved and is_batch_job else math.inf):
                 await self._keep_reservation(run, machine)
         finally:
-            del self.under_way[held.job]
+            del self.under_way[hosted.job]
             self.on_change()
 
-    async def _lead(self, held: HostedJob) -> Waiter | None:
+    async def _become_leader(self, hosted: HostedJob) -> Waiter | None:
         """Return the job's waiting run here, or None if this peer doesn't become its leader."""
         me = self.placer.services.me
         pause = _pauses()
         with trio.move_on_after(ELECTION_S):
-            while held.job not in self.waiters or self.waiters[held.job].run.abandoned:
-                replica = held.replica
+            while hosted.job not in self.waiters or self.waiters[hosted.job].run.abandoned:
+                replica = hosted.replica
                 has_leader = replica and replica.leader != me and replica.loop.hears_leader()
-                if has_leader or not self._is_pending(held):
+                if has_leader or not self._is_pending(hosted):
                     return None
-                self.dormancy.wake(held)
+                self.dormancy.wake(hosted)
                 await pause()
-            return self.waiters[held.job]
+            return self.waiters[hosted.job]
         return None
 
-    def _is_pending(self, held: HostedJob) -> bool:
+    def _is_pending(self, hosted: HostedJob) -> bool:
         """Return True if this peer still has the job, and it has neither begun nor ended."""
-        is_hosted = self.dormancy.hosted.jobs.hosted.get(held.job) is held
-        return is_hosted and held.life.phase not in (*BEGUN, Phase.ENDED)
+        is_hosted = self.dormancy.hosted.jobs.hosted.get(hosted.job) is hosted
+        return is_hosted and hosted.life.phase not in (*BEGUN, Phase.ENDED)
 
     def _is_led_and_reserved(self, run: ReplicatedRun, machine: PeerId) -> bool:
         """Return True while the job is led here, and the machine has its reservation."""
@@ -209,11 +209,11 @@ class Starts:
         is_in_doubt = run.readiness.is_in_doubt(run.job)
         return run.readiness.check(run.job, run.spec, run.key) if is_in_doubt else READY
 
-    async def _move(self, held: HostedJob, run: ReplicatedRun, machine: PeerId) -> None:
+    async def _move(self, hosted: HostedJob, run: ReplicatedRun, machine: PeerId) -> None:
         """Make `machine` the job's leader, and return once it has started the job."""
         replica = run.replica
         pause = _pauses()
-        old_note = queueing.read_note(held.notes)
+        old_note = queueing.read_note(hosted.notes)
         # 1. Wait until `grid submit -d` is done with the job, and other replicas have its files.
         while run.job in self.detaching and self._is_led_and_reserved(run, machine):
             await pause()
@@ -237,7 +237,7 @@ class Starts:
         # has taken it over, which that leader shows by logging a new note with `STARTING`.
         with trio.move_on_after(STARTING_S):
             while run.abandoned and replica.leader in (None, machine):
-                note = queueing.read_note(held.notes)
+                note = queueing.read_note(hosted.notes)
                 if replica.closed.is_set() or (note != old_note and note.phase is Phase.STARTING):
                     return
                 await pause()

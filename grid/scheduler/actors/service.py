@@ -19,14 +19,14 @@ volumes. All other calls are handled at once.
 A call takes this path:
 
 1. `call` queues it on its link, and `_drain` finds out whether the caller has made it before.
-2. `_append` records a new call, which `Hosts` sends to the actor's worker. `_repeat` instead
-   compares a known call with its record in `link.page`, the recorded calls that are loaded at
-   present. Both enter the call's position into `link.wanted`.
-3. `publish` stores the actor's answer in `link.wanted`, unless `_repeat` has found a recorded one.
+2. `_record_new_calls` records a new call, which `Hosts` sends to the actor's worker.
+   `_answer_from_record` instead compares a known call with its record in `link.page`, the recorded
+   calls that are loaded at present. Both enter the call's position into `link.wanted`.
+3. `publish` stores the actor's answer in `link.wanted`, unless a recorded one is there already.
 4. `_release` decides when the caller may have the answer, and `_send` sends and removes it.
 
-A rerun could also end before it has repeated all its calls. `_reach` therefore counts the calls of
-each run, and `may_complete` and `check_script` compare that count with the record.
+A rerun could also end before it has repeated all its calls. `_count_calls` therefore counts the
+calls of each run, and `may_complete` and `check_script` compare that count with the record.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class Actors:
         self._links: dict[bytes, list[Link]] = {}
         """The processes in which each caller runs."""
         self._has_failed = False
-        self._queued: dict[int, int] = {}
+        self._queued_at_last_sweep: dict[int, int] = {}
         """The result of `Hosts.queued` at the last sweep."""
         self._is_starved = False
         """True if an actor's queued tasks have got no slot between the last two sweeps."""
@@ -170,7 +170,7 @@ class Actors:
             return
         # Creating an actor takes a position, as a call does. The actor's identity is a hash of the
         # caller and that position, so a rerun finds the same actor.
-        self._reach(link.origin.identity, link.peer, message.caller[0], message.position + 1)
+        self._count_calls(link.origin.identity, link.peer, message.caller[0], message.position + 1)
         identity = step(link.origin.identity, "actor", message.position)
         existing_actor = self.table.actors.get(identity)
         error = ""
@@ -214,24 +214,24 @@ class Actors:
         while link.queued and self._admit(link, link.queued[0].caller, link.queued[0].first):
             message = link.queued[0]
             origin = link.origin
-            caller = self.table.callers.get(origin.identity)
+            caller_record = self.table.callers.get(origin.identity)
             repeated = []
-            if caller is None and self.table.was_trimmed(origin.identity):
-                self._dropped(message)
+            if caller_record is None and self.table.was_trimmed(origin.identity):
+                self._fail_dropped_answer(message)
                 return
             # The caller may have finished in an earlier run, and moved to a volume. `HEADER` is the
             # pseudo-position under which a volume lists such a caller.
-            if caller is None and self.record.volume_store.may_have((origin.path, HEADER)):
+            if caller_record is None and self.record.volume_store.may_have((origin.path, HEADER)):
                 self._drain_after(link, partial(self._reload_caller, origin))
                 return
             # The caller has made these calls before. Look for their records in the loaded page,
             # then in the table, then in the volumes. `repeated` gets the positions that are found.
-            if caller is not None and message.first < caller.end:
+            if caller_record is not None and message.first < caller_record.end:
                 if message.first not in link.page:
-                    link.page = caller.page(message.first)
-                    link.recorded = caller
+                    link.page = caller_record.page(message.first)
+                    link.recorded = caller_record
                 if message.first not in link.page:
-                    self._drain_after(link, partial(self._read, link, message))
+                    self._drain_after(link, partial(self._load_page, link, message))
                     return
                 positions = range(message.first, message.first + len(message.calls))
                 repeated = list(itertools.takewhile(link.page.__contains__, positions))
@@ -248,9 +248,9 @@ class Actors:
                 return
             link.spare = message.spare
             self.record.adopt(message.caller[:2], (arguments for _, arguments in message.calls))
-            (self._repeat if repeated else self._append)(link, message)
+            (self._answer_from_record if repeated else self._record_new_calls)(link, message)
 
-    def _append(self, link: Link, message: wire.ActorCalls) -> None:
+    def _record_new_calls(self, link: Link, message: wire.ActorCalls) -> None:
         """Add new calls to their actor's list."""
         origin = link.origin
         end = message.first + len(message.calls)
@@ -264,9 +264,9 @@ class Actors:
             self.waits.add(origin.owner, message.actor, len(message.calls))
         link.wanted.update(dict.fromkeys(range(message.first, end)))
         self.publish(event, [arguments for _, arguments in message.calls])
-        self._reach(origin.identity, link.peer, message.caller[0], end)
+        self._count_calls(origin.identity, link.peer, message.caller[0], end)
 
-    def _repeat(self, link: Link, message: wire.ActorCalls) -> None:
+    def _answer_from_record(self, link: Link, message: wire.ActorCalls) -> None:
         """Answer calls that are all in `link.page`. Fail the job if one differs from its record."""
         answered = []
         end = message.first + len(message.calls)
@@ -283,7 +283,7 @@ class Actors:
                 answered.append(position)
         # The actor doesn't get these calls again, so the new copies of the arguments are unneeded.
         self.record.free(arguments for _, arguments in message.calls)
-        self._reach(link.origin.identity, link.peer, message.caller[0], end)
+        self._count_calls(link.origin.identity, link.peer, message.caller[0], end)
         self._release(link, answered)
         if link is self.script and self.script_replay is not None:
             self.script_replay.send_ahead(link, end)
@@ -319,7 +319,7 @@ class Actors:
         # The table drops a method's call at once if its actor has a later snapshot.
         return self.table.callers.get(origin.identity) or Caller(origin, {})
 
-    async def _read(self, link: Link, message: wire.ActorCalls) -> None:
+    async def _load_page(self, link: Link, message: wire.ActorCalls) -> None:
         """Set `link.page` to the compacted calls that include the first of `message`."""
         path = link.origin.path
         position = message.first
@@ -334,9 +334,9 @@ class Actors:
                     link.recorded = stored_caller
                 return
         if link.queued:
-            self._dropped(message)
+            self._fail_dropped_answer(message)
 
-    def _dropped(self, message: wire.ActorCalls) -> None:
+    def _fail_dropped_answer(self, message: wire.ActorCalls) -> None:
         """Fail the job, because a repeated call has no recorded answer."""
         self.fail(
             f"{self._name(message.caller)} ran again, but the answer to its call number "
@@ -370,14 +370,14 @@ class Actors:
         # A new attempt begins in this process. An older one that waits for an answer is ended at
         # once. Any other is only marked, and is refused above if it calls again.
         if link.caller != caller or link.is_superseded:
-            self._leave(link)
+            self._detach(link)
             link.caller, link.origin = caller, origin_of(ledger, self.hosts.stages, caller)
             link.is_superseded = False
             link.spare = (0, 0)
             for other in list(self._links.get(link.origin.identity, ())):
                 if other.caller == caller:
                     other.is_superseded = True
-                    (self.dismiss if other.wanted or other.queued else self._leave)(other)
+                    (self.dismiss if other.wanted or other.queued else self._detach)(other)
             self._links.setdefault(link.origin.identity, []).append(link)
         return True
 
@@ -411,14 +411,14 @@ class Actors:
             f"arguments. {SAME_CALLS}"
         )
 
-    def _reach(self, identity: bytes, peer: bytes, index: int, end: int) -> None:
-        """Note that the caller's run on `peer` in stage `index` has made the calls below `end`."""
+    def _count_calls(self, identity: bytes, peer: bytes, stage_index: int, end: int) -> None:
+        """Note that the caller's run on `peer` in this stage has made the calls below `end`."""
         if (caller := self.table.callers.get(identity)) is not None:
-            reached = caller.reached = caller.reached or {}
-            reached[peer, index] = max(end, reached.get((peer, index), 0))
+            call_counts = caller.reached = caller.reached or {}
+            call_counts[peer, stage_index] = max(end, call_counts.get((peer, stage_index), 0))
 
     def _visit_callers(
-        self, index: int, lo: int, hi: int, visit: Callable[[int, Caller], object]
+        self, stage_index: int, lo: int, hi: int, visit: Callable[[int, Caller], object]
     ) -> None:
         """Call `visit` with each unsettled task of [lo, hi) that has made calls in any run.
 
@@ -427,36 +427,38 @@ class Actors:
         ledger = self._scheduler.ledger
         volume_store = self.record.volume_store
         if not (
-            self.table.actors and index in ledger and (stage := ledger.stage(index)).has(lo, hi)
+            self.table.actors
+            and stage_index in ledger
+            and (stage := ledger.stage(stage_index)).has(lo, hi)
         ):
             return
 
         async def visit_compacted(task: int, origin: Origin) -> None:
             visit(task, await self._reload_caller(origin))
 
-        prefix = stage_origin(ledger, self.hosts.stages, stage)
+        stage_prefix = stage_origin(ledger, self.hosts.stages, stage)
         for task in itertools.chain.from_iterable(
             itertools.starmap(range, stage.settled.gaps(lo, hi))
         ):
-            number = task.to_bytes(TASK_BYTES)
-            if (caller := self.table.callers.get(prefix.identity + number)) is not None:
+            task_suffix = task.to_bytes(TASK_BYTES)
+            if (caller := self.table.callers.get(stage_prefix.identity + task_suffix)) is not None:
                 visit(task, caller)
-            elif volume_store.may_have((prefix.path + number, HEADER)):
-                origin = origin_of(ledger, self.hosts.stages, (index, task, -1))
+            elif volume_store.may_have((stage_prefix.path + task_suffix, HEADER)):
+                origin = origin_of(ledger, self.hosts.stages, (stage_index, task, -1))
                 volume_store.later(partial(visit_compacted, task, origin))
 
     def resumed(self, peer: bytes, index: int, task: int) -> None:
         """Note that a task starts from its checkpoint, and so needn't repeat all its calls."""
 
         def reach_end(_: int, caller: Caller) -> None:
-            self._reach(caller.origin.identity, peer, index, caller.end)
+            self._count_calls(caller.origin.identity, peer, index, caller.end)
 
         self._visit_callers(index, task, task + 1, reach_end)
 
     def failed(self, peer: bytes, index: int, task: int) -> None:
         """Note that a task's run on `peer` has failed, so that the next must repeat its calls."""
         self._visit_callers(
-            index, task, task + 1, lambda _, caller: _take_reached(caller, peer, index)
+            index, task, task + 1, lambda _, caller: _pop_call_count(caller, peer, index)
         )
 
     def may_complete(self, peer: bytes, index: int, lo: int, hi: int) -> bool:
@@ -478,11 +480,11 @@ class Actors:
 
     def _missing_calls_error(self, caller: Caller, peer: bytes, who: wire.Caller) -> str:
         """Return the job's error if the caller's run made fewer calls than are recorded, or ""."""
-        if (reached := _take_reached(caller, peer, who[0])) >= caller.end:
+        if (call_count := _pop_call_count(caller, peer, who[0])) >= caller.end:
             return ""
         return (
-            f"{self._name(who)} ran again, and ended after {reached} of the {caller.end} calls to "
-            f"actors that have already taken effect. {SAME_CALLS}"
+            f"{self._name(who)} ran again, and ended after {call_count} of the {caller.end} calls "
+            f"to actors that have already taken effect. {SAME_CALLS}"
         )
 
     def fail(self, why: str) -> None:
@@ -564,9 +566,11 @@ class Actors:
         Tasks that poll an actor hardly ever wait, so they could keep another actor from starting
         forever. While that seems to be so, their answers are held back until the next sweep.
         """
-        previously_queued = self._queued
-        self._queued = self.hosts.queued()
-        self._is_starved = bool(previously_queued) and previously_queued == self._queued
+        previously_queued = self._queued_at_last_sweep
+        self._queued_at_last_sweep = self.hosts.queued()
+        self._is_starved = (
+            bool(previously_queued) and previously_queued == self._queued_at_last_sweep
+        )
         for link in [link for link in self._all_links() if link.held]:
             held = link.held
             link.held = []
@@ -583,7 +587,7 @@ class Actors:
                 if link.wanted and link is not self.script:
                     link.post(wire.ActorStalled(), b"")
 
-    def _leave(self, link: Link) -> None:
+    def _detach(self, link: Link) -> None:
         """Detach a process from its current caller, and drop the answers that it awaits."""
         links = self._links.get(link.origin.identity, [])
         if link in links:
@@ -602,7 +606,7 @@ class Actors:
 
     def close(self, link: Link) -> None:
         """Forget a process that is gone. Its calls still take effect."""
-        self._leave(link)
+        self._detach(link)
         link.queued.clear()
         self.hosts.close(link)
         if link is self.script:
@@ -610,8 +614,8 @@ class Actors:
             self.hosts.stop()
 
 
-def _take_reached(caller: Caller, peer: bytes, index: int) -> int:
+def _pop_call_count(caller: Caller, peer: bytes, stage_index: int) -> int:
     """Return how far the caller's run on `peer` has got, and forget that run."""
-    reached = caller.reached.pop((peer, index), 0) if caller.reached else 0
+    call_count = caller.reached.pop((peer, stage_index), 0) if caller.reached else 0
     caller.reached = caller.reached or None
-    return reached
+    return call_count

@@ -138,9 +138,11 @@ class Reclaimer:
     def _take(self, victim: PeerId, give: Give) -> int:
         """Check and acknowledge a helper's grant, queue its tasks, and return their number."""
         scheduler = self._scheduler
-        grant, works = check_grant(give.grant, victim, scheduler.me, scheduler.job, self._epoch)
+        grant, task_ranges = check_grant(
+            give.grant, victim, scheduler.me, scheduler.job, self._epoch
+        )
         taken = 0
-        for work in works:
+        for work in task_ranges:
             for part in scheduler.granted.parts(victim, *work):
                 taken += scheduler.take_back(TaskRange(work.stage, *part))
         scheduler.tallies[scheduler.me].stolen += taken

@@ -19,11 +19,11 @@ lets only the tasks without a recorded result run.
 
 `declare` sends each task down one of four paths:
 
-1. Its outcome is in the log itself, and settles it at once (`_take`).
+1. Its outcome is in the log itself, and settles it at once (`_reuse_outcome`).
 2. Its outcome is in a blob or refers to blobs, and is fetched in the background (`_fetch_result`).
    If that fails, the task runs.
 3. Its pickled arguments differ from the recorded ones. The script's process compares the values
-   (`_ask`), and its answer (`same`) leads to one of the other paths.
+   (`_compare_arguments`), and its answer (`same`) leads to one of the other paths.
 4. It has no usable outcome, and runs (`_to_run`).
 
 The log must also be ready for the new result of a task that runs again. If the task has been
@@ -98,7 +98,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class _Comparing:
+class _Comparison:
     """A segment whose bytes differ from the record, although its arguments may still be equal.
 
     `segment` is the new segment's range of tasks, and `new` is its bytes. `old` is a recorded
@@ -130,9 +130,9 @@ class Replayer:
         `copies` fetches blobs from other peers. `counts` tracks which tasks have stored which
         blobs. `require_fingerprints` is `ChangedFiles.require`.
         """
-        self._counts = counts or StoredBlobs()
+        self._stored_blobs = counts or StoredBlobs()
         self._needs_discarded = recorded.needs_discarded
-        self._comparing: dict[int, _Comparing] = {}
+        self._comparisons: dict[int, _Comparison] = {}
         self._replay = recorded.matcher
         self.order = recorded.matcher.order
         self._scheduler = scheduler
@@ -153,8 +153,8 @@ class Replayer:
         self.files = ChangedFiles(recorded.first_mixed, recorder, require_fingerprints)
         self._causes = Causes(self.record.first_parts)
         """The reasons why finished calls run again, which `end` reports to the user."""
-        self._quiet_sweeps = 0
-        self._seen = (-1, -1)
+        self._stuck_sweeps = 0
+        self._last_progress = (-1, -1)
         """The numbers of the script's messages and of settled tasks at the last `sweep`."""
         self.stopped = False
         self.frames = 0
@@ -175,9 +175,9 @@ class Replayer:
             return
         async with trio.open_nursery() as nursery:
             for stored in self._replay.needed():
-                nursery.start_soon(self._supply, stored, self._copies)
+                nursery.start_soon(self._fetch_arguments, stored, self._copies)
 
-    async def _supply(self, stored: Stored, copies: CopyManager) -> None:
+    async def _fetch_arguments(self, stored: Stored, copies: CopyManager) -> None:
         async with self._fetch_limit:
             body = await copies.fetch(stored)
             if body is not None:
@@ -206,13 +206,13 @@ class Replayer:
         # A function's id can depend on files that the script has written. If no stage has this id,
         # try the *loose* id, which ignores them. `self.files` then checks each recorded result
         # against those files (see `changed_files.py`).
-        tail = KeyTail.of(message.key)
+        key_tail = KeyTail.of(message.key)
         is_mixed = index is None
-        loose_id = tail.loose or function
+        loose_id = key_tail.loose or function
         if is_mixed and self.files.require is not None:
             index = self._replay.open_alike(loose_id, ordered, first_segment)
         if index is None:
-            self._causes.unmatched(message.name, tail.parts)
+            self._causes.unmatched(message.name, key_tail.parts)
         else:
             self.files.opened(index, loose_id, message.files, is_mixed)
         return index
@@ -292,43 +292,45 @@ class Replayer:
         offset = 0
         # Each segment that the log lacks is listed here as (first task, position in `table`).
         differing: list[tuple[int, int]] = []
-        comparisons: list[_Comparing] = []
+        comparisons: list[_Comparison] = []
         # Each recorded outcome comes with a flag that is True if its segment is unchanged. If not,
         # the outcome must be logged again for the new segment.
         reuses: list[tuple[Reuse, bool]] = []
         cancelled: list[Range] = []
         # 1. Match each segment with the record.
-        for number, (count, size, digest) in enumerate(table):
-            piece = data and data[offset : offset + size]
+        for position, (count, size, digest) in enumerate(table):
+            segment_bytes = data and data[offset : offset + size]
             verdict = self._replay.segment(
-                stage.index, next_task, count, digest[:DIGEST_BYTES], piece
+                stage.index, next_task, count, digest[:DIGEST_BYTES], segment_bytes
             )
             if not verdict.same:
-                differing.append((next_task, number))
+                differing.append((next_task, position))
             reuses += [(reuse, verdict.same) for reuse in verdict.reuse]
             cancelled += verdict.cancelled
             for old in verdict.compare:
                 work = TaskRange(stage.index, old.lo, old.hi)
                 comparisons.append(
-                    _Comparing(stage, work, (next_task, next_task + count), piece or b"", old)
+                    _Comparison(
+                        stage, work, (next_task, next_task + count), segment_bytes or b"", old
+                    )
                 )
             next_task += count
             offset += size
         # 2. Log the changed segments before their reused outcomes, because logging a segment
         # invalidates the results that the log has for its tasks.
-        self._record(stage.index, differing, table, data)
-        for reuse, same in reuses:
-            if not same:
+        self._log_segments(stage.index, differing, table, data)
+        for reuse, is_unchanged in reuses:
+            if not is_unchanged:
                 self._recorder.again(reuse.event)
         # 3. Settle tasks, and start the fetches and comparisons. Only the remaining tasks must run.
         for reuse, _ in reuses:
-            self._take(stage, reuse)
-        for a, b in cancelled:
-            self._scheduler.cancel(stage.index, a, b)
+            self._reuse_outcome(stage, reuse)
+        for cancelled_lo, cancelled_hi in cancelled:
+            self._scheduler.cancel(stage.index, cancelled_lo, cancelled_hi)
         for comparison in comparisons:
             self._comparison_count += 1
-            self._comparing[self._comparison_count] = comparison
-            self._nursery.start_soon(self._ask, self._comparison_count, comparison)
+            self._comparisons[self._comparison_count] = comparison
+            self._nursery.start_soon(self._compare_arguments, self._comparison_count, comparison)
         self._deliver(self.order.ready())
         return self._to_run(stage, lo, next_task)
 
@@ -337,22 +339,24 @@ class Replayer:
 
         During the grace period, this returns nothing, and `_end_grace` queues the tasks later.
         """
-        works = [TaskRange(stage.index, *part) for part in self._unanswered(stage, lo, hi)]
-        for work in works:
+        runnable = [TaskRange(stage.index, *part) for part in self._unanswered(stage, lo, hi)]
+        for work in runnable:
             self._restorer.restore(*work)
             # The log lists these tasks as done, but has not kept their values.
-            for a, b in self._replay.bare(*work):
-                self._recorder.again(Redo(stage.index, a, b))
-                self._causes.not_kept += b - a
+            for redo_lo, redo_hi in self._replay.bare(*work):
+                self._recorder.again(Redo(stage.index, redo_lo, redo_hi))
+                self._causes.not_kept += redo_hi - redo_lo
         if self._after_grace is None:
-            return [part for work in works for part in self._unclaimed(stage, work)]
-        self._after_grace += works
+            return [part for work in runnable for part in self._unclaimed(stage, work)]
+        self._after_grace += runnable
         return []
 
     def _unanswered(self, stage: StageState, lo: int, hi: int) -> list[Range]:
         """Return the unsettled tasks of [lo, hi) that wait for no fetch and no comparison."""
-        busy = RangeSet((work.lo, work.hi) for work in self._busy() if work.stage == stage.index)
-        return [part for gap in stage.settled.gaps(lo, hi) for part in busy.gaps(*gap)]
+        awaiting = RangeSet(
+            (work.lo, work.hi) for work in self._awaiting_record() if work.stage == stage.index
+        )
+        return [part for gap in stage.settled.gaps(lo, hi) for part in awaiting.gaps(*gap)]
 
     def _unclaimed(self, stage: StageState, work: TaskRange) -> list[TaskRange]:
         """Return the parts of `work` that are neither settled nor claimed by a helper."""
@@ -362,7 +366,7 @@ class Replayer:
                 parts.remove(*part)
         return [TaskRange(work.stage, *part) for part in parts]
 
-    def _record(
+    def _log_segments(
         self, stage: int, differing: list[tuple[int, int]], table: Table, data: bytes | None
     ) -> None:
         """Log the segments that differ from the record. Adjacent segments share one event."""
@@ -381,7 +385,7 @@ class Replayer:
 
     # ---- taking from the record ----
 
-    def _take(self, stage: StageState, reuse: Reuse) -> None:
+    def _reuse_outcome(self, stage: StageState, reuse: Reuse) -> None:
         """Settle tasks with their recorded result or failure, or start to fetch the result."""
         result = reuse.result
         if isinstance(result, TaskFailed):
@@ -418,10 +422,10 @@ class Replayer:
 
     async def _fetch_result(
         self,
-        number: int,
+        fetch_id: int,
         stage: StageState,
         reuse: Reuse,
-        where: Where,
+        location: Where,
         task_blobs: TaskBlobs,
         copies: CopyManager,
     ) -> None:
@@ -440,15 +444,17 @@ class Replayer:
         # Register the tasks' references to the blobs before checking that the blobs exist.
         # Otherwise a blob could be deleted as unused right after the check.
         for task_offset, blob in stored:
-            self._counts.add(blob.blob, (stage.index, reuse.lo + task_offset))
+            self._stored_blobs.add(blob.blob, (stage.index, reuse.lo + task_offset))
         try:
             async with self._fetch_limit:
                 if all([await copies.has(blob) for blob in needed_blobs]):
-                    body = await copies.fetch(where) if isinstance(where, Stored) else where
+                    body = (
+                        await copies.fetch(location) if isinstance(location, Stored) else location
+                    )
             if body is None:
                 self._causes.not_kept += reuse.hi - reuse.lo
-            elif file := self.files.objection(stage.index, reuse.lo, body):
-                self._causes.outdated(reuse.hi - reuse.lo, file)
+            elif changed_file := self.files.objection(stage.index, reuse.lo, body):
+                self._causes.outdated(reuse.hi - reuse.lo, changed_file)
                 payloads.release(body)
                 body = None
         # The disk may be full, for example. The tasks then run again, as for a lost result.
@@ -460,47 +466,49 @@ class Replayer:
             )
             self._causes.not_kept += reuse.hi - reuse.lo
             body = None
-        work = self._fetching.pop(number)
+        work = self._fetching.pop(fetch_id)
         if body is not None:
             self._settle(stage, reuse, body)
             return
         for _, blob in stored:
-            self._counts.withdraw(blob.blob)
+            self._stored_blobs.withdraw(blob.blob)
         self._restorer.restore(*work)
         self._recorder.again(Redo(*work))
         self._scheduler.run_again(work)
 
     # ---- comparing ----
 
-    async def _ask(self, number: int, one: _Comparing) -> None:
+    async def _compare_arguments(self, number: int, comparison: _Comparison) -> None:
         """Ask the script's process which arguments of a segment equal the recorded ones.
 
         Equal values can have different pickles, and only that process may unpickle them. If it does
         not answer in time, all tasks of the segment run.
         """
-        location = one.old.arguments
-        (_, lo, hi) = one.work
-        old = location if isinstance(location, bytes) else b""
+        location = comparison.old.arguments
+        (_, lo, hi) = comparison.work
+        old_bytes = location if isinstance(location, bytes) else b""
         if isinstance(location, Stored) and self._copies is not None:
             async with self._fetch_limit:
                 body = await self._copies.fetch(location)
             if body is not None:
-                old = payloads.read(body)
+                old_bytes = payloads.read(body)
                 payloads.release(body)
-        self._causes.lacks_arguments |= not old
-        new = one.new
-        (first, end) = one.segment
+        self._causes.lacks_arguments |= not old_bytes
+        new_bytes = comparison.new
+        (first, end) = comparison.segment
         with contextlib.suppress(items.NotItemsError):
             # The runs may group submitted calls differently, so cut both segments to the overlap.
-            if items.kind_of(new) == CALL:
-                old = items.part(old, lo - one.old.first, hi - one.old.first)
-                new = items.part(new, lo - first, hi - first)
+            if items.kind_of(new_bytes) == CALL:
+                old_bytes = items.part(
+                    old_bytes, lo - comparison.old.first, hi - comparison.old.first
+                )
+                new_bytes = items.part(new_bytes, lo - first, hi - first)
                 first = lo
                 end = hi
             # A stage whose tasks were settled meanwhile may have been removed.
-            is_needed = old and one.stage.settled.gaps(lo, hi)
+            is_needed = old_bytes and comparison.stage.settled.gaps(lo, hi)
             if is_needed and self._scheduler.compare(
-                number, one.stage, first, end - first, old, new
+                number, comparison.stage, first, end - first, old_bytes, new_bytes
             ):
                 await trio.sleep(COMPARE_S)
         # Conclude that no task is equal. If the answer has arrived during the sleep, it has removed
@@ -513,7 +521,7 @@ class Replayer:
         The tasks in `ranges` have the same arguments as in the record. The segment's other tasks
         run again. `difference` is `wire.Same.difference`.
         """
-        comparison = self._comparing.pop(number, None)
+        comparison = self._comparisons.pop(number, None)
         if comparison is None:
             return
         if difference:
@@ -528,7 +536,7 @@ class Replayer:
             comparison.stage.index, comparison.work.lo, comparison.work.size, equal
         ):
             self._recorder.again(reuse.event)
-            self._take(comparison.stage, reuse)
+            self._reuse_outcome(comparison.stage, reuse)
         self._deliver(self.order.ready())
         for work in self._to_run(comparison.stage, comparison.work.lo, comparison.work.hi):
             self._scheduler.run_again(work)
@@ -546,13 +554,13 @@ class Replayer:
         """End the replay, because the script is saving a checkpoint, which replaces the record."""
         self.stopped = True
         self._deliver(self.order.give_up())
-        self._comparing.clear()
+        self._comparisons.clear()
 
-    def _busy(self) -> list[TaskRange]:
+    def _awaiting_record(self) -> list[TaskRange]:
         """Return the tasks that wait for a recorded result or for a comparison of arguments."""
         return [
             *self._fetching.values(),
-            *(comparison.work for comparison in self._comparing.values()),
+            *(comparison.work for comparison in self._comparisons.values()),
         ]
 
     def in_order(
@@ -570,9 +578,9 @@ class Replayer:
         if isinstance(item.body, FileSlice):
             item.body.file.owners += len(parts) - 1
         deliverable: list[tuple[int, int, int, Item]] = []
-        for a, b, _ in parts:
-            part = Item(item.body, item.skip + a - lo, item.failure, item.exception)
-            deliverable += self.order.offer(stage, a, b, part)
+        for part_lo, part_hi, _ in parts:
+            part = Item(item.body, item.skip + part_lo - lo, item.failure, item.exception)
+            deliverable += self.order.offer(stage, part_lo, part_hi, part)
         return deliverable
 
     def _deliver(self, offers: Sequence[tuple[int, int, int, Item]]) -> None:
@@ -590,7 +598,7 @@ class Replayer:
 
     def held(self) -> list[TaskRange]:
         """Return the unsettled tasks that the replay delays, which must not be treated as lost."""
-        return [*self._busy(), *(self._after_grace or ())]
+        return [*self._awaiting_record(), *(self._after_grace or ())]
 
     def expect_claim(self) -> None:
         """Extend the grace period, if necessary, because a helper has begun to report its tasks.
@@ -626,12 +634,12 @@ class Replayer:
             else -1
         )
         progress = (self.frames, settled_count)
-        idle = not self._busy() and self._scheduler.is_idle
-        self._quiet_sweeps = (
-            self._quiet_sweeps + 1 if progress == self._seen and idle and order.held else 0
+        idle = not self._awaiting_record() and self._scheduler.is_idle
+        self._stuck_sweeps = (
+            self._stuck_sweeps + 1 if progress == self._last_progress and idle and order.held else 0
         )
-        self._seen = progress
-        if self._quiet_sweeps >= QUIET_SWEEPS_MAX:
+        self._last_progress = progress
+        if self._stuck_sweeps >= QUIET_SWEEPS_MAX:
             log.debug(
                 "the script has diverged from its earlier run, so the recorded order is abandoned"
             )

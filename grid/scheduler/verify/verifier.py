@@ -99,10 +99,10 @@ class Verifier:
         )
         self._scheduler = scheduler
         self._members = members
-        self._helpers = context.requests
+        self._steal_requests = context.requests
         self._speculator = context.speculator
         self._owners = Owners({members.owner, members.chain_of(scheduler.me)[-1].owner})
-        self._known: dict[PeerId, bytes] = {}
+        self._owner_by_peer: dict[PeerId, bytes] = {}
         """Maps each peer to the owner under which the peer's votes are counted. Several owners may
         count as one (see `owners.py`). An entry stays even after the peer disconnects.
         """
@@ -111,9 +111,9 @@ class Verifier:
 
     def owner_of(self, peer: PeerId) -> bytes:
         """Return the owner that the peer counts as, or b"" if the peer's votes don't count."""
-        if peer not in self._known and (chain := self._members.chain_of(peer)):
-            self._known[peer] = self._owners.of(chain)
-        return b"" if self.is_barred(peer) else self._known.get(peer, b"")
+        if peer not in self._owner_by_peer and (chain := self._members.chain_of(peer)):
+            self._owner_by_peer[peer] = self._owners.of(chain)
+        return b"" if self.is_barred(peer) else self._owner_by_peer.get(peer, b"")
 
     def counts(self, peer: PeerId) -> bool:
         """Return True if the peer's votes count: its owner is known, and it is not quarantined."""
@@ -148,7 +148,7 @@ class Verifier:
         scheduler = self._scheduler
         needs = stage.options.needs
         now_s = trio.current_time()
-        peers = [peer for peer, steal in self._helpers.items() if steal.offer.covers(needs)]
+        peers = [peer for peer, steal in self._steal_requests.items() if steal.offer.covers(needs)]
         slots = scheduler.runner.slots
         if slots.total and not slots.draining and slots.offer.covers(needs):
             peers.append(scheduler.me)
@@ -187,7 +187,7 @@ class Verifier:
             self._scheduler.job,
             work.stage,
             function,
-            self._segment(work, unsettled_ranges[0][0]),
+            self._segment_name(work, unsettled_ranges[0][0]),
             work.lo,
             b"".join(hashes),
         )
@@ -205,7 +205,7 @@ class Verifier:
             for gap in unsettled_ranges
             for task in range(*gap)
         }
-        self._take(peer, stage, votes)
+        self._count_votes(peer, stage, votes)
 
     def failure(
         self, peer: PeerId, index: int, function: bytes, failure: wire.Failed, exception: bytes
@@ -213,7 +213,7 @@ class Verifier:
         """Count a task's failure on `peer` as a vote. Raises RefusedError for an unknown task."""
         stage = self._stage(function, TaskRange(index, failure.index, failure.index + 1))
         if failure.index not in stage.settled:
-            self._take(
+            self._count_votes(
                 peer,
                 stage,
                 {
@@ -230,7 +230,7 @@ class Verifier:
             raise RefusedError(f"stage {work.stage} has no such tasks: [{work.lo}, {work.hi})")
         return stage
 
-    def _segment(self, work: TaskRange, task: int) -> bytes:
+    def _segment_name(self, work: TaskRange, task: int) -> bytes:
         """Return the name of the segment (the block of pickled arguments) that contains `task`.
 
         A receipt names one segment, so this raises RefusedError if `work` extends beyond it.
@@ -256,7 +256,7 @@ class Verifier:
             raise RefusedError("the results do not match the signature on their receipt") from None
         return proof
 
-    def _take(self, peer: PeerId, stage: StageState, votes: dict[int, Vote]) -> None:
+    def _count_votes(self, peer: PeerId, stage: StageState, votes: dict[int, Vote]) -> None:
         """Count one peer's votes, keyed by task, and settle the tasks that they decide.
 
         Votes normally go to the validator. If the stage can't be checked, an own machine's vote
@@ -278,7 +278,7 @@ class Verifier:
             self.findings.tell(
                 f"own {stage.name}", f"tasks of {stage.name} {own_only_reason}: {where}"
             )
-            self._close(stage.index, [task for task in votes if task in ballots])
+            self._close_ballots(stage.index, [task for task in votes if task in ballots])
             decisions = [
                 DecidedTask(task, Decision(Basis.OWN, [vote]), [vote])
                 for task, vote in votes.items()
@@ -310,12 +310,12 @@ class Verifier:
             return
         for batch in runs.batches(decisions):
             scheduler.runner.queue.remove(stage.index, batch.lo, batch.hi)
-            # `_take` has counted these runs already, and `complete` will count them again, so we
-            # subtract them once.
+            # `_count_votes` has counted these runs already, and `complete` will count them again,
+            # so we subtract them once.
             scheduler.tallies[batch.peer].executed -= batch.hi - batch.lo
             # The second `batch.lo` is the task with whose result `batch.body` begins.
-            place = stage.index, stage.function, batch.lo, batch.hi, batch.lo
-            scheduler.complete(batch.peer, *place, batch.body, batch.elapsed_us)
+            stage_and_range = stage.index, stage.function, batch.lo, batch.hi, batch.lo
+            scheduler.complete(batch.peer, *stage_and_range, batch.body, batch.elapsed_us)
         for task, decision, _, _ in decisions:
             if (vote := decision.witnesses[0]).failed:
                 scheduler.runner.queue.remove(stage.index, task, task + 1)
@@ -347,14 +347,14 @@ class Verifier:
                 vote.peer in decided.liars
                 and not cause
                 and witnesses[0].peer == me
-                and self._known[me] == self._members.owner
+                and self._owner_by_peer[me] == self._members.owner
             ):
                 self._members.accuse(
                     decided.task,
                     (vote.item.receipt, witnesses[0].item.receipt, witnesses[1].item.receipt),
                 )
 
-    def _close(self, stage: int, tasks: Iterable[int]) -> None:
+    def _close_ballots(self, stage: int, tasks: Iterable[int]) -> None:
         for task in list(tasks):
             _release(self.validator.close(stage, task))
 
@@ -372,17 +372,17 @@ class Verifier:
         ]
         for index, ballots in list(self.validator.ballots.items()):
             if index not in ledger or (stage := ledger.stage(index)).complete:
-                self._close(index, ballots)
+                self._close_ballots(index, ballots)
                 self.validator.forget(index)
                 self.nesting.discard(index)
             elif self.why_own(stage):
                 # The stage has turned out to be uncheckable. Its open ballots are given up, and
                 # their tasks run again on own machines.
                 for part in list(self.validator.open[index]):
-                    self._close(index, range(*part))
+                    self._close_ballots(index, range(*part))
                     self._scheduler.run_again(TaskRange(index, *part))
             else:
-                self._close(index, filter(stage.settled.contains, ballots))
+                self._close_ballots(index, filter(stage.settled.contains, ballots))
                 self._settle(stage, self.validator.sweep(index, self.conditions(stage)))
         self.findings.save()
         self._on_change()
