@@ -372,13 +372,13 @@ class Group:
     async def run(self) -> None:
         """Survey the other peers whenever necessary and act on the answers, until cancelled."""
         while True:
-            changing = (
+            is_changing_members = (
                 self.replica is not None and self.replica.leads() and not self.replica.complete
             )
             # Trio's clock stops while the machine is suspended, so a suspend does not count as time
             # without a leader.
             began_s = trio.current_time()
-            with trio.move_on_after(CHANGING_S if changing else SURVEY_INTERVAL_S):
+            with trio.move_on_after(CHANGING_S if is_changing_members else SURVEY_INTERVAL_S):
                 await self._wake.wait()
             woken = self._wake.is_set()
             self._wake = trio.Event()
@@ -412,10 +412,10 @@ class Group:
         our_standing = replica.standing
         standings = leader_claims.believed(statuses, self._peers.may_submit)
         # A peer can falsely claim to lead, so `standings` omits any leader with too little support
-        # from other peers, together with its followers. `doubted` is true if the local replica was
-        # omitted.
+        # from other peers, together with its followers. `is_our_leader_doubted` is true if the
+        # local replica was omitted.
         leader_standing = leader_claims.best_leader(standings)
-        doubted = all(each.node != our_standing.node for each in standings)
+        is_our_leader_doubted = all(each.node != our_standing.node for each in standings)
         async with self.lock:
             if replica is not self.replica:
                 return
@@ -424,7 +424,7 @@ class Group:
             elif (
                 leader_standing is not None
                 and leader_standing.history != our_standing.history
-                and (doubted or leader_standing.rank < our_standing.rank)
+                and (is_our_leader_doubted or leader_standing.rank < our_standing.rank)
             ):
                 await self._merge(replica, PeerId(leader_standing.node.peer))
             # Both measures must agree. `_leaderless_s` leaves out suspends, but is only sampled

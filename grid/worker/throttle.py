@@ -60,7 +60,7 @@ class Throttle:
         self.must_yield = False
         """True while it is another job's turn to run a large task."""
         self._peaks = memory.Peaks()
-        self._told: set[int] = set()
+        self._sent_notices: set[int] = set()
 
     @property
     def openings(self) -> int:
@@ -91,10 +91,10 @@ class Throttle:
         """Bring `tasks` and the peaks up to date with the workers' measured memory."""
         previous_tasks = self.tasks
         self.tasks = {}
-        for worker, index in self._running().items():
+        for worker, stage_number in self._running().items():
             if worker.gone:
                 continue
-            stage = self.runner.store.stages[index]
+            stage = self.runner.store.stages[stage_number]
             began_s = max(worker.busy_since_s, worker.idle_since_s)
             # The same start time means that the worker is still on the same task.
             if worker in previous_tasks and previous_tasks[worker].began_s == began_s:
@@ -162,8 +162,8 @@ class Throttle:
 
         `fd` is not a real descriptor, but the kind of notice, such as `wire.FEWER_TASKS_FD`.
         """
-        if fd not in self._told:
-            self._told.add(fd)
+        if fd not in self._sent_notices:
+            self._sent_notices.add(fd)
             self._print(worker, fd, f"grid: {worker.child.machine} {text}")
 
     def _print(self, worker: WorkerHandle, fd: int, line: str) -> None:
@@ -182,7 +182,7 @@ def balance(jobs: Sequence[Throttle], share_bytes: int, total: int, available: i
     A runs one, B is limited and waits, so it claims 10 GB. That leaves A a room of 6 GB, and A must
     yield. When its task ends, A starts no other, and B gets its turn.
     """
-    previously_running = [job for job in jobs if job.tasks]
+    jobs_that_were_running = [job for job in jobs if job.tasks]
     for job in jobs:
         job.share_bytes = share_bytes
         job.update()
@@ -201,7 +201,7 @@ def balance(jobs: Sequence[Throttle], share_bytes: int, total: int, available: i
         # that wait.
         rivals = [other for other in large_jobs if other is not job and job in large_jobs]
         claimed_bytes = (
-            sum(claims.get(other, 0) for other in rivals) if job in previously_running else 0
+            sum(claims.get(other, 0) for other in rivals) if job in jobs_that_were_running else 0
         )
         job.room_bytes = room - claimed_bytes + sum(task.used_bytes for task in job.tasks.values())
         job.is_limited |= claimed_bytes > 0

@@ -60,12 +60,12 @@ _WRAPPERS = (
     FIELD,
 )
 """The types of the class attributes that define methods and fields. They don't count as data."""
-_parts = attrgetter("__code__", "__defaults__", "__kwdefaults__")
+_code_and_defaults = attrgetter("__code__", "__defaults__", "__kwdefaults__")
 """Returns the attributes of a function that can be reassigned and that affect its calls."""
 _MISSING = object()
 """The recorded value of a name that is not among the globals, such as that of a builtin."""
-_NOTHING = repeat(_MISSING)
-"""Supplies the default for each lookup in `map(namespace.get, names, _NOTHING)`."""
+_ALWAYS_MISSING = repeat(_MISSING)
+"""Supplies the default for each lookup in `map(namespace.get, names, _ALWAYS_MISSING)`."""
 
 
 _DATA = Policy(lambda obj: by_address(obj) if isinstance(obj, _DEFINITIONS) else NotImplemented)
@@ -99,17 +99,17 @@ class Captures:
         """
         pickler = CloudPickler(io.BytesIO())
         pickler.dump(thing)
-        self._bound: dict[int, tuple[Any, Namespace]] = {}
+        self._namespaces_by_id: dict[int, tuple[Any, Namespace]] = {}
         """The watched namespaces, keyed by `id`. Each comes with a snapshot of its values. A
         namespace is a function's globals, or the attributes of a function or class.
         """
         self._cells: list[tuple[types.CellType, Any]] = []
         """Each closure cell, with the value that it had."""
-        self._attributes: list[tuple[Any, int]] = []
+        self._attribute_counts: list[tuple[Any, int]] = []
         """The attribute dictionary of each function and class, with its length. The length reveals
         attributes that are added later.
         """
-        self._set_up: list[tuple[Any, str, Any]] = []
+        self._setup_globals: list[tuple[Any, str, Any]] = []
         """The (module, name, value) of each global that is not sent, because `grid.setup` assigns
         it in every process.
         """
@@ -122,34 +122,38 @@ class Captures:
                         id(value),
                         (f"{part.__qualname__.replace('<locals>.', '')} -> {name}", value),
                     )
-        self._namespaces = [pair for pair in self._bound.values() if pair[1]]
+        self._namespaces = [pair for pair in self._namespaces_by_id.values() if pair[1]]
         # The other functions that are sent, each with its present code and defaults.
-        self._functions = [
-            (part, _parts(part))
+        self._other_functions = [
+            (part, _code_and_defaults(part))
             for part in pickler.by_value
             if part is not thing and not isinstance(part, type)
         ]
-        self._own = _parts(thing) if isinstance(thing, types.FunctionType) else None
-        """The code and defaults of the function itself, which `_functions` would keep alive."""
+        self._own_code_and_defaults = (
+            _code_and_defaults(thing) if isinstance(thing, types.FunctionType) else None
+        )
+        """The code and defaults of the function itself, which `_other_functions` would keep alive.
+        """
         self.closed = purity.is_closed(thing, pickler.by_value)
         """True if the callable is proven to use only its arguments and its captures. The proof
         assumes that the arguments are scalars. Such a callable can't open files, for example. See
         `purity.py`.
         """
-        self._data = list(mutable_values.values())
+        self._mutable_values = list(mutable_values.values())
         """The captured values that can change in place, each with a description for the warning."""
         # An instance or a partial holds data of its own, so `_dump` pickles it too.
         self._is_callable_object = not isinstance(thing, _DEFINITIONS)
-        self._before = [bytes(part) for part in self._dump(thing)]
+        self._original_dump = [bytes(part) for part in self._dump(thing)]
         """The pickle and the buffers of the mutable data, as they were at the snapshot."""
-        self._compared = 0
+        self._compared_bytes = 0
         """The total number of bytes compared so far."""
 
     def _watch(self, part: Any) -> Iterator[tuple[str, Any]]:
         """Yield a description and the value of each reference of a function or class.
 
-        Iterating also records the references in `_bound`, `_cells`, `_attributes` and `_set_up`. A
-        value that is recorded but not yielded is left out of the pickle of the mutable data.
+        Iterating also records the references in `_namespaces_by_id`, `_cells`, `_attribute_counts`
+        and `_setup_globals`. A value that is recorded but not yielded is left out of the pickle of
+        the mutable data.
         """
         if isinstance(part, type):
             # Pickle caches `__slotnames__` in a class on first use. We trigger that here, so that
@@ -159,9 +163,9 @@ class Captures:
             self.codes.append(part.__code__)
             for name in cloudpickle._extract_code_globals(part.__code__):
                 value = part.__globals__.get(name, _MISSING)
-                self._note(part.__globals__)[name] = value
+                self._recorded_values(part.__globals__)[name] = value
                 if own_variables.is_own(module := part.__globals__.get("__name__"), name, value):
-                    self._set_up.append((module, name, value))
+                    self._setup_globals.append((module, name, value))
                     continue
                 yield f"global {name!r}", value
             is_stdlib = part.__globals__.get("__name__") in sys.stdlib_module_names
@@ -175,17 +179,17 @@ class Captures:
             yield "defaults", part.__defaults__
             yield "defaults", part.__kwdefaults__
         attributes = vars(part)
-        self._attributes.append((attributes, len(attributes)))
-        self._note(attributes).update(attributes)
+        self._attribute_counts.append((attributes, len(attributes)))
+        self._recorded_values(attributes).update(attributes)
         for name, value in attributes.items():
             # Python's own bookkeeping attributes are not changed in place, so their contents need
             # not be compared.
             if name[:2] != "__" and name != "_abc_impl":
                 yield f"attribute {name!r}", value
 
-    def _note(self, namespace: Any) -> Namespace:
+    def _recorded_values(self, namespace: Any) -> Namespace:
         """Return the dictionary of recorded values for a namespace, and create it if necessary."""
-        return self._bound.setdefault(id(namespace), (namespace, {}))[1]
+        return self._namespaces_by_id.setdefault(id(namespace), (namespace, {}))[1]
 
     def changed(self, thing: Any) -> bool:
         """Return True if `thing` would be pickled differently than when the snapshot was taken.
@@ -196,20 +200,22 @@ class Captures:
             return True
         for namespace, values in self._namespaces:
             # Each name must still be bound to the same object, or still be missing.
-            if not all(map(is_, map(namespace.get, values, _NOTHING), values.values())):
+            if not all(map(is_, map(namespace.get, values, _ALWAYS_MISSING), values.values())):
                 return True
-        for attributes, count in self._attributes:
+        for attributes, count in self._attribute_counts:
             if len(attributes) != count:
                 return True
-        if self._own is not None and _replaced(thing, self._own):
+        if self._own_code_and_defaults is not None and _replaced(
+            thing, self._own_code_and_defaults
+        ):
             return True
-        for function, parts in self._functions:
+        for function, parts in self._other_functions:
             if _replaced(function, parts):
                 return True
         for cell, value in self._cells:
             if cloudpickle._get_cell_contents(cell) is not value:
                 return True
-        for module, name, value in self._set_up:
+        for module, name, value in self._setup_globals:
             if not own_variables.is_own(module, name, value):
                 return True
             if self._is_warning_due(size := own_variables.size(module, name)):
@@ -218,7 +224,9 @@ class Captures:
                     f"{format_size(size)}, which are read at each submit to detect changes: "
                     "use grid.map, or have the task get it from a function with @functools.cache"
                 )
-        return (self._is_callable_object or self._data != []) and self._data_changed(thing)
+        return (self._is_callable_object or self._mutable_values != []) and self._data_changed(
+            thing
+        )
 
     def _data_changed(self, thing: Any) -> bool:
         try:
@@ -228,22 +236,24 @@ class Captures:
             # caller will send the function again, which raises an error that names the offending
             # part.
             return True
-        if len(new_dump) != len(self._before) or not all(map(_same_bytes, new_dump, self._before)):
+        if len(new_dump) != len(self._original_dump) or not all(
+            map(_same_bytes, new_dump, self._original_dump)
+        ):
             return True
-        if self._is_warning_due(sum(map(len, self._before))):
+        if self._is_warning_due(sum(map(len, self._original_dump))):
             self._warn()
         return False
 
     def _is_warning_due(self, size: int) -> bool:
         """Count the bytes of one comparison. Return True once, when they exceed the limit."""
-        old_total = self._compared
-        self._compared = self._compared + size
-        return old_total <= COMPARED_BYTES_WARN < self._compared
+        old_total = self._compared_bytes
+        self._compared_bytes = self._compared_bytes + size
+        return old_total <= COMPARED_BYTES_WARN < self._compared_bytes
 
     def _warn(self) -> None:
         sizes = [
             (sum(memoryview(part).nbytes for part in dump_data(value)), description)
-            for description, value in self._data
+            for description, value in self._mutable_values
         ]
         size, description = max(sizes, default=(0, "the callable"))
         warn(
@@ -254,7 +264,7 @@ class Captures:
         )
 
     def _dump(self, thing: Any) -> list[Any]:
-        data = [value for _, value in self._data]
+        data = [value for _, value in self._mutable_values]
         if self._is_callable_object:
             data.append(thing)
         return dump_data(data) if data else []

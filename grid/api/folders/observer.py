@@ -70,16 +70,16 @@ class Event(NamedTuple):
     def module(self) -> str:
         """The module that has made the call, directly or through helpers such as `shutil`."""
         modules = (str(frame.f_globals.get("__name__")) for frame in self.call.callers())
-        return next((each for each in modules if each not in _PASSING), "")
+        return next((each for each in modules if each not in _HELPER_MODULES), "")
 
 
 Handler = Callable[[Event], object]
 
-_PAUSED: Final = Action.OPEN, Action.OPEN_DESCRIPTOR, Action.TRUNCATE
+_PAUSABLE_ACTIONS: Final = Action.OPEN, Action.OPEN_DESCRIPTOR, Action.TRUNCATE
 """The actions whose system calls the seccomp filter may pause. Signals are delayed meanwhile."""
-_PASSING: Final = "os", "shutil", "genericpath", "posixpath", "subprocess"
+_HELPER_MODULES: Final = "os", "shutil", "genericpath", "posixpath", "subprocess"
 """A call through one of these modules is attributed to the code that called the module."""
-_PROBES: Final = "ctypes.util", "platform"
+_PROBING_MODULES: Final = "ctypes.util", "platform"
 """These modules run programs such as `ldconfig` and `uname`, which only describe the machine."""
 _MODE_FLAGS: Final = {
     "w": os.O_WRONLY | os.O_CREAT | os.O_TRUNC,
@@ -92,7 +92,7 @@ _MODE_FLAGS: Final = {
 _handlers: dict[Action, tuple[list[Handler], list[Handler]]] = {}
 """The handlers of each action: those that run before the call, and those that run after it."""
 _watch: Watch | None = None
-_reaped = 0
+_reap_counter_baseline = 0
 """The number from `processes.children_state` at the last `forget`.
 
 That number grows whenever a child is reaped, so a different value shows that a program has run.
@@ -137,7 +137,7 @@ def _publish(
         given = call.argument(0, "path", "." if action is Action.LIST else None)
     path = "" if action is Action.START else _absolute(call, given)
     event = Event(call, given, path, flags if isinstance(flags, int) else 0)
-    may_pause = action in _PAUSED and open_filter.pauses(event.flags)
+    may_pause = action in _PAUSABLE_ACTIONS and open_filter.pauses(event.flags)
     if may_pause and not _is_pipe(event.path):
         call.context = signals.delayed()
     for handler in before:
@@ -204,35 +204,36 @@ def expect_listing(path: str) -> None:
 
 def has_run_programs() -> bool:
     """Return True if this process has had a child since the last `forget`, however it began."""
-    reaped, has_children = processes.children_state()
-    return has_children or reaped != _reaped
+    reap_counter, has_children = processes.children_state()
+    return has_children or reap_counter != _reap_counter_baseline
 
 
 @contextlib.contextmanager
 def own_child() -> Iterator[None]:
     """Keep a child that the grid forks and reaps in the block from counting as a program."""
-    global _reaped
+    global _reap_counter_baseline
     had_programs = has_run_programs()
     yield
     if not had_programs:
-        _reaped, _ = processes.children_state()
+        _reap_counter_baseline, _ = processes.children_state()
 
 
 def excuse_probe(event: Event) -> None:
-    """Keep a program that one of `_PROBES` is starting from counting once it has been reaped.
+    """Keep a program that one of `_PROBING_MODULES` is starting from counting once it has been
+    reaped.
 
     Importing PyTorch runs one, and would otherwise make every result depend on the whole folder.
     """
-    if event.module not in _PROBES or has_run_programs():
+    if event.module not in _PROBING_MODULES or has_run_programs():
         return
     # The patched function is `Popen._execute_child`, so its first argument is the `Popen`.
     child = event.call.args[0]
     wait = child.wait
 
     def reap(timeout: float | None = None) -> int:
-        global _reaped
+        global _reap_counter_baseline
         status: int = wait(timeout)
-        _reaped, _ = processes.children_state()
+        _reap_counter_baseline, _ = processes.children_state()
         return status
 
     child.wait = reap
@@ -247,7 +248,7 @@ def reports(log: str, remove: bool) -> Iterator[Entry]:
 
 def forget() -> None:
     """Forget what programs have done so far, as at the end of a task."""
-    global _reaped
-    _reaped, _ = processes.children_state()
+    global _reap_counter_baseline
+    _reap_counter_baseline, _ = processes.children_state()
     if _watch is not None:
         _watch.listings.found.clear()

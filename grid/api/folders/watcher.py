@@ -78,10 +78,10 @@ class Watch:
 
     def __init__(self, root: str, kinds: int = ALL) -> None:
         self._root = root
-        self._kinds = kinds
+        self._reported_events = kinds
         self._folders: dict[int, str] = {}
         """The relative path of each watched folder below the root, by its watch descriptor."""
-        self._outside: dict[int, str] = {}
+        self._outside_folders: dict[int, str] = {}
         """The absolute path of each watched folder outside the root, by its watch descriptor."""
         self._unwatchable: dict[str, bool] = {}
         """The outside folders that could not be watched. They always count as changed."""
@@ -99,9 +99,9 @@ class Watch:
         watcher's user clears this set.
         """
         self.listings = Listings(root)
-        self._markers: set[int | None] = set()
+        self._marker_watches: set[int | None] = set()
         """The watch descriptors of the files by which the peer announces a walk of the folder."""
-        self._extra_kinds = 0
+        self._extra_events = 0
         """The events that are watched only for `listings` and `opened_names`."""
         self._events = Notifications(is_allowed)
         self._has_all_watches = True
@@ -116,15 +116,17 @@ class Watch:
         """
         for name in names:
             path = os.path.join(self._root, name)
-            if (watch_id := self._events.watch(path, self._kinds | self._extra_kinds)) is not None:
+            if (
+                watch_id := self._events.watch(path, self._reported_events | self._extra_events)
+            ) is not None:
                 self._folders[watch_id] = name
             elif self.active and os.path.isdir(path):
                 self._has_all_watches = False
 
     def follow_listings(self) -> None:
         """Start to fill `listings`, even if reads are not among the events that `take` returns."""
-        if not self._extra_kinds & READ:
-            self._extra_kinds |= READ
+        if not self._extra_events & READ:
+            self._extra_events |= READ
             self.listings = Listings(self._root)
             for name in WALK_MARKERS:
                 self._follow_marker(f"{os.path.dirname(self._root)}/{name}")
@@ -132,14 +134,14 @@ class Watch:
 
     def follow_opens(self) -> None:
         """Start to fill `opened_names`."""
-        if not self._extra_kinds & OPEN:
-            self._extra_kinds |= OPEN
+        if not self._extra_events & OPEN:
+            self._extra_events |= OPEN
             self.follow([*self._folders.values()])
 
     def _follow_marker(self, path: str) -> None:
         """Watch a marker file. If it is locked, the peer is already walking the folder."""
         marker = os.open(path, os.O_RDONLY | os.O_CREAT, 0o600)
-        self._markers.add(watch_id := self._events.watch(path, ATTRIB | CLOSE_WRITE))
+        self._marker_watches.add(watch_id := self._events.watch(path, ATTRIB | CLOSE_WRITE))
         if watch_id is None:
             # The user's watches are used up, so any listing may be part of an unseen walk.
             self._has_all_watches = False
@@ -154,7 +156,7 @@ class Watch:
     def follow_outside(self, folder: str) -> None:
         """Start to watch a folder outside the root. Its changes are collected in `elsewhere`."""
         if (watch_id := self._events.watch(folder, FINISHED | MODIFY)) is not None:
-            self._outside[watch_id] = folder
+            self._outside_folders[watch_id] = folder
         elif os.access(folder, os.R_OK):
             self._unwatchable[folder] = True
 
@@ -186,16 +188,16 @@ class Watch:
             if mask & OVERFLOW:
                 has_missed_events = True
                 masks[RESCAN_ALL] = 0
-            elif watch_id in self._markers:
+            elif watch_id in self._marker_watches:
                 self._on_marker_event(watch_id, mask)
-            elif watch_id in self._outside:
+            elif watch_id in self._outside_folders:
                 self._on_outside_event(watch_id, mask, name)
             elif watch_id in self._folders:
                 self._on_folder_event(watch_id, mask, name, masks)
         self.listings.conclude()
         self.elsewhere |= self._unwatchable
         if has_missed_events:
-            self.elsewhere |= dict.fromkeys(self._outside.values(), True)
+            self.elsewhere |= dict.fromkeys(self._outside_folders.values(), True)
         return masks
 
     def _on_marker_event(self, watch_id: int, mask: int) -> None:
@@ -207,9 +209,9 @@ class Watch:
 
     def _on_outside_event(self, watch_id: int, mask: int, name: str) -> None:
         if mask & WATCH_ENDED:
-            del self._outside[watch_id]
+            del self._outside_folders[watch_id]
         elif name:
-            path = f"{self._outside[watch_id]}/{name}"
+            path = f"{self._outside_folders[watch_id]}/{name}"
             is_moved_folder = bool(mask & IS_FOLDER and mask & (MOVED | DELETE))
             self.elsewhere[path] = self.elsewhere.get(path) or is_moved_folder
 
@@ -235,6 +237,6 @@ class Watch:
             self.opened_names.add(path)
         elif mask & CLOSE_UNWRITTEN:
             self.closed_by_readers.add(path)
-        elif name and mask & self._kinds and not is_listing:
+        elif name and mask & self._reported_events and not is_listing:
             masks.setdefault(path, READ_FIRST if mask & READ else 0)
             masks[path] |= mask & ~READ if peer_is_walking else mask

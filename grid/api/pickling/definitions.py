@@ -55,32 +55,36 @@ class _Snapshot:
     """A snapshot of the script's globals. Its `script` attribute is the form that is sent to
     workers.
 
-    `before` is the previous snapshot. Its pickles are reused if they are still valid.
+    `previous` is the previous snapshot. Its pickles are reused if they are still valid.
     """
 
-    def __init__(self, values: Namespace, before: _Snapshot | None) -> None:
+    def __init__(self, values: Namespace, previous: _Snapshot | None) -> None:
         # 1. Find the definitions. If they are unchanged, their analysis and pickle are reused.
         self.count = len(values)
         self.definitions = {
             name: value for name, value in values.items() if _is_definition(name, value)
         }
-        self._classes = [
+        self._class_attributes = [
             (value, _attributes_of(value))
             for value in self.definitions.values()
             if isinstance(value, type)
         ]
         """Each class with its current attribute values, to detect later assignments to them."""
-        cached_snapshot = before if before is not None and before.same_definitions(self) else None
-        self._used: set[str]
+        reusable_snapshot = (
+            previous if previous is not None and previous.same_definitions(self) else None
+        )
+        self._mentioned_names: set[str]
         """The names that the code of the definitions mentions."""
-        if cached_snapshot is None:
+        if reusable_snapshot is None:
             codes = (code for value in self.definitions.values() for code in _codes(value, 0))
-            self._used = mentioned(codes)
+            self._mentioned_names = mentioned(codes)
         else:
-            self._used = cached_snapshot._used
+            self._mentioned_names = reusable_snapshot._mentioned_names
         # 2. Divide the other globals into imports and data. Data that no code can reach is dropped.
-        used_names = self._used
-        looks_names_up = not used_names.isdisjoint({*main_module.LOOKUPS, main_module.SUBCLASSES})
+        mentioned_names = self._mentioned_names
+        looks_names_up = not mentioned_names.isdisjoint(
+            {*main_module.LOOKUPS, main_module.SUBCLASSES}
+        )
         other_globals = {
             name: value
             for name, value in values.items()
@@ -95,41 +99,45 @@ class _Snapshot:
             name: value
             for name, value in other_globals.items()
             if name not in imported
-            and (looks_names_up or name in used_names or type(value) is LazyImport)
+            and (looks_names_up or name in mentioned_names or type(value) is LazyImport)
         }
-        self._watched = {**self.definitions, **self.data}
+        self._bindings = {**self.definitions, **self.data}
         """The globals whose rebinding makes this snapshot out of date."""
         # 3. Pickle each data global. `missing` collects the reason for each global that is left
         # out. A value that failed in the last snapshot is not tried again until it is rebound.
         missing: Missing = {
             name: reason
-            for name, reason in (before._omitted_data if before else {}).items()
-            if before and self.data.get(name) is before.data[name]
+            for name, reason in (previous._omitted_data if previous else {}).items()
+            if previous and self.data.get(name) is previous.data[name]
         }
-        self._pickled = _dump_values(
+        self._data_pickles = _dump_values(
             {name: value for name, value in self.data.items() if name not in missing}, missing
         )
         self._omitted_data: Missing = dict(missing)
         # 4. Keep what `unchanged` needs to detect changes in place, such as `items.append(1)`.
-        self._mutable = {
-            name: self.data[name] for name in self._pickled if type(self.data[name]) not in SCALARS
+        self._mutable_data = {
+            name: self.data[name]
+            for name in self._data_pickles
+            if type(self.data[name]) not in SCALARS
         }
         named_definitions = [
             each for each in self.definitions.values() if main_module.name_of(each)
         ]
         self._memo = {id(each): (index, each) for index, each in enumerate(named_definitions)}
         """A pickler's memo with the definitions to which data refers by name alone."""
-        self._confirmed: object = None
-        """The last result of `_fingerprint` for which the data was found to match `_pickled`."""
+        self._confirmed_fingerprint: object = None
+        """The last result of `_fingerprint` for which the data matched `_data_pickles`."""
         # 5. Pickle the definitions. `code` is a hash of their code objects.
-        self._dumped: tuple[bytes, Missing, bytes] = (
-            cached_snapshot._dumped if cached_snapshot else _dump_definitions(self.definitions)
+        self._pickled_definitions: tuple[bytes, Missing, bytes] = (
+            reusable_snapshot._pickled_definitions
+            if reusable_snapshot
+            else _dump_definitions(self.definitions)
         )
-        definitions, omitted_definitions, code = self._dumped
+        definitions, omitted_definitions, code = self._pickled_definitions
         missing.update(omitted_definitions)
         # A missing subclass raises no error in a task, so the user must be warned here.
         for name, reason in (
-            omitted_definitions.items() if main_module.SUBCLASSES in used_names else ()
+            omitted_definitions.items() if main_module.SUBCLASSES in mentioned_names else ()
         ):
             if getattr(values[name], "__base__", object) is not object:
                 loss = f"in tasks, __subclasses__() lacks the class {name}"
@@ -142,8 +150,8 @@ class _Snapshot:
         # alone, so those that would lack a global in the worker are excluded.
         rest = Rest(
             imported,
-            _submodules(imported.values(), used_names),
-            self._pickled,
+            _submodules(imported.values(), mentioned_names),
+            self._data_pickles,
             definitions,
             missing,
         )
@@ -152,11 +160,11 @@ class _Snapshot:
         script = Script(_describe(values), names, pickle.dumps(tuple(rest), 5), code)
         # Callers compare scripts by identity, so keep the old object if nothing has changed.
         if (
-            before is not None
-            and before.script.names == names
-            and before.script.rest == script.rest
+            previous is not None
+            and previous.script.names == names
+            and previous.script.rest == script.rest
         ):
-            script = before.script
+            script = previous.script
         self.script: Script = script
 
     def same_definitions(self, other: _Snapshot) -> bool:
@@ -168,7 +176,9 @@ class _Snapshot:
             and all(map(is_, self.definitions.values(), other.definitions.values()))
             and all(
                 same_objects(mine[1], theirs[1])
-                for mine, theirs in zip(self._classes, other._classes, strict=True)
+                for mine, theirs in zip(
+                    self._class_attributes, other._class_attributes, strict=True
+                )
             )
         )
 
@@ -177,7 +187,7 @@ class _Snapshot:
         the snapshot has been rebound.
         """
         return len(values) == self.count and all(
-            map(is_, map(values.get, self._watched), self._watched.values())
+            map(is_, map(values.get, self._bindings), self._bindings.values())
         )
 
     def _fingerprint(self) -> object:
@@ -186,24 +196,26 @@ class _Snapshot:
         This runs for every map, so it must be fast. It pickles all data at once, and `_memo` turns
         each definition into a back reference, which saves the search for its name.
         """
-        size = 2 * VALUE_BYTES_MAX * len(self._mutable)
+        size = 2 * VALUE_BYTES_MAX * len(self._mutable_data)
         try:
-            return size and dump(self._mutable, size, main_module.DATA, self._memo)
+            return size and dump(self._mutable_data, size, main_module.DATA, self._memo)
         except Exception:
             return object()
 
     def unchanged(self) -> bool:
         """Return True if neither the pickled data nor a class has been changed in place."""
-        # A fingerprint has another format than `_pickled`, and can only be compared with an earlier
-        # fingerprint. Each new one is therefore confirmed once by the slow, exact comparison.
-        if (fingerprint := self._fingerprint()) != self._confirmed:
-            if _dump_values(self._mutable, {}) != {
-                name: self._pickled[name] for name in self._mutable
+        # A fingerprint has another format than `_data_pickles`, and can only be compared with an
+        # earlier fingerprint. Each new one is therefore confirmed once by the slow, exact
+        # comparison.
+        if (fingerprint := self._fingerprint()) != self._confirmed_fingerprint:
+            if _dump_values(self._mutable_data, {}) != {
+                name: self._data_pickles[name] for name in self._mutable_data
             }:
                 return False
-            self._confirmed = fingerprint
+            self._confirmed_fingerprint = fingerprint
         return all(
-            same_objects(_attributes_of(class_), attributes) for class_, attributes in self._classes
+            same_objects(_attributes_of(class_), attributes)
+            for class_, attributes in self._class_attributes
         )
 
 

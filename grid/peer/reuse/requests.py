@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from grid.storage.blobs.fetch import Fetcher
     from grid.storage.blobs.store import BlobStore
 
-WITHOUT = "submit the job without --reuse"
+WITHOUT_REUSE_HINT = "submit the job without --reuse"
 STEPS_BACK_MAX = 8
 """This many jobs without results are skipped on the way to the job that has some."""
 T = TypeVar("T")
@@ -157,15 +157,18 @@ class ReuseRequests:
         # 3. Settle `kept_functions`, the functions whose results are reused despite changes. For
         # `grid submit`, they are the values of `--keep-results-of`, which are only checked. For
         # `grid retry`, the list is nonempty only with `--keep-finished`, and is replaced here.
-        is_same = not global_change and (old_spec.code, old_spec.inputs) == (spec.code, spec.inputs)
-        if submission.get("retry") and (is_same or kept_functions):
+        is_unchanged_job = not global_change and (old_spec.code, old_spec.inputs) == (
+            spec.code,
+            spec.inputs,
+        )
+        if submission.get("retry") and (is_unchanged_job or kept_functions):
             # A batch job keeps all its finished commands. A script keeps all its calls only with
             # `--keep-finished`. Otherwise `names` is empty, and the calls are judged one by one.
             is_commands = kind_of(spec) is JobKind.COMMANDS
             names = tuple(stage.name for stage in earlier.stages if kept_functions)
             kept_functions = (book.EVERY_PROGRAM,) if is_commands else names
         else:
-            _check_kept(job, old_spec, spec, earlier, kept_functions)
+            _check_kept_functions(job, old_spec, spec, earlier, kept_functions)
         # 4. Compare the jobs' files, and store the book. `edited` lists the files that have changed
         # in the folder of a retried job with `--in-place`.
         edited = tuple(submission.get("edited") or ())
@@ -212,7 +215,7 @@ class ReuseRequests:
         try:
             description = await self.queries.show(job)
         except ControlError as error:
-            hint = WITHOUT if error.code == REMOVED else error.hint
+            hint = WITHOUT_REUSE_HINT if error.code == REMOVED else error.hint
             raise ControlError(error.code, error.message, hint) from None
         name = short_id(job)
         if description.owner != self.membership.owner.hex():
@@ -243,7 +246,7 @@ class ReuseRequests:
                 # A job's id is the hash of its spec, so this proves the spec to be genuine. The key
                 # is a 32-byte BLAKE3 key, or empty if the job had no `--env` variables.
                 if job_id(signed.payload) == job and len(key) in (0, 32):
-                    data = await trio.Path(await self._path(ref, [peer], pins)).read_bytes()
+                    data = await trio.Path(await self._fetch(ref, [peer], pins)).read_bytes()
                     old = codec.decode(signed.payload, JobSpec)
                     return Kept(job, holders, old, codec.decode(data, book.Earlier), digest, key)
             except ControlError as error:
@@ -256,9 +259,11 @@ class ReuseRequests:
             why = "its results were dropped, because disk space was running low"
         elif codes and all(code in ("too-old", "unknown-method") for code in codes):
             why = "an earlier release or grid.connect() ran it, so its results were not kept"
-        raise ControlError("not-reusable", f"job {short_id(job)} can't be reused: {why}", WITHOUT)
+        raise ControlError(
+            "not-reusable", f"job {short_id(job)} can't be reused: {why}", WITHOUT_REUSE_HINT
+        )
 
-    async def _path(self, ref: BlobRef, holders: Sequence[PeerId], pins: str) -> Path:
+    async def _fetch(self, ref: BlobRef, holders: Sequence[PeerId], pins: str) -> Path:
         others = [peer for peer in holders if peer != self.jobs.me]
         return await self.fetcher.fetch(BlobId(ref.id), ref.size, others, owner=pins)
 
@@ -276,25 +281,26 @@ class ReuseRequests:
             comparison: Callable[[Path | None, Path | None], T], *refs: BlobRef | None
         ) -> T:
             old_path, new_path = [
-                await self._path(ref, holders, pins) if ref else None for ref in refs
+                await self._fetch(ref, holders, pins) if ref else None for ref in refs
             ]
             return await trio.to_thread.run_sync(comparison, old_path, new_path)
 
         old_tarball, new_tarball = [
-            await self._path(each.code, holders, pins) for each in (old, new)
+            await self._fetch(each.code, holders, pins) for each in (old, new)
         ]
-        # `differs` is true if a file other than a Python source was edited or removed. `sources`
-        # has the old text of each changed Python source. `has_more_files` covers added files.
-        differs, sources, has_more_files = await trio.to_thread.run_sync(
+        # `has_edited_files` is true if a file other than a Python source was edited or removed.
+        # `sources` has the old text of each changed Python source. `has_more_files` covers added
+        # files.
+        has_edited_files, sources, has_more_files = await trio.to_thread.run_sync(
             differences.in_tarballs, old_tarball, old, new_tarball, new
         )
         if old.inputs != new.inputs:
             in_manifests = partial(differences.in_manifests, with_times=bool(new.after))
             edits, adds = await compare(in_manifests, old.inputs, new.inputs)
-            differs = differs or edits
+            has_edited_files = has_edited_files or edits
             has_more_files = has_more_files or adds
         # Any uploaded file may replace one that a dependency has written, even a module.
-        if new.after and (has_more_files or differs):
+        if new.after and (has_more_files or has_edited_files):
             return replace(new_book, changed=new_book.changed or book.FILES)
         # One reason is enough for `Book.inputs`, so the first that applies is taken.
         input_change = ""
@@ -304,7 +310,7 @@ class ReuseRequests:
             input_change = book.PACKAGES
             if await compare(differences.in_locks, old.lock, new.lock):
                 return replace(new_book, changed=book.PACKAGES)
-        elif differs:
+        elif has_edited_files:
             input_change = book.FILES
         elif new.options.network:
             # Whatever a call reads from the network may have changed.
@@ -336,11 +342,11 @@ def _check_verified(job: JobId, old: JobSpec, new: JobSpec) -> None:
             "not-reusable",
             f"job {short_id(job)} ran with --verify {old.options.verify or 'none'}, "
             f"which is less strict than --verify {new.options.verify}",
-            f"{WITHOUT}, or with --verify {old.options.verify or 'none'}",
+            f"{WITHOUT_REUSE_HINT}, or with --verify {old.options.verify or 'none'}",
         )
 
 
-def _check_kept(
+def _check_kept_functions(
     job: JobId, old: JobSpec, new: JobSpec, earlier: book.Earlier, kept: Sequence[str]
 ) -> None:
     """Raise ControlError if `--keep-results-of` names a function that the job didn't call."""
@@ -354,5 +360,7 @@ def _check_kept(
             raise ControlError(
                 "not-reusable",
                 f"job {short_id(job)} made no calls of {function}",
-                f"give --keep-results-of one of: {', '.join(names[:20])}" if names else WITHOUT,
+                f"give --keep-results-of one of: {', '.join(names[:20])}"
+                if names
+                else WITHOUT_REUSE_HINT,
             )

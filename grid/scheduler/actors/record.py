@@ -45,10 +45,10 @@ for the next volume, and the leader gives up if it can't store one.
 """
 GROWTH_BYTES_MAX: Final = 6 << 20
 """The actors also wait for the next volume once the table has grown by this much since the last."""
-STEP_SHARE: Final = 0.04
-STEP_BYTES_MAX: Final = 512 << 20
+BLOB_ALLOWANCE_SHARE: Final = 0.04
+BLOB_ALLOWANCE_BYTES_MAX: Final = 512 << 20
 """Unused blobs are freed each time that the record's blobs have grown by a step, which is the
-lesser of this size and `STEP_SHARE` of the job's disk space. The log may lag by one step.
+lesser of this size and `BLOB_ALLOWANCE_SHARE` of the job's disk space. The log may lag by one step.
 """
 LAG_BYTES_MAX: Final = 2560 << 10
 """The size of the events by which the log may lag."""
@@ -87,20 +87,20 @@ class ActorRecord:
         """Called when a backlog may have ended. `Actors` assigns it, because the `Hosts` that it
         wakes are built on this record.
         """
-        self._delivered = delivered
+        self._wait_for_delivery = delivered
         self._scheduler = scheduler
         self._open_work = open_work
         self._nursery: trio.Nursery | None = None
         self._delete: DeleteBlobs | None = None
-        self._step_bytes = STEP_BYTES_MAX
-        self._blobs: set[bytes] = set()
+        self._blob_allowance_bytes = BLOB_ALLOWANCE_BYTES_MAX
+        self._call_blobs: set[bytes] = set()
         """The blobs that hold arguments or answers of calls in the table. One that a volume names
         is not among them, because it must stay for as long as that volume does.
         """
         self._is_compacting = False
-        self._growth_steps = 0.0
-        """The blobs' growth since the last cleanup, in units of `_step_bytes`."""
-        self._size = 0
+        self._blob_growth_share = 0.0
+        """The blobs' growth since the last cleanup, in units of `_blob_allowance_bytes`."""
+        self._baseline_bytes = 0
         """The table's smallest size since the last volume. Its growth is measured from there."""
         self._lag_share = 0.0
         """The size of the uncommitted events and their blobs, as a share of the allowed lag."""
@@ -117,7 +117,9 @@ class ActorRecord:
         self._nursery = nursery
         self.hold = hold
         self._delete = delete
-        self._step_bytes = max(1, min(STEP_BYTES_MAX, int(STEP_SHARE * quota_bytes)))
+        self._blob_allowance_bytes = max(
+            1, min(BLOB_ALLOWANCE_BYTES_MAX, int(BLOB_ALLOWANCE_SHARE * quota_bytes))
+        )
 
     def restore(self, table: ActorTable) -> None:
         """Continue the table of earlier leaders."""
@@ -126,11 +128,13 @@ class ActorRecord:
             self.hold(blob)
         for actor in table.actors.values():
             for call in actor.calls:
-                self._blobs.update(dict(own_blobs((call.arguments, call.answer))))
+                self._call_blobs.update(dict(own_blobs((call.arguments, call.answer))))
         for caller in table.callers.values():
             if any(caller.blobs(0, caller.end)):
-                self._blobs.update(dict(own_blobs(record.answer for _, record in caller.items())))
-        self._blobs.difference_update(*(volume.blobs for volume in table.volumes.values()))
+                self._call_blobs.update(
+                    dict(own_blobs(record.answer for _, record in caller.items()))
+                )
+        self._call_blobs.difference_update(*(volume.blobs for volume in table.volumes.values()))
 
     def add(self, event: ActorEvent, parcels: Sequence[Parcel] = ()) -> list[Answer]:
         """Apply and log an event with these `parcels`, and return the calls that it has answered.
@@ -145,12 +149,12 @@ class ActorRecord:
         if blobs:
             # The log may lag by `LAG_BYTES_MAX` of events or by one step of blobs. Both are
             # converted into shares of their limit, and the record is backlogged above a sum of 1.
-            steps = stored_bytes(parcels) / self._step_bytes
-            self._lag_share += steps
+            blob_share = stored_bytes(parcels) / self._blob_allowance_bytes
+            self._lag_share += blob_share
             # `tidy` need not track a snapshot, because `Hosts` frees it when the next one arrives.
             if not isinstance(event, ActorSaved):
-                self._growth_steps += steps
-                self._blobs.update(dict(own_blobs(parcels)))
+                self._blob_growth_share += blob_share
+                self._call_blobs.update(dict(own_blobs(parcels)))
         # Flushing begins at half of the allowed lag, so that the actors seldom have to stop.
         if self._lag_share > 0.5 and not self._is_flushing and self._nursery is not None:
             self._is_flushing = True
@@ -172,7 +176,7 @@ class ActorRecord:
     def _free(self, blobs: list[bytes]) -> None:
         if blobs and self._nursery is not None and self._delete is not None:
             self._nursery.start_soon(self._delete, blobs)
-        self._blobs.difference_update(blobs)
+        self._call_blobs.difference_update(blobs)
 
     # ---- the log's lag ----
 
@@ -181,7 +185,7 @@ class ActorRecord:
         """True if the actors must get no calls until `caught_up` is called."""
         return self._lag_share > 1 or (
             self._is_compacting
-            and self.table.size > min(self._size + GROWTH_BYTES_MAX, TABLE_BYTES_MAX)
+            and self.table.size > min(self._baseline_bytes + GROWTH_BYTES_MAX, TABLE_BYTES_MAX)
         )
 
     async def _flush(self) -> None:
@@ -189,7 +193,7 @@ class ActorRecord:
         with contextlib.suppress(NotLeadingError):
             while (flushed_share := self._lag_share) > 0.5:
                 await self._scheduler.recorder.flushed()
-                await self._delivered()
+                await self._wait_for_delivery()
                 # Events that were added during the waits still count as lag.
                 self._lag_share -= flushed_share
                 self.caught_up()
@@ -207,12 +211,12 @@ class ActorRecord:
         3. If the table has still grown by half a volume, begin to move its answered calls to disk.
         """
         table = self.table
-        self._size = min(self._size, table.size)
+        self._baseline_bytes = min(self._baseline_bytes, table.size)
         if self._is_compacting or (
-            self._growth_steps < 1 and table.size - self._size < VOLUME_BYTES
+            self._blob_growth_share < 1 and table.size - self._baseline_bytes < VOLUME_BYTES
         ):
             return
-        self._growth_steps = 0.0
+        self._blob_growth_share = 0.0
         # List these before the event below removes the obsolete volumes from the table.
         obsolete_blobs = [
             blob
@@ -223,8 +227,8 @@ class ActorRecord:
         unneeded_answers = () if self._scheduler.recorder.keeps else self._open_work().spare(table)
         # Even an empty event drops those volumes, and the calls of methods that no rebuild repeats.
         self.add(ActorsTrimmed((), unneeded_answers))
-        self._free(obsolete_blobs + sorted(self._blobs.difference(dict(table.recent_blobs()))))
-        if table.size - self._size >= VOLUME_BYTES / 2 and self._nursery is not None:
+        self._free(obsolete_blobs + sorted(self._call_blobs.difference(dict(table.recent_blobs()))))
+        if table.size - self._baseline_bytes >= VOLUME_BYTES / 2 and self._nursery is not None:
             self._is_compacting = True
             self._nursery.start_soon(self._compact)
 
@@ -253,7 +257,7 @@ class ActorRecord:
                     "grid.checkpoint in the script's loop, which drops the earlier calls"
                 )
                 self.volume_store.disk_failed(OSError(errno.ENOSPC, why))
-        self._is_compacting, self._size = False, self.table.size
+        self._is_compacting, self._baseline_bytes = False, self.table.size
         self.caught_up()
 
     async def _store(self, draft: Draft) -> None:
@@ -262,7 +266,7 @@ class ActorRecord:
         event = draft.event(blob, len(data), self.table, self._open_work())
         # The dummy parcel has the volume copied to the replicas before the event is logged.
         self.add(event, [Parcel(b"", ((blob, len(data)),))])
-        self._blobs.difference_update(self.table.volumes[blob].blobs)
+        self._call_blobs.difference_update(self.table.volumes[blob].blobs)
 
 
 def check_size(value: object) -> int:

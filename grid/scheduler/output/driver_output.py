@@ -100,10 +100,10 @@ class DriverOutput(Extension):
     ) -> None:
         self._recorder = recorder
         self._job_state = job_state
-        self._shown = shown
+        self._earlier_output = shown
         self._disk_failed = disk_failed
         self._pipes: dict[int, trio.lowlevel.FdStream] = {}
-        self._replayed: dict[int, ReplayedOutput] = {}
+        self._filters: dict[int, ReplayedOutput] = {}
         self._tails: dict[int, _Tail] = {}
         self.last_stderr = b""
         """The end of this run's stderr, including the lines that were dropped as repetitions."""
@@ -114,7 +114,7 @@ class DriverOutput(Extension):
         self._held_since_s = {1: 0.0, 2: 0.0}
         """The time at which each stream's unfinished line began."""
         self._zone: tzinfo = UTC
-        self._has_told = False
+        self._has_reported_difference = False
         self._has_failed = False
         """True if output could not be read or recorded. This run then ends, and records no more."""
 
@@ -127,7 +127,7 @@ class DriverOutput(Extension):
 
     async def prepare(self) -> None:
         """Wait while this peer is fetching earlier output, which the comparison needs."""
-        shown = self._shown
+        shown = self._earlier_output
         least_missing = math.inf
         with trio.move_on_after(FETCH_STALLED_S) as timeout:
             while shown.filling is not None and (missing := self._missing_bytes()):
@@ -145,13 +145,13 @@ class DriverOutput(Extension):
             self._pipes[fd] = trio.lowlevel.FdStream(pipe)
             notices = self._job_state.told.values() if fd == 2 else ()
             length = self._job_state.output_length[fd]
-            read = partial(self._read_shown, fd)
-            self._replayed[fd] = ReplayedOutput(length, read, notices)
+            read = partial(self._read_earlier, fd)
+            self._filters[fd] = ReplayedOutput(length, read, notices)
             self._tails[fd] = _Tail(_script_length(self._job_state, fd))
         # An adopted script doesn't start over, so its filters carry on. Output that the previous
         # run has read, but that never reached this log, is recorded again from the tails.
         if earlier is not None:
-            self._replayed, self._tails = earlier._replayed, earlier._tails
+            self._filters, self._tails = earlier._filters, earlier._tails
             self.last_stderr = earlier.last_stderr
             for fd, tail in self._tails.items():
                 unlogged_bytes = tail.data[_script_length(self._job_state, fd) - tail.first :]
@@ -166,70 +166,72 @@ class DriverOutput(Extension):
 
     async def copy(self, fd: int) -> None:
         """Record stdout (if `fd` is 1) or stderr (if it is 2) until the pipe is closed."""
-        replayed = self._replayed[fd]
+        stream_filter = self._filters[fd]
         async with self._pipes[fd] as pipe:
             try:
                 # An adopted filter may have been interrupted in the middle of a comparison.
-                if replayed.is_busy:
+                if stream_filter.is_busy:
                     await self._compare(fd, b"")
                 while data := await self._receive(fd, pipe):
                     await self._compare(fd, data)
                 if not self._tails[fd].has_ended:
                     self._tails[fd].has_ended = True
-                    await self._record(fd, replayed.end())
+                    await self._record(fd, stream_filter.end())
             except trio.Cancelled:
                 # A slow comparison may have kept the last output of an ended script in the pipe.
-                if replayed.differs and not self._recorder.lost:
+                if stream_filter.differs and not self._recorder.lost:
                     with trio.CancelScope(relative_deadline=FINISH_S, shield=True):
                         await self._compare(fd, self._read_pipe(fd))
-                    await self._record(fd, replayed.flush())
+                    await self._record(fd, stream_filter.flush())
                 raise
 
     async def drain(self) -> None:
         """Record everything that the script has written so far, without waiting for more."""
-        for fd, replayed in self._replayed.items():
+        for fd, stream_filter in self._filters.items():
             await self._compare(fd, self._read_pipe(fd))
-            await self._record(fd, replayed.flush())
-        self._tell_difference()
+            await self._record(fd, stream_filter.flush())
+        self._report_difference()
         # The script is behind if its stdout is a proper prefix of the earlier one. Other earlier
         # output, such as another machine's warning, may never be repeated. It counts only if the
         # script has repeated something on that stream since the last call.
-        self.behind = self._replayed[1].is_repeating or any(
-            replayed.may_repeat and replayed.repetitions > self._repetitions[fd]
-            for fd, replayed in self._replayed.items()
+        self.behind = self._filters[1].is_repeating or any(
+            stream_filter.may_repeat and stream_filter.repetitions > self._repetitions[fd]
+            for fd, stream_filter in self._filters.items()
         )
-        self._repetitions = {fd: replayed.repetitions for fd, replayed in self._replayed.items()}
+        self._repetitions = {
+            fd: stream_filter.repetitions for fd, stream_filter in self._filters.items()
+        }
 
     def skip_to(self, lengths: tuple[int, int]) -> None:
         """Continue from a checkpoint (a saved state of the script). Call `drain` first.
 
         `lengths` are the lengths that stdout and stderr had at the checkpoint.
         """
-        for replayed, length in zip(self._replayed.values(), lengths, strict=True):
-            replayed.skip_to(length)
+        for stream_filter, length in zip(self._filters.values(), lengths, strict=True):
+            stream_filter.skip_to(length)
 
     def script_ended(self, is_clean: bool) -> None:
         """Report a difference at once if the run is cut short, because `conclude` won't follow."""
         if not is_clean:
-            self._tell_difference()
+            self._report_difference()
 
     def conclude(self) -> str:
         """Notify the user of any difference. Output that is shorter than before counts as one."""
-        for replayed in self._replayed.values():
-            replayed.differs |= replayed.is_repeating
-        self._tell_difference()
+        for stream_filter in self._filters.values():
+            stream_filter.differs |= stream_filter.is_repeating
+        self._report_difference()
         return ""
 
     async def _receive(self, fd: int, pipe: trio.lowlevel.FdStream) -> bytes:
         """Return the pipe's next bytes, or b"" at its end. Show a line that has waited too long."""
-        replayed = self._replayed[fd]
-        while replayed.pending:
+        stream_filter = self._filters[fd]
+        while stream_filter.pending:
             with trio.move_on_at(self._held_since_s[fd] + HOLD_S):
                 return bytes(await pipe.receive_some(READ_BYTES))
             # This peer may have been too busy to read the end of the line in time.
             await self._compare(fd, self._read_pipe(fd))
             if trio.current_time() >= self._held_since_s[fd] + HOLD_S:
-                await self._record(fd, replayed.flush())
+                await self._record(fd, stream_filter.flush())
         return bytes(await pipe.receive_some(READ_BYTES))
 
     def _read_pipe(self, fd: int) -> bytes:
@@ -239,9 +241,9 @@ class DriverOutput(Extension):
         except OSError:  # The pipe is empty or closed.
             return b""
 
-    def _read_shown(self, fd: int, offset: int, size: int) -> bytes:
+    def _read_earlier(self, fd: int, offset: int, size: int) -> bytes:
         try:
-            return self._shown.log(fd).read(offset, size)
+            return self._earlier_output.log(fd).read(offset, size)
         except OSError as error:
             self._has_failed = True
             self._disk_failed(error)
@@ -251,16 +253,16 @@ class DriverOutput(Extension):
         """Record what is new in `data`. The peer's other tasks run between the steps."""
         if fd == 2:
             self.last_stderr = (self.last_stderr + data)[-TAIL_BYTES:]
-        replayed = self._replayed[fd]
+        stream_filter = self._filters[fd]
         # The wait of `HOLD_S` starts again only with a new line, and not when a held line grows.
-        begins_line = not replayed.pending or b"\n" in data
+        begins_line = not stream_filter.pending or b"\n" in data
         # With these spellings of the current time, the filter recognises a line that differs from
         # an earlier one only in its timestamp.
-        readings = clock_readings(time.time(), self._zone) if replayed.is_comparing else ()
-        await self._record(fd, replayed.feed(data, readings))
-        while replayed.is_busy:
+        readings = clock_readings(time.time(), self._zone) if stream_filter.is_comparing else ()
+        await self._record(fd, stream_filter.feed(data, readings))
+        while stream_filter.is_busy:
             await trio.lowlevel.checkpoint()
-            await self._record(fd, replayed.feed(b"", readings))
+            await self._record(fd, stream_filter.feed(b"", readings))
         if begins_line:
             self._held_since_s[fd] = trio.current_time()
 
@@ -281,17 +283,17 @@ class DriverOutput(Extension):
             self._has_failed = True
             self._disk_failed(error)
         # The notice goes to stderr, where it should not split one of the script's lines.
-        if not self._replayed[2].is_mid_line:
-            self._tell_difference()
+        if not self._filters[2].is_mid_line:
+            self._report_difference()
 
     def _missing_bytes(self) -> int:
-        return sum(hi - lo for fd in (1, 2) for lo, hi in self._shown.log(fd).missing())
+        return sum(hi - lo for fd in (1, 2) for lo, hi in self._earlier_output.log(fd).missing())
 
-    def _tell_difference(self) -> None:
+    def _report_difference(self) -> None:
         """Tell the user, once, if this run's output differs from that of earlier runs."""
-        differs = any(replayed.differs for replayed in self._replayed.values())
-        if differs and not self._has_told and not self._has_failed:
-            self._has_told = True
+        differs = any(stream_filter.differs for stream_filter in self._filters.values())
+        if differs and not self._has_reported_difference and not self._has_failed:
+            self._has_reported_difference = True
             what = (
                 "some of its earlier output is unavailable"
                 if self._missing_bytes()

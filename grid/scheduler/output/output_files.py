@@ -70,7 +70,7 @@ REST_OF_OUTCOME_BYTES: Final = 16 << 10
 """The space that is reserved for an outcome's fields other than its list of files. The whole
 outcome must fit into one entry of the job's log, and into one answer to a command.
 """
-_TROUBLES: Final = (OSError, ValueError, PeerError, StoreFull)
+_STORAGE_ERRORS: Final = (OSError, ValueError, PeerError, StoreFull)
 
 
 class KeptOutput(NamedTuple):
@@ -133,12 +133,12 @@ async def _keep(
     # 1. Compare the folder with the submitted files. `origins` finds what sizes and times don't
     # show: files that were `edited` without changing either, and files begun by appending.
     origins = await trio.to_thread.run_sync(Origins, place, root)
-    base_states = await trio.to_thread.run_sync(submitted, place)
-    edited = await origins.edited(top, base_states)
+    submitted_states = await trio.to_thread.run_sync(submitted, place)
+    edited = await origins.edited(top, submitted_states)
     changed_files, removed_names = await trio.to_thread.run_sync(
         lambda: (
-            left_in(top, root, base_states, umask_of(place), tally, edited),
-            removed_from(top, base_states),
+            left_in(top, root, submitted_states, umask_of(place), tally, edited),
+            removed_from(top, submitted_states),
         )
     )
     if exceeded_limit := tally.passed():
@@ -167,25 +167,25 @@ async def _keep(
                 marked_mode = origins.mode_of(name, mode)
                 await file_list.add(OutputFile(relative, blob, marked_mode, start, length, time_ns))
                 start += length
-    except _TROUBLES as error:
+    except _STORAGE_ERRORS as error:
         why = str(error)
     # 3. Finish the list, even after an error.
     try:
         await file_list.close()
-    except _TROUBLES as error:
+    except _STORAGE_ERRORS as error:
         why = str(error)
     files = file_list.entries()
     lost_count = tally.files - listing.count(files)
     loss_message = (
         f"{lost_count:,} of {tally.files:,} files that the script left on {services.name} are lost"
     )
-    removed = _removed(
+    removed = _packed_removed_names(
         [posixpath.relpath(f"/{name}", f"/{workdir}") for name in removed_names], files
     )
     return KeptOutput(files, why and f"{loss_message}: {why}", tuple(file_list.contents), removed)
 
 
-def _removed(names: list[str], files: Sequence[OutputFile]) -> bytes:
+def _packed_removed_names(names: list[str], files: Sequence[OutputFile]) -> bytes:
     """Return the value of `Outcome.removed` for an outcome that lists `files`."""
     data = listing.pack_removed(names)
     # The outcome is also sent uncompressed, in one message.
@@ -233,14 +233,14 @@ def _stub_contents(place: Workspace, top: int, found: list[Found]) -> dict[str, 
 async def _store(
     batch: list[Found], place: Workspace, top: int, root: Path, store: BlobStore, owner: str
 ) -> BlobRef:
-    """Store the files of a batch in one durable blob. Raises one of `_TROUBLES`.
+    """Store the files of a batch in one durable blob. Raises one of `_STORAGE_ERRORS`.
 
     The blob is first prepared in the private folder of the `exchange`. A large file is moved there,
     and so leaves the script's folder. Small files are copied into one pack.
     """
     exchange = place.spool.exchange
     first_name = batch[0][0]
-    if has_own_blob := _alone(batch[0]):
+    if has_own_blob := _needs_own_blob(batch[0]):
         folder, name = os.path.split(first_name)
         with trees.opened(top, folder, stat.S_IRWXU) as folder_fd:
             path = exchange.take_from(folder_fd, name)
@@ -326,7 +326,7 @@ def _fit_outcome(files: list[OutputFile]) -> bool:
     )
 
 
-def _alone(file: Found) -> bool:
+def _needs_own_blob(file: Found) -> bool:
     """Return True if the file gets a blob of its own."""
     _, mode, length, _ = file
     return stat.S_ISREG(mode) and length > PACKED_BYTES_MAX
@@ -342,7 +342,7 @@ def batches(found: list[Found], elsewhere: Container[str]) -> Iterator[list[Foun
     has_folder = False
     for file in found:
         name, mode, length, _ = file
-        has_own_blob = _alone(file) or name in elsewhere
+        has_own_blob = _needs_own_blob(file) or name in elsewhere
         # The pending batch ends when it is full. A file with its own blob may overtake the batch,
         # unless the batch has a folder, which might contain that file.
         is_full = len(batch) == PACKED_FILES_MAX or size + length > PACK_BYTES

@@ -51,7 +51,7 @@ starts in between assumes that the worker has been computing since the last read
 """
 SAMPLE_NS: Final = SLOW_NS // 2
 """The interval between samples, and so the error in the time of a task within a larger group."""
-_NONE: Final = -1
+_NO_TASK: Final = -1
 
 
 class Stopwatch:
@@ -69,17 +69,17 @@ class Stopwatch:
         self._needs_samples = threading.Event()
         self._run = wire.Run(-1, -1, -1, 0, 0, 0)
         self._describe: Callable[[int], str] | None = None
-        self._group = range(0)
+        self._unfinished = range(0)
         """The tasks of the running group whose time has not been settled."""
-        self._task = _NONE
+        self._timed_index = _NO_TASK
         """The task that is being timed."""
-        self._arguments: str | None = None
+        self._sent_description: str | None = None
         """The description of that task, once it has been sent."""
         self._task_start_ns = self._task_start_cpu_us = 0
         """The time and the CPU time at which that task began."""
-        self._read_ns = self._read_cpu_us = 0
+        self._cpu_read_at_ns = self._last_cpu_us = 0
         """The time of the last sample or other reading of the CPU time, and its result."""
-        self._announce_at_ns = 0
+        self._next_announcement_ns = 0
         self._slow_ns = SLOW_NS
         self._was_slow = True
         """True at first, and if the last timed task was slow, so that the next probably is too."""
@@ -88,7 +88,7 @@ class Stopwatch:
         """Begin a bundle. `describe` returns the text of the arguments of one of its tasks."""
         # Earlier stages must not use up the announcements of tasks that may be killed.
         if run.timed and run.stage != self._run.stage:
-            self._announce_at_ns = 0
+            self._next_announcement_ns = 0
         self._run = run
         self._describe = describe
         self._slow_ns = min(max(SLOW_NS, 1000 * run.slow_us), SLOW_NS_MAX)
@@ -101,28 +101,30 @@ class Stopwatch:
     def start(self, first: int, count: int) -> int:
         """Begin a group of tasks, and return the time on the monotonic clock."""
         with self._lock:
-            now_ns, self._group = time.monotonic_ns(), range(first, first + count)
+            now_ns, self._unfinished = time.monotonic_ns(), range(first, first + count)
             if count == 1:
-                self._task = first
+                self._timed_index = first
                 # `slow_us` is set once the trace is full, which ends the periodic announcements.
-                is_due = now_ns >= self._announce_at_ns and not self._run.slow_us
+                is_due = now_ns >= self._next_announcement_ns and not self._run.slow_us
                 if self._was_slow or self._run.attempt or is_due:
                     now_ns = self._announce(now_ns)
             elif not self._needs_samples.is_set():
                 self._needs_samples.set()
-            if now_ns - self._read_ns > CPU_READ_NS:
-                self._read_ns, self._read_cpu_us = now_ns, own_cpu_us()
+            if now_ns - self._cpu_read_at_ns > CPU_READ_NS:
+                self._cpu_read_at_ns, self._last_cpu_us = now_ns, own_cpu_us()
             self._task_start_ns = now_ns
-            self._task_start_cpu_us = self._read_cpu_us + (now_ns - self._read_ns) // 1000
+            self._task_start_cpu_us = self._last_cpu_us + (now_ns - self._cpu_read_at_ns) // 1000
             return now_ns
 
     def _announce(self, now_ns: int) -> int:
         """Describe the task that is about to start, and return the time afterwards."""
         # This is a token bucket. Each announcement moves the next due time on by one interval, and
         # that time may lag up to `SAVED_NS_MAX` behind the present, which allows a burst.
-        if now_ns >= self._announce_at_ns:
+        if now_ns >= self._next_announcement_ns:
             interval_ns = SLOW_NS if self._run.timed else ANNOUNCE_NS
-            self._announce_at_ns = max(self._announce_at_ns, now_ns - SAVED_NS_MAX) + interval_ns
+            self._next_announcement_ns = (
+                max(self._next_announcement_ns, now_ns - SAVED_NS_MAX) + interval_ns
+            )
         self._send_description(0)
         return time.monotonic_ns()
 
@@ -132,18 +134,18 @@ class Stopwatch:
         """
         with self._lock:
             now_ns = time.monotonic_ns()
-            if _NONE < self._task < end:
+            if _NO_TASK < self._timed_index < end:
                 self._stop(now_ns)
-            if end > self._group.start:
-                self._group = range(end, self._group.stop)
+            if end > self._unfinished.start:
+                self._unfinished = range(end, self._unfinished.stop)
             return now_ns
 
     def failed(self, index: int, error: str = "") -> None:
         """Describe a task that has failed, however short it was. Call this before reporting it."""
         with self._lock:
             self.ended(index)
-            if self._describe is not None and self._task in (_NONE, index):
-                self._task = index
+            if self._describe is not None and self._timed_index in (_NO_TASK, index):
+                self._timed_index = index
                 self._stop(time.monotonic_ns(), error=error)
             self.ended(index + 1)
 
@@ -166,25 +168,25 @@ class Stopwatch:
             time.sleep(SAMPLE_NS / 1e9)
             self._sample()
         with self._lock:
-            if len(self._group) <= 1:
+            if len(self._unfinished) <= 1:
                 self._needs_samples.clear()
 
     def _sample(self) -> None:
         """Note which task is running, and describe it once it has become slow."""
         with self._lock:
             index = self._cell[0]
-            if index not in self._group:
+            if index not in self._unfinished:
                 return
             now_ns = time.monotonic_ns()
-            if self._task not in (_NONE, index):
+            if self._timed_index not in (_NO_TASK, index):
                 # The task has changed at an unknown time since the last sample. If this sample is
                 # late, the new task has held the GIL, so the delay belongs to it.
-                self._stop(min(now_ns, self._read_ns + SAMPLE_NS // 2), self._read_cpu_us)
-            if self._task == _NONE:
+                self._stop(min(now_ns, self._cpu_read_at_ns + SAMPLE_NS // 2), self._last_cpu_us)
+            if self._timed_index == _NO_TASK:
                 # The peer reads the running task's age from the cell.
-                self._task, self._cell[1] = index, self._task_start_ns
-            self._read_ns, self._read_cpu_us = now_ns, own_cpu_us()
-            if self._arguments is None and now_ns - self._task_start_ns >= self._slow_ns:
+                self._timed_index, self._cell[1] = index, self._task_start_ns
+            self._cpu_read_at_ns, self._last_cpu_us = now_ns, own_cpu_us()
+            if self._sent_description is None and now_ns - self._task_start_ns >= self._slow_ns:
                 self._send_description(now_ns - self._task_start_ns)
 
     def _stop(self, end_ns: int, cpu_us: int = 0, error: str | None = None) -> None:
@@ -203,9 +205,9 @@ class Stopwatch:
                 cpu_us=max(0, cpu_us - self._task_start_cpu_us),
                 error=error or "",
             )
-        self._task = _NONE
-        self._arguments = None
-        self._task_start_ns, self._task_start_cpu_us = end_ns, cpu_us or self._read_cpu_us
+        self._timed_index = _NO_TASK
+        self._sent_description = None
+        self._task_start_ns, self._task_start_cpu_us = end_ns, cpu_us or self._last_cpu_us
 
     def _send_description(
         self, elapsed_ns: int, has_ended: bool = False, cpu_us: int = 0, error: str = ""
@@ -213,7 +215,9 @@ class Stopwatch:
         if self._send is None:
             return
         # The earliest description is kept, because the task may change its arguments.
-        if self._arguments is None:
-            self._arguments = self._describe(self._task) if self._describe else ""
-        place = self._run.bundle, self._task
-        self._send(wire.Slow(*place, self._arguments, elapsed_ns // 1000, has_ended, cpu_us, error))
+        if self._sent_description is None:
+            self._sent_description = self._describe(self._timed_index) if self._describe else ""
+        place = self._run.bundle, self._timed_index
+        self._send(
+            wire.Slow(*place, self._sent_description, elapsed_ns // 1000, has_ended, cpu_us, error)
+        )

@@ -95,16 +95,16 @@ class TaskLoop:
         """The size of `sys.modules` after the last bundle was loaded. If the size differs later,
         more modules have been imported.
         """
-        self._open = OpenFiles()
-        self._open.watch()
-        self._files = folder.current
+        self._open_files = OpenFiles()
+        self._open_files.watch()
+        self._job_folder = folder.current
         """This worker's private copy of the job's folder, or None if it has none."""
-        self._has_warned = False
+        self._has_warned_of_journal = False
         opens.on_reread = self._warn_of_journal
         self.session = current.attach(
             channel, setup, take, partial(_TaskSession, cell, self._cleanup_reasons)
         )
-        self._open.running, self._open.spool = lambda: self.session.task, setup.spool
+        self._open_files.running, self._open_files.spool = lambda: self.session.task, setup.spool
         self._attempt: WorkerAttempt | None = None
         self._is_probed = False
         """True if the bundle is a *probe*: under `--verify`, its results have differed between
@@ -132,7 +132,9 @@ class TaskLoop:
         self._argument_text = ArgumentText(secrets, setup.workdir if setup.code else "")
         self.stopwatch = Stopwatch(cell, self._describe_task if setup.traces else None)
         self.session.trace_failure = self.stopwatch.fails
-        self.reporter = _reporter_for(setup)(self.session, self.prints, self._files, self.stopwatch)
+        self.reporter = _reporter_for(setup)(
+            self.session, self.prints, self._job_folder, self.stopwatch
+        )
         self._tidy = Tidy(self.prints, touched)
         # Tasks run one at a time here, so a task may reuse a `grid.put` object that an earlier one
         # has loaded. The cache tells tasks apart by (bundle, index).
@@ -186,13 +188,13 @@ class TaskLoop:
             loaded = self._load(run)
         except OutdatedWorkerError:
             self.session.channel.send(wire.Outdated())
-            self._end()
+            self._flush_and_exit()
         except BaseException as error:
             if SETUPS.failed:
                 reporter.take_prints(run.lo)
                 reporter.fail_all("raised", error, f"a set-up failed in the worker: {error}")
                 # The set-up may be half done, so only a new worker can try it again.
-                self._end()
+                self._flush_and_exit()
             reporter.fail_all("raised", error, f"{refusals.NO_FUNCTION}{error}")
             return
         try:
@@ -200,7 +202,7 @@ class TaskLoop:
             # lists those in `inherited`, and `enter_inherited` puts them over the caller's files.
             folder.inherited.clear()
             call, items, kind = self.loader.arguments(run, body, loaded.function)
-            if self._files is not None:
+            if self._job_folder is not None:
                 folder.enter_inherited(loaded.states.get(folder.ASPECT.name) or ())
         except BaseException as error:
             reporter.fail_all("raised", error, f"{refusals.NO_ARGUMENTS}{error}")
@@ -213,8 +215,8 @@ class TaskLoop:
         if run.probe:
             call = reporter.probing(call)
         # Files that have changed before the first task, as during imports, are not its output.
-        if self._files is not None and self._files.touched():
-            self._files.take()
+        if self._job_folder is not None and self._job_folder.touched():
+            self._job_folder.take()
             outside_writes.current.skip()
         initializers.on_end = partial(self._after_initializer, loaded)
         # The guard detects lost updates: a task changes its own copy of some data, and the script
@@ -222,7 +224,7 @@ class TaskLoop:
         if loaded.guard is not None:
             call = loaded.guard.around(loaded.guard.seeding(call, self._seed_of), len(items))
         may_warn = loaded.guard is not None or outside_writes.current.new is not None
-        if may_warn and self._files is None:
+        if may_warn and self._job_folder is None:
             call = partial(self._with_warnings, call)
         if self._cleanup_reasons or len(sys.modules) != self._module_count or self.prints.noted:
             self._module_count = len(sys.modules)
@@ -246,7 +248,7 @@ class TaskLoop:
         if self._tidy.due:
             self._restore_process()
         if self._must_exit:
-            self._end()
+            self._flush_and_exit()
 
     def _load(self, run: wire.Run) -> LoadedFunction:
         """Return the bundle's function. Raises what `Loader.function` does."""
@@ -293,7 +295,7 @@ class TaskLoop:
                     reporter.give_back(index)
                     break
                 if seeder.active:
-                    self._before(index)
+                    self._before_task(index)
                 try:
                     value = call(item)
                     if cleanup_reasons:
@@ -335,9 +337,13 @@ class TaskLoop:
 
     def _take_files(self, index: int) -> bool:
         """Attach any changed files to the result of task `index`. Return True if there were any."""
-        if self._open.files:
-            self._open.flush()
-        return self._files is not None and self._files.touched() and self.reporter.take_files(index)
+        if self._open_files.files:
+            self._open_files.flush()
+        return (
+            self._job_folder is not None
+            and self._job_folder.touched()
+            and self.reporter.take_files(index)
+        )
 
     def _running_attempt(self) -> WorkerAttempt | None:
         """Return the checkpoints of the running task, or None between tasks."""
@@ -345,7 +351,7 @@ class TaskLoop:
             self._cleanup_reasons.append("its checkpoints")
             # A probe must see all that the task does, so it runs the task from its beginning.
             is_kept = not self._is_probed
-            self._attempt = WorkerAttempt(self.session, self.prints, self._open, is_kept)
+            self._attempt = WorkerAttempt(self.session, self.prints, self._open_files, is_kept)
         return self._attempt
 
     def _warn_of_journal(self, path: str) -> None:
@@ -356,8 +362,12 @@ class TaskLoop:
         map warns here, because its index proves that the map has more than one task.
         """
         # `batches_large_results` serves here as the sign that the bundle belongs to a map.
-        if self._cell[0] == 1 and self.reporter.batches_large_results and not self._has_warned:
-            self._has_warned = True
+        if (
+            self._cell[0] == 1
+            and self.reporter.batches_large_results
+            and not self._has_warned_of_journal
+        ):
+            self._has_warned_of_journal = True
             tell(
                 f"a task reads and appends to {os.path.relpath(path)!r}. If other tasks share that "
                 "file, it won't see what they append: pass the data in results, or use an actor"
@@ -371,7 +381,7 @@ class TaskLoop:
 
     def _attach_warnings(self) -> None:
         """Send new warnings with the running task's result. In a job, `take_files` does that."""
-        if self._files is None and outside_writes.current.new:
+        if self._job_folder is None and outside_writes.current.new:
             self.reporter.attach(self._cell[0], outside_writes.current.take())
 
     def _take_prints(self) -> bytes:
@@ -390,10 +400,10 @@ class TaskLoop:
         main_module.explain(error)
         self.reporter.fail(index, error, error.__traceback__)
 
-    def _before(self, index: int) -> None:
+    def _before_task(self, index: int) -> None:
         """Seed the generators for a task, or exit if the last task has left the process unfit."""
         if self._must_exit:
-            self._end()
+            self._flush_and_exit()
         self._seeder.seed(self._seeder.of(self.session.seed_stage, index))
 
     def _after_task(self, error: BaseException | None) -> None:
@@ -402,9 +412,9 @@ class TaskLoop:
         Raises any error from waiting for the task's own grid calls.
         """
         if current.is_forked():
-            self._end_fork(error)
+            self._exit_fork(error)
         try:
-            tidy.finish(self._files is not None)
+            tidy.finish(self._job_folder is not None)
             if self.session.nested:
                 self.session.finish_task(error)
                 self._attach_warnings()
@@ -419,12 +429,12 @@ class TaskLoop:
             self._tidy.put_right()
         except Exception:
             # The process can't be restored, so it must exit before the next task. The hot loop does
-            # not check `_must_exit`, so set `seeder.active` too. The loop then calls `_before`,
-            # which exits.
+            # not check `_must_exit`, so set `seeder.active` too. The loop then calls
+            # `_before_task`, which exits.
             self._must_exit = self._seeder.active = True
         self._cleanup_reasons.clear()
 
-    def _end(self) -> None:
+    def _flush_and_exit(self) -> None:
         """Send the finished results and exit. The peer gives the remaining tasks to another
         worker.
         """
@@ -433,7 +443,7 @@ class TaskLoop:
         self.reporter.flush()
         os._exit(0)
 
-    def _end_fork(self, error: BaseException | None) -> NoReturn:
+    def _exit_fork(self, error: BaseException | None) -> NoReturn:
         """End a process that a task has forked, and that has now left the task's function.
 
         The process exits as a program would. It must not report the task or begin the next one.
@@ -446,7 +456,7 @@ class TaskLoop:
                 status = error.code or 0
             else:
                 sys.excepthook(type(error), error, error.__traceback__)
-            self._open.flush()
+            self._open_files.flush()
         finally:
             os._exit(status)
 
@@ -479,13 +489,13 @@ class _TaskSession(Session):
     @property
     def task(self) -> tuple[int, int, int]:
         """The running task's (stage, index, attempt). Between tasks, it is the last value set."""
-        stage, index, attempt = self._set
+        stage, index, attempt = self._last_set_task
         running = self._cell[0]
         return stage, index if running < 0 else running, attempt
 
     @task.setter
     def task(self, value: tuple[int, int, int]) -> None:
-        self._set = value
+        self._last_set_task = value
 
 
 def _reporter_for(setup: wire.Setup) -> type[Reporter]:
@@ -496,10 +506,12 @@ def _reporter_for(setup: wire.Setup) -> type[Reporter]:
     return SeparateReporter
 
 
-def _next_group_size(step: int, elapsed_ns: int) -> int:
-    """Return the size of the next group, given that the last `step` tasks took `elapsed_ns`."""
+def _next_group_size(group_size: int, elapsed_ns: int) -> int:
+    """Return the next group's size, given that the last `group_size` tasks took `elapsed_ns`."""
     if elapsed_ns < CHECK_INTERVAL_NS // GROUP_GROWTH:
-        return min(GROUP_TASKS_MAX, step * GROUP_GROWTH)
+        return min(GROUP_TASKS_MAX, group_size * GROUP_GROWTH)
     return (
-        max(1, step * CHECK_INTERVAL_NS // elapsed_ns) if elapsed_ns > CHECK_INTERVAL_NS else step
+        max(1, group_size * CHECK_INTERVAL_NS // elapsed_ns)
+        if elapsed_ns > CHECK_INTERVAL_NS
+        else group_size
     )

@@ -21,10 +21,10 @@ sandbox, the steps are the same, but nothing confines them.
 With a sandbox, `install` thus runs uv in up to three steps. The one with credentials must be first,
 while the environment has no untrusted code:
 
-    step              installs                             credentials  network
-    _without_builds   wheels from the index                yes          yes
-    _from_index       packages that must be built          no           yes
-    _from_wheels      wheels from the job or from members  no           no
+    step                   installs                             credentials  network
+    _install_ready_wheels  wheels from the index                yes          yes
+    _from_index            packages that must be built          no           yes
+    _from_wheels           wheels from the job or from members  no           no
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ SOURCES_MAX: Final = 32
 one such package, so each of them costs an extra run.
 """
 _NO_WHEEL: Final = re.compile(r"([\w.-]+)==\S+\s+has\s+no\s+(?:usable\s+)?wheels")
-_FOR_BUILDS: Final = re.compile(
+_BUILD_VARIABLES: Final = re.compile(
     r"(?i)PATH|NO_COLOR|\w+_PROXY|SSL_CERT_(FILE|DIR)"
     r"|UV_((DEFAULT_|EXTRA_)?INDEX(_URL)?|FIND_LINKS|OFFLINE|NATIVE_TLS|SYSTEM_CERTS"
     r"|INSECURE_HOST|HTTP_(RETRIES|TIMEOUT)|NO_PROGRESS|NO_WRAP|PYTHON_DOWNLOADS)"
@@ -184,15 +184,16 @@ class Installer:
         if self.members is None:
             await self._from_index(pins, venv, python, {})
             return []
-        initial_listing = await trio.to_thread.run_sync(_listing, venv)
+        initial_listing = await trio.to_thread.run_sync(_entry_states, venv)
 
         async def from_index(subset: list[Pin], defaults: Variables) -> None:
             try:
                 with IndexFailed.recognized():
                     await self._from_index(subset, venv, python, defaults)
             except IndexFailed as error:
-                # As in `_without_builds`, uv may run again only if the environment is untouched.
-                if await trio.to_thread.run_sync(_listing, venv) != initial_listing:
+                # As in `_install_ready_wheels`, uv may run again only if the environment is
+                # untouched.
+                if await trio.to_thread.run_sync(_entry_states, venv) != initial_listing:
                     raise EnvironmentFailed(str(error)) from None
                 raise
 
@@ -212,7 +213,7 @@ class Installer:
             if self.sandbox is None:
                 await tools.run(self._command(pins, venv), venv.parent, settings.variables)
                 return
-            to_build = await self._without_builds(self.sandbox, pins, venv, settings)
+            to_build = await self._install_ready_wheels(self.sandbox, pins, venv, settings)
         if not to_build:
             return
         command = self._command(to_build, venv)
@@ -226,7 +227,7 @@ class Installer:
                 raise
             await build()
 
-    async def _without_builds(
+    async def _install_ready_wheels(
         self, sandbox: Sandbox, pins: list[Pin], venv: Path, settings: uv_settings.Settings
     ) -> list[Pin]:
         """Install the requirements that have wheels, and return the others, which must be built.
@@ -241,7 +242,7 @@ class Installer:
         cache = work / (await tools.run([tools.uv_program(), "cache", "dir"], work, env)).strip()
         await trio.Path(cache).mkdir(parents=True, exist_ok=True)
         sandbox_argv = sandbox.read_only(writable=[cache, settings.folder, venv])
-        initial_listing = await trio.to_thread.run_sync(_listing, venv)
+        initial_listing = await trio.to_thread.run_sync(_entry_states, venv)
         while True:
             if to_build and not self.builds:
                 remedy = (
@@ -272,7 +273,7 @@ class Installer:
                 if (
                     not without_wheel
                     or len(to_build) >= SOURCES_MAX
-                    or await trio.to_thread.run_sync(_listing, venv) != initial_listing
+                    or await trio.to_thread.run_sync(_entry_states, venv) != initial_listing
                 ):
                     raise
                 to_build += without_wheel
@@ -319,7 +320,7 @@ class Installer:
         env = {
             name: value
             for name, value in {**tools.install_variables(), **(variables or {})}.items()
-            if _FOR_BUILDS.fullmatch(name) and "@" not in value
+            if _BUILD_VARIABLES.fullmatch(name) and "@" not in value
         }
         env |= {"HOME": TMPDIR, "TMPDIR": TMPDIR} | loader.variables(loader.library_path())
         paths = [
@@ -363,7 +364,7 @@ def _index_variables(machine_indexes: indexes.Indexes) -> dict[str, str]:
     return variables | dict(machine_indexes.variables)
 
 
-def _listing(venv: Path) -> dict[str, tuple[int, int]]:
+def _entry_states(venv: Path) -> dict[str, tuple[int, int]]:
     """Return the mode and the change time of every entry in an environment, by path."""
     try:
         with trees.opened(venv, "") as top:
@@ -385,6 +386,6 @@ def _sensitive_entries(venv: Path) -> dict[str, object]:
     plain = stat.S_IFREG, stat.S_IFDIR
     return {
         name: os.readlink(venv / name) if stat.S_ISLNK(mode) else changed_ns
-        for name, (mode, changed_ns) in _listing(venv).items()
+        for name, (mode, changed_ns) in _entry_states(venv).items()
         if name == "pyvenv.cfg" or stat.S_IFMT(mode) not in plain
     }
