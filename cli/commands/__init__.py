@@ -8,8 +8,8 @@ fields of a `Flags` struct instead.
   `status.py` and `doctor.py`. `grid add` has the package `cli.adding`.
 - Sharing machines: `sharing/` (set, usage) and `pause.py` (pause, resume).
 - Watching jobs: `watching/` (tasks, stack, report, ui). `grid top` has the package `cli.top`.
-- Jobs: `submit.py`, `run.py`, `jobs.py` (jobs, show, cancel, explain), `results.py` (logs, wait,
-  result), `retry.py` and `forget.py`.
+- Jobs: `submit.py`, `run.py`, `jobs.py` (jobs, show, cancel, start, explain), `results.py` (logs,
+  wait, result), `retry.py` and `forget.py`.
 - SQL: `sql.py`, `sql_views.py`, `secrets.py`, and their helper `sql_tables.py`.
 - The shared file system, grid://: `fs.py` (ls, mv, rm, fsck) and `fs_transfer.py` (put, get, cat).
 """

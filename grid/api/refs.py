@@ -51,6 +51,7 @@ class Ref(_Argument, Generic[T]):
     def __init__(self, name: str, size: int) -> None:
         self.name = name
         self.size = size
+        # This weak table tells the process which blobs are still in use.
         holders[id(self)] = self
 
     def get(self, *, copy: bool = False) -> T:
@@ -79,6 +80,7 @@ class Ref(_Argument, Generic[T]):
         return hash(self.name)
 
     def __reduce__(self) -> Reduced:
+        # Tell the pickler that the value needs this blob, so that it is fetched for the task.
         note_read(self.name, self.size)
         return Ref, (self.name, self.size)
 

@@ -82,6 +82,7 @@ def are_back(
     them, so they don't count as part of any group. They may have known of a later group, so the
     groups that any answering peer remembers are checked instead.
     """
+    # A peer's `standing` describes the history that it holds, and is None if it has no replica.
     available_peers = {
         peer
         for peer, status in statuses.items()
@@ -93,6 +94,8 @@ def are_back(
         valid_members = {peer for peer in group if peer not in revoked}
         if valid_members and 2 * len(available_peers & valid_members) <= len(valid_members):
             return False
+        # Follow this group's members to the groups that they remember. A revoked member can't be
+        # asked, so in that case follow every peer that has answered.
         for peer in group if valid_members.issuperset(group) else statuses:
             if (
                 peer in statuses

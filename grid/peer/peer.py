@@ -10,6 +10,10 @@ module decides the order of the start, and `grid.peer.assembly` builds the parts
 4. Load the jobs' logs. Then let other peers' messages in, and start the background tasks.
 5. Open the control socket for the user's commands, and report that the peer is ready.
 
+A *part* is an object that handles some messages, commands or background tasks. The parts are built
+in groups, each of which may use the earlier ones: `Local` needs no network, `Connections` reaches
+other members, `Work` runs tasks, `Leadership` stores and leads jobs, and `Parts` adds the rest.
+
 All parts run in one trio nursery. An unexpected exception in a part's background task ends only
 that task (see `dht.supervision`). When `serve` returns, all tasks, child processes and sockets of
 the peer are gone.
@@ -73,6 +77,7 @@ async def serve(
         # The DHT would overwrite a damaged contacts file. We therefore read the file first with
         # `aside.read`, which moves it to a safe place if it is damaged.
         aside.read(home.path, home.contacts, decode_contacts)
+        # Complete the options with the settings that are saved in the home.
         options = home.settle(options, save=False)
         with local_workspaces(home, options.scratch_bytes or 0):
             peer = Peer(home, options, report, network or RealNetwork())
@@ -100,6 +105,7 @@ class Peer:
         """
         self.identity = identity_of(home)
         self.board = JobBoard()
+        """The jobs that this peer has heard of through gossip."""
         self.stop = trio.CancelScope()
         self.successor: JoinOptions | None = None
         """The options for the next start, if `grid set` has stopped this peer."""
@@ -148,10 +154,13 @@ class Peer:
                 await self._start(nursery, local, net, limits)
                 await self._reports.ready(net.members, net.disconnection)
                 await trio.sleep_forever()
+        # The peer has stopped. If its user didn't ask for that, raise the reason. It is also left
+        # in the home, where later `grid` commands find it.
         if self.mesh.duplicates.displaced.is_set():
             (home.path / DISPLACED).touch()
             raise ControlError("twin", *DISPLACED_TEXT)
         if membership.amendments.is_revoked(membership.chain):
+            # This raises the error that explains the revocation.
             check_still_member(home, membership)
 
     async def _connect(
@@ -177,7 +186,8 @@ class Peer:
             local.machine,
             local.rng,
         )
-        # A simulated peer of an earlier release announces fewer features than this release has.
+        # Tell the board which optional features this peer has. They are read from its greeting,
+        # because a simulated peer of an earlier release has fewer than this release.
         self.board.needs.own = local.profile.hello().features
         net: Connections = Connections(
             local,
@@ -240,7 +250,9 @@ class Peer:
             part.declare(wiring)
         wiring.methods(self._reports.started)
         wiring.command("restart", partial(self._restart, parts.leaving))
-        # The machine's tags and its reasons to rest must be known before a job is resumed.
+        # Two things must be known before `replicas.run` resumes a job. One is the machine's tags,
+        # which depend on its stored secrets. The other is whether the machine *rests*, which means
+        # that it takes no tasks at present, for example because its user has paused it.
         await parts.settings.secrets_changed()
         leaving = parts.leaving
         await leadership.rest_controller.start(
@@ -250,6 +262,7 @@ class Peer:
         self.router.ready.set()
         wiring.start(net.supervisor)
         await nursery.start(local.machine.control(local.home).serve, wiring.commands)
+        # `--trust` names other members, so give the DHT a moment to find them.
         if options.trust:
             with trio.move_on_after(BOOTSTRAP_S):
                 await net.node.ready.wait()

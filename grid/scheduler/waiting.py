@@ -3,6 +3,16 @@
 The job's leader calls `explain`, which inspects the job's scheduler. Each reason has a code for
 programs, a text for the user, and the number of tasks that it affects. `obstacles.py` adds the
 reasons that lie with the grid's machines.
+
+`explain` first looks for a reason that holds up the whole job, such as its installation. It then
+accounts for the unfinished tasks by where they are:
+
+- `_unqueued_reasons` covers those that run on the leader, wait for other tasks' results or for the
+  checks of `--verify`, or were handed to *helpers* (other peers that run the job's tasks).
+- `_queued_reasons` covers those in the leader's queue, and says which resource they wait for.
+
+For example, a job may get "2 tasks are running on desk" with the code "running", and "40 tasks are
+waiting for a free core" with the code "no-free-slot".
 """
 
 from __future__ import annotations
@@ -28,7 +38,9 @@ if TYPE_CHECKING:
     from grid.worker.slots import Slots
 
 PEERS_MAX: Final = 64
-"""At most this many machines are listed as unable to run the job. Each entry gives the reason."""
+"""At most this many machines are listed as unable to run the job. The same limit applies to the
+kinds of queued tasks that are explained.
+"""
 NAMED_MAX: Final = 3
 """A message names at most this many machines. A larger group is described without names."""
 RUNNING: Final = frozenset({"running", "elsewhere"})
@@ -104,6 +116,7 @@ def explain(
             or f"the job was stopped on {own_name}, but its log does not record that yet"
         )
         return [Reason("ending", text)]
+    # `place` is the job's workspace on this machine. Its `runner` has the queue and the workers.
     if run.scheduler is None or run.place is None:
         if run.installing:
             return [_installing(own_name)]
@@ -116,14 +129,18 @@ def explain(
         Reason("peer", f"{names([peer])} can't run the job: {why}")
         for peer, why in (list(helpers.reasons.items())[:PEERS_MAX] if helpers is not None else ())
     ]
-    # These peers' processes must have stopped before their tasks may run again.
+    # `fenced` lists peers on which the job may still be running. Their tasks may run again only
+    # once their processes are sure to have stopped.
     if fenced := run.scheduler.claims.fenced:
         text = f"waiting until the job is sure to have stopped on {names_or_count(fenced, names)}"
         reasons.append(Reason("fence", text))
     if run.scheduler.is_idle:
         text = f"the script itself is running on {own_name}; no task is waiting"
         reasons += [] if fenced else [Reason("driver", text)]
+        # Without tasks, peers that can't run the job are listed only if the job is `in_place`,
+        # which means that it works directly in a folder that its machines share.
         return reasons + (peer_reasons if run.spec.in_place else [])
+    # A job is paused while there is no disk space for its results.
     if helpers is not None and pauses.is_paused(helpers):
         reasons.append(Reason("no-room", pauses.PAUSED, run.scheduler.unsettled))
     if helpers is not None and helpers.installing:
@@ -155,15 +172,18 @@ def _unqueued_reasons(
         yield _reason_with_count(
             "running", running, f"is running on {own_name}", f"are running on {own_name}"
         )
+    # A task is `reserved` if it has a number, but its arguments are other tasks' pending results.
     if reserved := sum(stage.reserved.count for stage in scheduler.ledger.live):
         what = "waiting for the results of other tasks"
         yield _reason_with_count("dependent", reserved, f"is {what}", f"are {what}")
+    # With `--verify`, the `gate` holds results back until other machines have confirmed them.
     if unchecked := sum(work.size for work in scheduler.gate.held()):
         one = "is done and waits for its check"
         many = "are done and wait for their checks"
         yield _reason_with_count("verifying", unchecked, one, many)
     if scheduler.gate.shortage:
         yield Reason("too-few-owners", scheduler.gate.shortage)
+    # The remaining unfinished (`unsettled`) tasks must have been handed out.
     if (elsewhere := scheduler.unsettled - runner.queue.total - running - unchecked) > 0:
         yield _handed_out_reason(elsewhere, scheduler, helpers, names)
 
@@ -175,6 +195,7 @@ def _handed_out_reason(
     names: NamesOf,
 ) -> Reason:
     """Return the reason for the tasks that the leader has handed out."""
+    # `claims` has the tasks that each helper has reported holding.
     peers = list(filter(scheduler.claims.total, scheduler.claims.holders()))
     if helpers is not None:
         # A machine is granted tasks before it has found out whether it can run the job.
@@ -199,12 +220,13 @@ def _queued_reasons(
     runner: TaskRunner, own_name: str, machines: Machines | None
 ) -> Iterator[Reason]:
     """Yield the reasons for the tasks in the leader's queue, and those that lie with machines."""
-    # The key is the tasks' needs, and whether this machine would leave before such a task ends.
+    # Group the tasks by their needs, and by whether this machine would leave before such a task
+    # ends. The number of cores is ignored, because no machine has too few (see `_waits_for`).
     tasks_by_needs: Counter[tuple[Resources, bool]] = Counter()
     for stage in runner.queue.stages():
         needs = runner.store.stages[stage].needs._replace(cpus=1)
         tasks_by_needs[needs, runner.would_outlast(stage)] += runner.queue.count(stage)
-    # Tasks that are counted alike share a reason, such as all that the leader could run itself.
+    # Different needs may give the same (code, text for one, text for many), so merge their counts.
     tasks_by_reason: Counter[tuple[str, str, str]] = Counter()
     for (needs, is_too_long), tasks in tasks_by_needs.items():
         tasks_by_reason[_waits_for(needs, is_too_long, runner.slots, own_name, machines)] += tasks
@@ -212,10 +234,11 @@ def _queued_reasons(
         yield _reason_with_count(code, tasks, one, many)
     if machines is not None:
         queued_needs = [needs for needs, _ in tasks_by_needs][:PEERS_MAX]
-        # The dictionary removes reasons that have the same text.
+        # Say why no machine suits a need. The dictionary removes reasons that have the same text.
         yield from {
             reason.text: reason for needs in queued_needs for reason in machines.why_none(needs)
         }.values()
+        # Then say who occupies the machines that would suit.
         suitable = [peer for needs in queued_needs for peer in machines.suitable(needs)]
         yield from machines.why_taken([*suitable, *machines.queuing()])
 

@@ -8,6 +8,10 @@ job's replicated log, so they should be small. The data has one of three forms:
   which also holds classes and the buffers of arrays.
 - A large segment is stored as a blob. The data is then the marker `STORED`, and the parcel's first
   blob holds the segment.
+
+A call also has a *digest*, a short hash of its actor, method and arguments. A task that is retried,
+or a script that is restarted, must repeat its earlier calls to actors. The leader checks that by
+comparing digests, so a repeated call should get the same digest as the first time.
 """
 
 from __future__ import annotations
@@ -37,14 +41,14 @@ ARGUMENT_BYTES_MAX: Final = 16 << 10
 snapshot frees them, so they don't pile up as answers do.
 """
 ANSWER_BYTES_MAX: Final = 128 << 10
-"""Answers up to this size go into the log. The leader later archives them in volumes (blobs of old
-calls), where they take no memory. A larger answer gets a blob of its own, which the peers track
-until the script's next checkpoint. A message with an answer of this size and as much printed text
-must fit into an event of the log.
+"""Answers up to this size go into the log. That is cheap, because the leader later moves old calls
+and their answers to disk in bulk. A larger answer gets a blob of its own, which the peers must
+track until the script's next checkpoint. The limit is no higher because one event of the log must
+hold an answer of this size and as much printed text.
 """
 DIGEST_BYTES: Final = 4
-"""The length of the hash by which the leader compares a repeated call with the first one. It
-misses one difference in four billion, and is about half of what the record keeps of a small call.
+"""The length of a call's digest. Two different calls get the same one with a chance of one in four
+billion. A longer digest would be costly: this one already takes half of a small call's record.
 """
 _plain_picklers: Final[list[tuple[pickle.Pickler, list[bytes]]]] = []
 """The idle picklers of `_without_identities`, each with its output. There is at most one for each
@@ -68,14 +72,15 @@ def pack(value: Any, inline_bytes_max: int) -> wire.Parcel:
 def pack_call(actor: bytes, method: str, args: Args, kwargs: Kwargs) -> tuple[bytes, wire.Parcel]:
     """Return the digest of a call, and a parcel that `unpack_call` reads.
 
-    This waits for the futures among the arguments, and raises DependencyError if one fails. The
-    caller waits, and not the call, because the caller's later calls must not overtake this one.
+    This waits for the futures among the arguments, and raises DependencyError if one fails.
+    Blocking the caller keeps its later calls from overtaking this one.
     """
     table = ClassTable()
     # The method's name travels as the last positional argument.
     args = (*args, method)
     item = pickle_call(args, kwargs, table)
     digest = hashlib.blake2b(actor, digest_size=DIGEST_BYTES)
+    # A `Pickled` has buffers, classes, blobs or futures besides its pickle. Other items are bytes.
     if isinstance(item, Pickled):
         if futures := placeholders.futures_in(item):
             item = _with_results(item, futures)
@@ -84,14 +89,16 @@ def pack_call(actor: bytes, method: str, args: Args, kwargs: Kwargs) -> tuple[by
     elif len(item) > ARGUMENT_BYTES_MAX or table.saw_instances:
         digest.update(item)
     else:
+        # The call is small, and holds only built-in data. It is pickled a second time, in a form
+        # that depends only on its values.
         digest.update(_without_identities((args, kwargs)) or item)
     return digest.digest(), _wrap(item, table, ARGUMENT_BYTES_MAX)
 
 
 def scalar_digest(actor: bytes, args: Args) -> bytes:
-    """Return the digest that `pack_call` gives a small call, in half of its time, or b"".
+    """Return the same digest as `pack_call` for a small call, about twice as fast.
 
-    `args` ends with the method's name. This works only if all arguments are scalars.
+    `args` ends with the method's name. Return b"" unless all arguments are scalars.
     """
     if not SCALARS.issuperset(map(type, args)):
         return b""
@@ -118,9 +125,11 @@ def _with_results(item: Pickled, futures: list[Future[Any]]) -> Pickled:
 
 
 def _without_identities(value: Any) -> bytes:
-    """Return a pickle that is the same whether equal strings are one object or two, or b"".
+    """Return a pickle that depends only on the values in `value`, or b"" if it contains itself.
 
-    A script that resumes from a checkpoint has the same values as before, but in other objects.
+    An ordinary pickle of `(a, b)` differs if the equal strings `a` and `b` are one object or two. A
+    script that resumes from a checkpoint has the same values as before, but in other objects, so
+    its digests would change.
     """
     # A pickler leaves the pool while it is in use, and doesn't return after an error.
     try:
@@ -146,6 +155,7 @@ def _wrap(item: bytes | Pickled, table: ClassTable, inline_bytes_max: int) -> wi
     writer = serialize.SegmentWriter(segment_format.STORED, table)
     writer.add_pickled(item)
     parts, size = writer.finish()
+    # Collect the blobs that the value reads in full, such as those of `grid.put`, with their sizes.
     blobs = {}
     for name in item.refs if isinstance(item, Pickled) else ():
         if isinstance(name, BlobRead):
@@ -159,7 +169,8 @@ def _wrap(item: bytes | Pickled, table: ClassTable, inline_bytes_max: int) -> wi
 
 def stored(parts: list[wire.Buffer], size: int, blobs: dict[bytes, int]) -> wire.Parcel:
     """Store a segment that refers to `blobs`, and return a parcel that names it."""
-    # The leader deletes the blob by its hash when it is obsolete, so no other may have its bytes.
+    # Blobs are named by their hash, and the leader deletes this one when the parcel is obsolete.
+    # Random bytes at the end keep an equal parcel from sharing the blob, and so from losing it.
     parts = [*parts, os.urandom(16)]
     size = size + 16
     name = requests.current().put(parts, size)
@@ -181,6 +192,7 @@ def fetch(parcel: wire.Parcel) -> wire.Buffer:
 
 def load(data: wire.Buffer) -> Any:
     """Return the value in the bytes that `fetch` returned. Errors from unpickling propagate."""
+    # A bare pickle begins with this opcode, and a segment doesn't.
     if data[:1] == pickle.PROTO:
         return pickle.loads(data)
     # Arrays use the segment's memory, so it must be writable, as the mapping of a blob is.
@@ -189,6 +201,7 @@ def load(data: wire.Buffer) -> Any:
 
 def error_of(parcel: wire.Parcel) -> BaseException | None:
     """Return the exception in an answer that has `error` set."""
+    # An actor's error is loaded like a task's. The zeros stand in for the stage and the task.
     return Failure(wire.Failure(0, 0, *parcel.error), bytes(fetch(parcel))).load(0)[1]
 
 

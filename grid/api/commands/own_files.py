@@ -1,14 +1,19 @@
 """Warns when a command of a batch job needs a file that it was not given.
 
-Either the file was not uploaded, or it is another command's own file. With `--each '*.txt'`, for
-example, each command gets only its own text file, whereas in a local shell loop it would see all.
+A batch job runs one shell command for each item. With `--each '*.txt'`, for example, the command
+for a.txt gets only that text file, which is called its *own file*. In a local shell loop it would
+see b.txt too. If it fails with "b.txt: No such file", the user is told to add `--file b.txt`.
 
-The job's script runs these checks on the commands' results. The grid can't see which files a
-program looks for. It learns only which folders the program has listed, and which names a failed
-command has printed.
+The checks run in the process that collects the commands' results. The grid can't see which files a
+program looks for, so there are only two clues:
 
-The job's plan (`plan.py`) has one line for each command. A `Key` identifies a task, and `key[1]` is
-the position of its command in the plan.
+- `check_errors` searches a failed command's stderr for the names of other commands' own files, of
+  files that were not uploaded, and of missing virtual environments.
+- `check_miss` hears of a folder that a command has listed, or of a name that it failed to find.
+
+The job's *plan* (`plan.py`) has one line of JSON for each command, which lists the command's own
+files. A `Key` identifies a task as (number of the call, index in the call). `key[1]` is thus the
+position of the task's command in the plan.
 """
 
 from __future__ import annotations
@@ -48,11 +53,14 @@ class OwnFiles:
         self._lines = lines
         self._root = root
         self._here = os.path.relpath(os.getcwd(), root)
+        """The working folder relative to `root`. The plan's paths start from there."""
         self._warned: set[str] = set()
+        """The names, listings and folders that have caused a warning."""
         self._failures = 0
         self.names = {name for line in lines for name in self._names_in(line)}
 
     def _names_in(self, line: str) -> list[str]:
+        """Return the names of the own files of the command in this line of the plan."""
         paths = plan.read_call(line).files
         return [os.path.normpath(os.path.join(self._here, path)) for path in paths]
 
@@ -70,8 +78,9 @@ class OwnFiles:
     def is_log(self, name: str, key: Key) -> bool:
         """Return True if a file holds what the Slurm script at `key` has printed.
 
-        This serves another warning, about a task that lists a folder while other tasks write to
-        it. Logs are exempt, because the grid writes them. The test is here as it needs the plan.
+        Another module warns if a task lists a folder while other tasks write to it. It exempts
+        these logs, because the grid writes them, and calls this method because only the plan knows
+        them.
         """
         call = plan.read_call(self._lines[key[1]])
         return os.path.join(self._root, name) in slurm.log_paths(call, key[1])
@@ -82,8 +91,8 @@ class OwnFiles:
         if self._failures > FAILURES_MAX:
             return
         text = os.fsdecode(bytes(memoryview(stderr)[-ERROR_BYTES_MAX:]))
-        # 1. The text names a file that was not uploaded. Report it as a failed lookup to `review`,
-        # which warns of such files.
+        # 1. The text names one of the user's files that were not uploaded. `unsent_hooks` lists
+        # those files, and prints the warning when it is told of a failed attempt to read one.
         if name := self._named_in(text, unsent_hooks.names()):
             unsent_hooks.review([Read(Reading.MISSED, os.path.join(self._root, name))])
         # 2. The shell missed FOLDER/bin/PROGRAM, and the job can't see FOLDER (`match[1]`) at all.
@@ -103,7 +112,8 @@ class OwnFiles:
     def _named_in(self, text: str, names: Iterable[str]) -> str:
         """Return the name with the longest suffix that occurs in `text`, or "" if there is none.
 
-        A program may have changed its folder, so the text may lack the beginning of a path.
+        A program may have changed its folder, so the text may lack the beginning of a path. Given
+        the text "can't open b/x.txt", the name "data/b/x.txt" wins over "data/a/x.txt".
         """
         best_name = ""
         best_suffix = ""
@@ -124,6 +134,8 @@ class OwnFiles:
         """
         if len(self._warned) >= WARNINGS_MAX or name in self._warned or key[1] >= len(self._lines):
             return
+        # Find the own files, of any command, that the lookup would have found in a local run. Then
+        # warn of the first that this command was not given, and that doesn't exist here either.
         if is_pattern:
             sought_names = self._by_listing.get(name, [])
         else:

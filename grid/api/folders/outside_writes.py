@@ -3,16 +3,27 @@
 Only the job's folder is synchronized between machines. A write to any other path is handled in one
 of two ways:
 
-- A sandbox has its own /tmp and home, called its private folders. They are deleted with the
-  sandbox. Files that are left there are returned to the user. Workers send them (`private.py`), and
-  the script's process collects them (`leftovers.py`). Such files are called leftovers.
+- A sandbox has its own /tmp and home, called its *private folders*, which are deleted with it. The
+  files that remain there (*leftovers*) are returned to the user. Each has a *name* that is the same
+  on every machine, such as "tmp/a.csv" or "home/a.csv".
 - Any other file stays on the machine where the task ran. If that isn't the submitter's machine, the
-  script prints a warning for each folder and machine. Only files that Python opens are noticed.
-  There is no warning for temporary files, for the Python environment, or for hidden paths such as
-  ~/.cache.
+  script prints a warning (a `Notice`) for each folder and machine. Only files that Python opens are
+  noticed. There is no warning for temporary files, for the Python environment, or for hidden paths
+  such as ~/.cache.
 
-The rest of the code reaches both mechanisms through `current`. That object can be used in workers
-and in the script's process, with or without a sandbox.
+Each process has one `Outside`, called `current`. For example, a task writes /tmp/plot.png:
+
+1. In the worker, `note` learns that the task has opened the file. A `Journal` (`private.py`)
+   watches the private folders for changes.
+2. When the task ends, `take` returns the file and any notices as `TaskEffects`, which travel with
+   the task's result.
+3. In the script's process, `arrive` prints the notices, and adds the file to a `Leftovers`
+   collection (`leftovers.py`).
+4. When the script ends, `deliver_leftovers` copies the file into the working folder, together with
+   those in the script's own private folders.
+
+A job with `--as-is` runs an unmodified script, whose author expects every write to last. Such a job
+fails at its end if a write was lost (`note_loss`).
 """
 
 from __future__ import annotations
@@ -44,12 +55,13 @@ REMOVED_MAX: Final = 10_000
 worst, an error about that path gets a needless hint that the sandbox hides it.
 """
 DROPPED: Final = Notice("the files that a failed task wrote are lost: catch its error in the task")
-"""A worker sends this notice in a job with --as-is, which then fails. Its text must not change,
-because earlier releases send nothing else by which to recognize it.
+"""A worker sends this notice in a job with --as-is, and `_add` then makes the job fail. The notice
+is recognized by its text alone, which earlier releases send too, so the text must not change.
 """
 ON_MACOS: Final = Notice("commands ran on macOS, whose programs may differ from those of Linux")
-"""A Mac sends this notice with each command's result, and the script counts them. Earlier releases
-print it once. They could not read a new field of the result, so the text must not change.
+"""A Mac sends this notice with each shell command's result, and the script counts them instead of
+printing them. It is a notice because earlier releases could not read a new field of the result. It
+is recognized by its text, which must not change.
 """
 _SYSTEM_FOLDERS: Final = ("/dev/", "/proc/", "/sys/")
 
@@ -67,10 +79,17 @@ class Outside:
         self._known: dict[tuple[bool, bool], set[Notice]] = {}
         """The notices reported so far, keyed by (is about a folder, is about a machine)."""
         self._setup: wire.Setup | None = None
+        """The settings of this process's job. It is None until `begin`, and so in a program that
+        uses `grid.connect()`.
+        """
         self._private: Private | None = None
+        """The sandbox's private folders, or None if this process has no sandbox."""
         self._journal: Journal | None = None
+        """The watcher of the private folders. Only a worker in a sandbox has one."""
         self._leftovers: Leftovers | None = None
+        """The files that tasks have sent. Only the script's process has any."""
         self._removed: set[str] = set()
+        """The paths that this process has removed from the private folders."""
         self._lost_write_error = ""
         """The message with which the job fails when its script ends, or "" if nothing is lost."""
         self._lock = threading.Lock()
@@ -119,6 +138,8 @@ class Outside:
         # A job "in place" works directly in the user's folder, which its machines share.
         if self._setup.in_place and path.startswith(f"{self._setup.workdir}/"):
             return
+        # Ignore the job's code, the grid's own spool files, the Python environment, system folders
+        # and hidden paths.
         if (
             path.startswith(
                 (
@@ -131,6 +152,8 @@ class Outside:
             or "/." in path
         ):
             return
+        # A file in a private folder will be returned. Any other stays on this machine, which
+        # deserves a warning unless the machine is the submitter's or the file is temporary.
         if not self.hold(path) and self._setup.is_remote:
             import tempfile
 
@@ -138,9 +161,11 @@ class Outside:
                 self._add(Notice(os.path.dirname(path), self._setup.name))
 
     def hold(self, path: str) -> bool:
-        """Mark the file at an absolute path as belonging to the running task. The workers of a
-        sandbox share its private folders, and each normally sends every file that changed while its
-        task ran. A worker leaves out the files that another task has marked.
+        """Mark the file at an absolute path as belonging to the running task.
+
+        The workers of a sandbox share its private folders, and inotify doesn't say who wrote a
+        file. Each worker therefore sends every file that changed while its task ran, except those
+        that another task has marked.
 
         Return True if the file was marked. That happens only in a worker, and only for a path in a
         private folder.
@@ -176,6 +201,8 @@ class Outside:
         if len(self._removed) >= REMOVED_MAX:
             self._removed.clear()
         self._removed.add(path)
+        # A worker reports the removal with its next result. The script's process instead drops the
+        # files that tasks have sent for this path, so that they are not delivered.
         if self._journal is not None:
             self._journal.removed(path)
         elif self._leftovers is not None:
@@ -193,9 +220,7 @@ class Outside:
         return path in self._removed
 
     def skip(self) -> None:
-        """Ignore the changes that other processes made to private folders while this worker was
-        idle.
-        """
+        """Ignore what other processes changed in the private folders while this worker was idle."""
         if self._journal is not None:
             self._journal.skip()
 
@@ -214,8 +239,9 @@ class Outside:
         return effects
 
     def elsewhere(self, path: str) -> bool:
-        """Return True if a task on another machine has left a file at or below `path`, and this
-        machine lacks that file.
+        """Return True if a task has left a file at or below `path` that this machine lacks.
+
+        Error messages use this to explain why the script can't open a file that a task has written.
         """
         if (
             self._leftovers is None
@@ -223,6 +249,7 @@ class Outside:
             or not (name := self._private.name(path))
         ):
             return False
+        # With the path /tmp/out, the name "tmp/out/a.csv" gives the suffix "/a.csv".
         suffixes = (remote_name[len(name) :] for remote_name in self._leftovers.names(name))
         return not all(exists(path + suffix) for suffix in suffixes)
 
@@ -257,6 +284,7 @@ class Outside:
         paths_by_name = {
             private.name(path): path for root in private.roots for path in private.files(root)
         }
+        # `is_scratch` is true for a file that is gone, or that a task has removed since.
         return {
             name: path
             for name, path in paths_by_name.items()
@@ -268,6 +296,8 @@ class Outside:
 
         Files in private folders have such names, which are the same on every machine.
         """
+        # `_private.roots` maps paths to names. Invert it, to find the sandbox's home. Every name
+        # outside the home is simply its path without the leading slash.
         roots = (
             {}
             if self._private is None
@@ -299,8 +329,8 @@ class Outside:
     def arrive(self, effects: TaskEffects, call: int) -> None:
         """Handle the notices, leftovers and temporary files among a task's effects.
 
-        `call` is the number of the call that started the task. If this process is itself a worker,
-        it forwards them to its own caller.
+        `call` is the number of the call that started the task. This process may itself be a worker,
+        whose task has submitted further tasks. It then forwards their effects to its own caller.
         """
         for notice in effects.notices:
             if notice == ON_MACOS:
@@ -314,6 +344,7 @@ class Outside:
                 self.unsent().leftovers.append(leftover)
             else:
                 sandbox = self._private.sandbox.id if self._private else ""
+                # A leftover without a `version` reports that its file was removed.
                 self.leftovers(leftover.version is not None).arrive(leftover, sandbox, call)
 
     @property

@@ -1,9 +1,16 @@
 """Writes and reads segments. A segment holds the pickled arguments or results of consecutive tasks.
 
 Segments are the unit in which arguments and results are sent between the script's process and the
-workers, and in which they are stored. Each task's value in a segment is called an item. A chunk is
-one pickle within a segment, and holds either one item or a run of scalar items.
-`grid.ipc.segment_format` describes the byte layout.
+workers, and in which they are stored. Each task's value in a segment is called an *item*. A *chunk*
+is one pickle within a segment. It holds either one item, or a list of consecutive scalars (such as
+numbers and short strings), which are much faster to pickle together. The layout is:
+
+    header | chunk table | buffer table | pickled classes | chunks | buffers
+
+For example, the items `1, 2, 3, big_array` give two chunks. The first is the list `[1, 2, 3]`, and
+its row in the chunk table is (length, 3 scalars, 0 buffers). The second is the array's pickle, with
+the row (length, 0 scalars, 1 buffer). The array's data is an out-of-band buffer of pickle protocol
+5, and lies at the end. `grid.ipc.segment_format` defines the fields.
 
 - An item is pickled when it is added, because a task or generator may reuse the object afterwards.
   Large buffers are not copied at that point (see `values.Pickled`).
@@ -13,7 +20,8 @@ one pickle within a segment, and holds either one item or a run of scalar items.
 - Each class that the script defines is stored once per segment. An item refers to a class by the
   hash of the class's pickle. An item can therefore be hashed without reading the pickled classes.
 
-A result can also carry file changes, which describe the files that the task wrote.
+A segment of results may have one more chunk at its end. It holds the *file changes*, which describe
+the files that the tasks wrote.
 """
 
 from __future__ import annotations
@@ -112,14 +120,19 @@ class SegmentWriter:
         """
         self._table = ClassTable() if table is None else table
         self._pending_scalars: list[Any] = []
-        """Consecutive scalars that wait to be pickled together, which saves time."""
+        """Consecutive scalars that `flush` will pickle as one chunk. `count` already includes them,
+        and `size` includes their estimated size, `_pending_scalar_bytes`.
+        """
         self._pending_scalar_bytes = 0
         self._rows: list[bytes] = []
         """The encoded rows of the chunk table (see `_Rows`)."""
         self._parts: list[Buffer] = []
+        """The chunks' pickles, in order. A large pickle may consist of several parts."""
         self._buffers: list[memoryview] = []
+        """The out-of-band buffers of all chunks, in order."""
         self._refs: dict[str, None] = {}
         self._classes: dict[bytes, None] = {}
+        """The hashes of the classes that the items use. Like `_refs`, this is an ordered set."""
         self._files: list[tuple[int, list[Any]]] = []
 
     def attach(self, position: int, files: list[Any]) -> None:
@@ -138,7 +151,8 @@ class SegmentWriter:
         self.add_pickled(self._pickle(value))
 
     def _pickle(self, value: Any) -> bytes | Pickled:
-        # The first value may be large, and so may any that follows a large one.
+        # `may_be_large` only helps `pickle_value` to choose the faster pickler. Nothing is known
+        # about the first value, and a large value is likely to be followed by more.
         may_be_large = not self.count or self.size >= OUT_OF_BAND_BYTES or is_large(value)
         return pickle_value(value, self._table, may_be_large)
 
@@ -153,6 +167,7 @@ class SegmentWriter:
     def flush(self) -> None:
         """Pickle the scalars that are waiting."""
         if self._pending_scalars:
+            # `add_batch` counts these scalars again, with their exact size.
             self.count -= len(self._pending_scalars)
             self.size -= self._pending_scalar_bytes
             self._pending_scalar_bytes = 0
@@ -164,6 +179,7 @@ class SegmentWriter:
         """Add all values of a range or of a sequence of scalars, as a single pickle."""
         if self._pending_scalars:
             self.flush()
+        # `relocatable` lets the loading process insert its own path for the job's folder.
         data = relocatable(pickle.dumps(values, 5))
         self._rows.append(CHUNK.pack(len(data), len(values), 0))
         self._parts.append(data)
@@ -187,6 +203,8 @@ class SegmentWriter:
         self._parts += item.parts
         self._buffers += item.buffers
         self.size += item.size + CHUNK.size
+        # `item.refs` names the blobs that the value needs. A `BlobRead` is such a name that also
+        # says how the task will read the blob, and whether to fetch it before the task starts.
         for name in item.refs:
             if not isinstance(name, BlobRead) or name.prefetch:
                 self._refs[str(name)] = None
@@ -211,6 +229,8 @@ class SegmentWriter:
             flags |= HAS_FILES
             self.add_pickled(pickle_value(self._files, ClassTable()))
         head = HEAD.pack(MAGIC, self.kind, flags, len(self._rows), len(self._buffers), len(classes))
+        # `end` is the offset after everything placed so far. Each buffer follows at the next
+        # aligned offset, and `tail` collects the buffers with their padding.
         end = (
             len(head)
             + CHUNK.size * len(self._rows)
@@ -272,6 +292,7 @@ class Segment(NamedTuple):
             return lambda item: function(*item)
 
         def call(item: Any) -> Any:
+            # The item is (args, kwargs), and `kwargs` may be None.
             if item[1]:
                 return function(*item[0], **item[1])
             return function(*item[0])
@@ -352,12 +373,14 @@ def load_segment(
     if flags & HAS_FILES:
         # The last chunk holds file changes instead of an item.
         rows.pop()
+    # The chunks look their classes up in `loading.classes`. Unpickling an item may load another
+    # segment, so the previous value is restored afterwards.
     outer_classes = loading.classes
     if classes_length:
         loading.classes = pickle.loads(view[start : start + classes_length])
         start += classes_length
     try:
-        # A single chunk of scalars is already the sequence of items.
+        # A single chunk of scalars is already the sequence of items. `rows[0][1]` is their number.
         if len(rows) == 1 and rows[0][1]:
             items: Sequence[Any] = pickle.loads(view[start:], buffers=out_of_band)
             return Segment(
@@ -365,8 +388,11 @@ def load_segment(
                 items if lo == 0 and hi in (None, len(items)) else items[lo:hi],
                 bool(flags & HAS_REFS),
             )
+        # More large segments are likely to follow, and reusing freed memory for their items is
+        # faster than getting it from the kernel again.
         if len(rows) > 1 and len(view) > 2 * OUT_OF_BAND_BYTES:
             keep_freed_memory(2 * GATHERED_BYTES_MAX)
+        # A `STORED` segment holds an object from `grid.put`, so errors don't call it a result.
         items = _load_chunks(view, start, rows, out_of_band, lo, hi, is_result and kind != STORED)
         return Segment(kind, items, bool(flags & HAS_REFS))
     finally:
@@ -382,11 +408,10 @@ def _load_chunks(
     hi: int | None,
     is_result: bool,
 ) -> list[Any]:
-    """Unpickle the chunks that overlap the range from `lo` to `hi`, and return the items in that
-    range.
+    """Return the items [lo, hi), unpickling only the chunks that hold any of them.
 
-    A chunk is one pickle. Its entry in `rows` has a count, which is the number of scalars in the
-    chunk. A count of 0 means that the chunk holds a single item.
+    The first chunk begins at the byte offset `start`. In the loop, a chunk holds the items [index,
+    end_index). Its `count` is its number of scalars, or 0 if it holds a single item.
     """
     loads = pickle.loads
     items: list[Any] = []
@@ -448,10 +473,11 @@ class ResultWriter(SegmentWriter):
     """The segment's size at the previous call of `hold`."""
 
     def hold(self) -> bool:
-        """Prepare the segment to wait for another large result, and return True.
+        """Return True if the segment should wait for another large result before it is sent.
 
-        Return False if the latest result is small, or if another of its size would not fit. Buffers
-        that a later task could change are copied.
+        Sending a segment has a fixed cost, which several large results can share (see
+        `GATHERED_BYTES_MAX`). Return False if the latest result is small, or if another of its size
+        would not fit. A segment that waits copies its buffers, which the next task could change.
         """
         latest_bytes = self.size - self._held_bytes
         self._held_bytes = self.size
@@ -510,6 +536,7 @@ def load_results(data: Buffer | mmap.mmap, lo: int = 0, hi: int | None = None) -
 
 def has_files(data: Buffer) -> bool:
     """Return True if a result segment carries file changes. `data` may be just its header."""
+    # Byte 3 of the header holds the flags.
     return len(data) >= HEAD.size and bool(data[3] & HAS_FILES)
 
 
@@ -518,6 +545,7 @@ def files_in(data: Buffer | mmap.mmap) -> dict[int, list[Any]]:
     view = memoryview(data)
     if not has_files(view[: HEAD.size]):
         return {}
+    # The file changes are the last of the chunks.
     chunk, _, buffers = chunks_of(view)[2][-1]
     return dict(pickle.loads(chunk, buffers=buffers))
 
@@ -531,6 +559,8 @@ def dump_exception(error: BaseException | None, files: list[Any] | None = None) 
     segment holds None instead of the exception. If there is neither a usable exception nor a file
     change, the result is b"".
     """
+    # The pickler reads `limit.part_bytes`, and replaces any larger part of the exception. None
+    # means that nothing is replaced.
     for part_bytes in (None, EXCEPTION_BYTES_MAX // 16, 0) if error is not None else ():
         limit.part_bytes = part_bytes
         try:

@@ -14,7 +14,9 @@ needed even after its values were read. The classes divide the work as follows:
 - `PickledSegment` holds a segment's bytes, in memory or in a file, and serves dependent calls.
 - `Values` unpickles a `PickledSegment` for the caller, and refers to it as `kept`.
 
-A future loads its value from a `Values`, and keeps `Values.kept` for later dependent calls.
+For example, take `a = grid.submit(f)`. `a.result()` loads its value from a `Values`, and then keeps
+only the `PickledSegment`. A later `grid.submit(g, a)` gets its argument from that segment, so it
+sees the original value even if the script has changed the loaded one.
 """
 
 from __future__ import annotations
@@ -66,7 +68,9 @@ class Outcome:
     """The value or the error of a call. The subclasses unpickle theirs on first use."""
 
     kept: Outcome | None = None
-    """The part of this outcome that futures keep after loading it, or None if they keep it all."""
+    """The smaller outcome that replaces this one in a future after loading, or None if there is
+    none.
+    """
 
     def __init__(self, value: Any = None, error: BaseException | None = None) -> None:
         self.lock = RLock()
@@ -104,6 +108,7 @@ class Outcome:
 
 
 CANCELLED = Outcome()
+"""The outcome of every cancelled call. It is recognized by its identity."""
 
 
 class Failure(Outcome):
@@ -133,7 +138,11 @@ class PickledSegment(Outcome):
     """
 
     _splitter: placeholders.Splitter | None = None
+    """Cuts single values out of the segment. It is cached only while the segment is in memory."""
     _blob_ref: Ref[Any] | None = None
+    """The blob that holds the whole segment, once a dependent call has needed a large value from
+    it.
+    """
 
     def __init__(self, session: Session, body: Body, path: str, offset: int) -> None:
         self.failed = False
@@ -143,6 +152,7 @@ class PickledSegment(Outcome):
         self._path = path
         self.size = os.stat(path).st_size if path else len(body)
         self._is_from_peer = bool(path)
+        """True if the peer wrote the file, and False if there is none or `maybe_spill` wrote it."""
         if path:
             self._remove_when_freed(path)
 
@@ -192,9 +202,11 @@ class PickledSegment(Outcome):
         splitter = self._splitter or placeholders.Splitter(self._view())
         if not self._path:
             self._splitter = splitter
+        # A small value is copied into the dependent call's arguments.
         if (small_segment := splitter.small(index + self.offset)) is not None:
             refs += _refs_in(small_segment)
             return small_segment
+        # For a large value, the segment is stored once as a blob, and the call gets its location.
         if self._blob_ref is None:
             self._blob_ref = Ref(self._store(), self.size)
             self._session.dependents.discard_later(self._blob_ref)
@@ -239,8 +251,10 @@ def _refs_in(segment: bytes) -> Refs:
 
 
 class _Removal(open_stages.Stage):
-    """Has the flusher's thread remove a file of results. A finalizer can't do that itself, because
-    it may have interrupted the sending of another message.
+    """A request to remove a file of results, which the session's *flusher* thread sends.
+
+    A finalizer can't send it, because it may have interrupted the sending of another message. This
+    class poses as a `Stage` only because the flusher calls `flush` on the stages that it is given.
     """
 
     def __init__(self, session: Session, path: str) -> None:
@@ -266,6 +280,7 @@ class Values(Outcome):
         self._lo = lo
         self._hi = hi
         self._values: list[Any] | None = None
+        """The values of all tasks, once the first `load` has unpickled them together."""
         self._loads_one_by_one = False
 
     def load(self, index: int) -> Loaded:

@@ -1,5 +1,7 @@
 """Downloads the models that a submission names, and lists their files.
 
+A model is named as in `--file hf://ORG/MODEL/PATTERN`, and comes from the Hugging Face Hub.
+
 - A revision is resolved to a commit once, here. All of the model's files come from that commit.
 - The files in the user's Hugging Face cache are then staged like any other input files.
 """

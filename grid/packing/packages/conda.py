@@ -1,8 +1,10 @@
 """Reads conda's environment files, and chooses the exact packages for them.
 
-The choice is made for this machine's platform, and for x86-64 Linux, which most machines that do a
-grid's work have. It is cached for `CACHE_S` seconds, and `grid.worker.processes.conda` installs
-the result.
+`read` parses files such as `environment.yml`, and `solve` turns them into a *lock*: the file name
+and hash of every package. `grid.worker.processes.conda` installs that lock on each machine.
+
+The lock covers x86-64 Linux, which most of a grid's machines run, and this machine's platform.
+py-rattler solves each platform, and its solutions are cached (see `resolver.is_fresh`).
 
 The `pip:` section is resolved by uv like any other requirements. As under pip, a package that conda
 provides is not installed again, unless a requirement rules its version out.
@@ -200,7 +202,7 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
             failures.append(error)
             continue
         records_by_platform[platform] = records
-        # Machines exchange pickles, so all need the same version of Python.
+        # Machines exchange pickles, so the next platform must get the same minor version of Python.
         version = _python_version(records)
         constraints = [f"python {version.rpartition('.')[0]}.*"] if version else []
     if not records_by_platform:
@@ -210,7 +212,8 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
         solutions = {
             name: _solution(each, channels, declared) for name, each in records_by_platform.items()
         }
-    # Keep the packages that depend on Python, and whose versions are valid on PyPI too.
+    # List the Python packages that conda provides, so that uv doesn't install them again. They are
+    # those that depend on Python, and whose versions are valid on PyPI too.
     provided = [
         Package(
             {
@@ -242,13 +245,16 @@ def _solve_platform(
 
     `constraints` are further constraints for the solver, such as "python 3.12.*".
     """
+    # The file's channels come first. The user's configured `channels` follow, unless the file
+    # forbids that. One channel may stand for several URLs, as "defaults" does.
     entries = list(declared.channels)
     if "nodefaults" not in declared.channels:
         entries += channels.channels
     urls = [url for entry in entries for url in channels.urls(entry)]
     urls = urls or channels.urls(USUAL_CHANNEL)
     specs = []
-    # A spec may name its own channel, as in `bioconda::samtools`.
+    # A spec may name its own channel, as in `bioconda::samtools` or `bioconda/linux-64::samtools`.
+    # That channel is added without the platform. The spec is tied to it only if it has one URL.
     for spec in declared.specs:
         channel, _, package_spec = spec.rpartition("::")
         channel_urls = (
@@ -265,6 +271,8 @@ def _solve_platform(
         "platform": platform,
         "priority": PRIORITIES.get(str(channels.channel_priority).lower(), "Flexible"),
     }
+    # Variables such as CONDA_OVERRIDE_CUDA change the solution, so they are part of the cache's
+    # key.
     overrides = sorted(item for item in os.environ.items() if item[0].startswith("CONDA_OVERRIDE"))
     path = resolver.cache / f"{cache_key((request, overrides))}.txt"
     with contextlib.suppress(OSError, msgspec.DecodeError):
@@ -304,6 +312,7 @@ def _as_pack_error(declared: Declared) -> Iterator[None]:
 
 def _solution(records: _Records, channels: Channels, declared: Declared) -> lock.Solution:
     """Return the lock's entry for one platform. Raises EnvironmentFailed or ValidationError."""
+    # The lock refers to channels by names, which each machine translates into its own URLs.
     names = {record.channel: channels.name(record.channel, declared.text) for record in records}
     # If not even this machine could download from a channel, say so before the job is sent.
     for name in names.values():

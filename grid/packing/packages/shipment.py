@@ -1,14 +1,20 @@
 """Turns a job's packages into its lock and the wheels that are sent with it.
 
-The *lock* is a requirements file with a pinned version and hashes for each package.
+The *lock* is a requirements file with a pinned version and hashes for each package. Every machine
+that runs the job installs from it. The submitter sends wheels only where those machines could not
+be expected to get a package themselves:
 
-A package is *public* if other machines can be expected to get it without us. That holds for PyPI,
-and for this machine's default index if this machine's peer uses the same one. A member that can't
-reach that index gets the files from the peer. An index that only the user's shell knows of doesn't
-count, because the peer could not get them either.
+- A *public* package comes from PyPI, or from this machine's default index if this machine's peer
+  uses the same one. A member that can't reach that index gets the files through the peer. No wheel
+  is sent, unless the index has only source code (see `_built_from_source`).
+- Any other package is *private*, and its wheel is sent. That includes a package from an index that
+  only the user's shell knows of, because the peer could not get it either.
 
-The lock keeps the hashes of a sent package's files on its index. A machine of another
-platform can then still install the package, if its own index has the very same files.
+For example, a job needs numpy from PyPI and mylib from a local folder. The lock pins both, and only
+a wheel of mylib is sent.
+
+A sent wheel may not suit a machine of another platform. The lock therefore also keeps the hashes of
+the package's files on its index, so that such a machine can use the same files from its own index.
 """
 
 from __future__ import annotations
@@ -70,6 +76,8 @@ def pack_packages(
     if "dry-run" in wanted.options:
         return Shipment(Resolver.python)
     choice = choose(wanted, cache, show)
+    # `absent` has the imported modules that no package provides. Such a module may be the user's
+    # own, in a folder where Python doesn't look, which gets a more specific error.
     if choice.absent:
         typed = wanted.typed or str(wanted.script)
         misplaced_error = misplaced.imports(wanted.script, typed, choice.absent)
@@ -85,11 +93,13 @@ def ship(choice: Choice, staging: Path, peers_index: PeersIndex = None) -> Shipm
     """
     shipment = _ship_python_packages(choice, staging, peers_index)
     if (conda := choice.conda) is not None:
+        # One line at the start of the lock describes all conda packages.
         shipment.lock = conda.lock.line + (shipment.lock or "")
         shipment.has_conda = True
         shipment.env = choice.variables
         if conda.python and not conda.lock.runs_job:
-            # The processes that start the commands don't use conda's Python.
+            # conda's Python is there only for the job's shell commands. The workers that start
+            # those commands run in the same version of Python as this process.
             shipment.python = Resolver.python
         if "linux-64" not in conda.lock.solutions:
             shipment.notes.append(
@@ -108,22 +118,26 @@ def _ship_python_packages(choice: Choice, staging: Path, peers_index: PeersIndex
     packages = choice.packages
     if not packages:
         return Shipment(resolver.python, notes=choice.notes)
-    # Divide the packages into public and private ones, as the module's docstring says.
+    # 1. Divide the packages into public and private ones. A default index other than PyPI counts
+    # only if the peer has the same one, which the fingerprints show.
     public = [each for each in packages if resolver.is_default(each)]
     on_pypi = [each for each in public if each.index == PYPI]
     if public != on_pypi and peers_index and peers_index() != resolver.fingerprint:
         public = on_pypi
     private = [each for each in packages if each not in public]
+    # 2. Get the wheels to send. A package's `entry` is its table in `pylock.toml`, which has the
+    # key "wheels" only if the index offers some.
     wheels_by_name = _collect_wheels(resolver, private)
     private_names = sorted(wheels_by_name)
     wheels_by_name |= _built_from_source(
         resolver, [each for each in public if "wheels" not in each.entry]
     )
-    # Copy the wheels into `staging`, and add their hashes to their packages' lines of the lock.
+    # 3. Copy the wheels into `staging`, and add their hashes to their packages' lines of the lock.
     shipment = Shipment(resolver.python, lock="", notes=list(choice.notes))
     lines = []
     for package in sorted(packages, key=lambda each: (each.name, each.version)):
-        # A package may be listed with one version for each platform.
+        # A package may be listed with one version for each platform, so pick this version's wheels.
+        # A package that has no version yet takes that of its wheel.
         package_wheels = [
             wheel
             for wheel in wheels_by_name.get(package.name, ())

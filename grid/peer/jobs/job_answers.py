@@ -1,15 +1,29 @@
-"""Answers questions about this peer's jobs: those that it leads, replicates or has archived.
+"""Answers questions about the jobs that this peer leads, replicates or has archived.
 
 Commands such as `grid show`, `grid logs` and `grid cancel` become questions, which `queries.py`
-sends to the peer that has the job. This module is the answering side, both for other peers and for
-this peer itself. An answer consists of JSON and an optional body of raw bytes.
-`grid.protocol.answers` describes the shapes.
+sends to the peer that has the job. This module is the answering side, both for other peers
+(`reply`) and for this peer itself (`answer`). An answer consists of JSON and an optional body of
+raw bytes. `grid.protocol.answers` describes the shapes.
 
-A running job's leader knows more than the peers that only store a replica of the job's log. A
-replica therefore answers for a running job only if the question allows that with "replica": true.
+A job's log is replicated by a Raft group. What this peer can say depends on its part in that:
+
+- As the leader, it has a `JobRun`, and answers every question.
+- As a follower, it has a `HostedJob`, and knows less than the leader. It answers for a running job
+  only if the question allows that with "replica": true.
+- A job that waits in the queue may be *dormant*: its group is closed, and it has no leader. The
+  questions in `DORMANT_METHODS` are answered from its stored state, and others wake the job.
+- A job that has ended is answered in full from the archive, or from a replica that has its outcome.
+
+The codes of errors guide the asker's search. For example, a follower answers `grid logs` with
+"not-leader". If no leader can be reached, the asker tries again with "replica": true.
 
 The most frequent question is "poll", a long poll for new output. It comes from an `OutputStream`,
-the part of a peer that streams a job's output to a command.
+the part of a peer that streams a job's output to a command. Its main parameters are:
+
+- "stdout", "stderr" and "print": the positions from which to send the script's two streams and the
+  text that tasks have printed. -1 skips a stream.
+- "seen": the version of the job's progress that the client has. Any other version ends the wait.
+- "history" and "shown": the source and the hashes of the output so far (`_verify_shown_output`).
 """
 
 from __future__ import annotations
@@ -66,8 +80,8 @@ REMOVED_HINT: Final = "to get the job's output and files, submit it again"
 ANNOUNCED: Final = "announced"
 """The error code of a peer that doesn't keep a job, but has sent the announcement of its end."""
 DORMANT_METHODS: Final = frozenset({"poll", "show", "explain", "files", "credentials"})
-"""The questions that don't wake a dormant job, which is a waiting job whose Raft group is closed.
-Workflow tools ask them about all their jobs.
+"""The questions that don't wake a dormant job. Workflow tools ask them about all their jobs, so
+waking would open the Raft group of every job in a long queue.
 """
 QueryParams: TypeAlias = dict[str, Any]
 """The parameters of a question about a job. `grid.protocol.messages.Question` lists them."""
@@ -92,7 +106,10 @@ class ListQuestion(msgspec.Struct, frozen=True):
 
 @dataclass
 class JobAnswers:
-    """Answers questions about the jobs in this peer's registry."""
+    """Answers questions about the jobs in this peer's registry.
+
+    The fields after `jobs` are functions that other parts of the peer supply.
+    """
 
     jobs: JobRegistry
     check_cancel: Callable[[KnownJob, PeerId, bool], None]
@@ -102,19 +119,25 @@ class JobAnswers:
     refusing: Callable[[JobSpec], list[Reason]]
     """A function that describes the machines that refuse to run a job, for `grid explain`."""
     for_owner: Callable[[JobId, str, PeerId, str], Awaitable[None]]
-    """The handler of the methods "forget" and "fetched" (see `grid.peer.kept.owner_requests`)."""
+    """Handles two requests of the job's owner: "forget" deletes the job's data, and "fetched"
+    reports that its files were downloaded (see `grid.peer.kept.owner_requests`).
+    """
     reusable: Callable[[JobId, PeerId], Awaitable[bytes]]
-    """The handler of the method "reusable" (see `grid.peer.reuse.requests`)."""
+    """Handles "reusable", by which a job with `--reuse` asks for this job's results."""
     machines: Callable[[JobRun | HostedJob, bool], Awaitable[Machines]]
     """A function that asks the grid's machines for their resources, for `grid explain`. Its last
     argument is true if the reasons are only for a progress line.
     """
     why_stalled: Callable[[JobRun, bool], Awaitable[list[Reason]]]
-    """A function with the same arguments, which names the shares that don't answer."""
+    """A function with the same arguments as `machines`. It names the shared folders, such as NFS
+    mounts, that the job uses and that don't answer.
+    """
     why_leaderless: Callable[[JobId], str]
     """A function that explains to the user why a hosted job has no leader, or returns ""."""
     awaits_other_replicas: Callable[[JobId], bool]
-    """A function that returns True if a job is held because this machine was off or asleep."""
+    """A function that returns True if a queued job must wait until another of its replicas answers,
+    because this machine was off or asleep.
+    """
     send_announcement: Callable[[PeerId, Announcement], None]
     wake: Callable[[JobId], Awaitable[None]]
     """A function that gives a dormant job a leader again."""
@@ -125,6 +148,7 @@ class JobAnswers:
 
     def __post_init__(self) -> None:
         for_progress = True
+        # `reasons` adds to each row of `grid jobs` the reason why that job waits.
         self.reasons = RowReasons(
             self.jobs,
             lambda run: self.machines(run, for_progress),
@@ -176,8 +200,9 @@ class JobAnswers:
             code = "unknown-job"
             entry = self.jobs.board.get(job)
             if method == "credentials" and entry is not None and not entry.live:
-                # A job's end is announced only once. In a large grid, a machine that was off then
-                # is seldom connected to a replica, so it needs this announcement to find one.
+                # The job has ended, and this peer knows it only from gossip (`board`). The end is
+                # announced only once, so an asker that was off at the time has missed it. In a
+                # large grid, that asker needs the announcement in order to find a replica.
                 self.send_announcement(asker, entry.announcement)
                 code = ANNOUNCED
             text = f"no job {short_id(job, 12)} is kept here"
@@ -326,20 +351,23 @@ class JobAnswers:
                     raise ControlError("not-here", "this peer has not received the job's log yet")
                 history = hosted.history.hex()
                 params = await _verify_shown_output(hosted.output, history, params)
-                # Tasks' prints are not replicated, so -1 skips them, and `print_next` below leaves
-                # the client's position unchanged. The client's "seen" may be another peer's version
-                # of the progress. It is replaced, or the mismatch would count as news and end the
-                # wait.
+                # A replica overrides two parameters:
+                # - "print": tasks' prints are not replicated, so they are skipped. `print_next`
+                #   below gives the client its own position back.
+                # - "seen": each peer numbers the versions of the progress itself. Another peer's
+                #   number would look like news, and would end every wait at once.
                 answer, body = await hosted.output.poll(
                     {**params, "print": -1, "seen": hosted.output.version}
                 )
                 answer.history = params.get("history", history)
                 answer.state, answer.print_next = hosted.state, params.get("print", -1)
-                # As in `_poll`, a remaining "history" means that the client must poll again.
+                # "history" remains in the parameters while the check of the shown output is
+                # unfinished. The client must then poll again, so this answer is not the last.
                 answer.final &= hosted.output.outcome is not None and "history" not in params
                 return _with_outcome(answer, hosted.output), body
             case "show":
                 return self._show(hosted.job), b""
+            # A dormant job has no leader on purpose, so the reason is its place in the queue.
             case "explain" if hosted.dormant is not None and not self.why_leaderless(hosted.job):
                 machines = await self.machines(hosted, bool(params.get("for_progress")))
                 return Explanation(why_queued(hosted, self.jobs, machines)), b""
@@ -361,6 +389,7 @@ class JobAnswers:
             if run is not None and run is source
             else lambda _stages_max: source.describe()
         )
+        # Name the branch (history after a network split) from which this peer's output comes.
         history = describe(0).branch or ""
         params = await _verify_shown_output(source.output, history, params)
         answer, body = await source.output.poll(params)
@@ -368,9 +397,11 @@ class JobAnswers:
         # "history" remains in the parameters if `_verify_shown_output` could not finish its check
         # yet. The client must then poll again, so this answer is not the last.
         answer.final &= "history" not in params
+        # Output is held back while unreachable replicas may be running the job too. Say so.
         if source.output.held_from is not None and run is not None:
             answer.held = why_held(run, self.jobs.names)
         description = describe(STAGES_TOLD_MAX)
+        # A run has no progress to report until it has a scheduler.
         if run is None or run.scheduler is not None:
             answer.stages = description.stages[-STAGES_TOLD_MAX:]
             answer.peers = sum(1 for tally in description.peers.values() if tally.executed)
@@ -394,6 +425,7 @@ class JobAnswers:
         error = self.jobs.error_of(source.job, stage, index)
         if printed := prints.of_task(stage, index):
             return TaskLog(error), printed
+        # No text is stored here. Only the leader can tell whether the task has printed any.
         if description.leader != self.jobs.me.hex():
             text = (
                 "the tasks' output was stored only on the machine that ran the script, which "
@@ -415,7 +447,7 @@ class JobAnswers:
             raise ControlError(
                 "unknown-task", f"the job has {problem}", "list its stages with: grid show JOB"
             )
-        # Prints are not replicated, so only the job's first leader can have them all.
+        # Prints are not replicated, so only the job's first leader (epoch 1) can have them all.
         has_all_prints = prints.whole and description.epoch == 1
         note = (
             f"task {task} has printed nothing"

@@ -1,17 +1,29 @@
-"""Takes a job from the grant of its reservation to its start.
+"""Starts a queued job after a machine has set resources aside for it (a *reservation*).
 
-A machine has set resources aside for a queued job (a *reservation*), but the job's Raft group may
-be closed, or led by another machine. These steps remain:
+Each job has a Raft group that stores its log, and the group's leader runs the job. While the job
+waits in the queue, its group may be closed to save resources (*dormant*), or led by another
+machine. A reservation therefore isn't enough, and `Starts._start` takes these steps:
 
-1. The job's replicas are opened, and this peer becomes its leader.
-2. The machine that has granted the reservation shows that it can start the job.
-3. The leadership of a detached job (`grid submit -d`) moves to that machine, whose own queue finds
-   the reservation and starts the job. Any other job starts here, and that machine steals its first
-   task.
-4. The reservation is kept until the job's tasks have taken its place, or the job has ended. It
-   outlasts a change of leader if the script does (see `grid.peer.takeover.kept_scripts`).
+1. This peer wakes the group, and becomes its leader (`_become_leader`).
+2. The reserved machine shows that it can start the job, by installing the job's packages and
+   starting a worker. That is called a *trial* (`_prepare`).
+3. The leadership of a detached job (`grid submit -d`) may move to that machine (`_move`), whose own
+   queue finds the reservation and starts the job. Any other job starts here, and that machine
+   steals its first task.
+4. The reservation is kept until the job's tasks have taken its place, or the job has ended
+   (`_keep_reservation`).
 
-Each step may be given up, and the job then has its old place in the queue.
+For example, a laptop has queued a detached script, and a server grants a reservation. The laptop
+becomes the job's leader, waits for the server's trial, and hands the leadership over. The server
+then takes the same steps itself, with nothing to move, and runs the script.
+
+Each step may be given up, and the job then has its old place in the queue. A reservation lasts only
+while some peer keeps requesting it. This peer does so while the job is in `Starts.under_way`, so
+returning from `_start` releases the reservation.
+
+Two objects stand for a job. A `HostedJob` is this peer's replica of it. A `ReplicatedRun` exists
+while this peer leads the job, and is `abandoned` when the leadership is lost. A *batch job*
+(`JobKind.COMMANDS`) runs shell commands instead of a Python script.
 """
 
 from __future__ import annotations
@@ -42,7 +54,9 @@ if TYPE_CHECKING:
 STARTING_MAX: Final = 8
 """The number of jobs that this peer starts at a time."""
 STARTING_S: Final = 10.0
-"""A start that takes longer, as an installation of packages does, no longer delays others."""
+"""A start that takes longer, as an installation of packages does, stops counting towards
+`STARTING_MAX`. It is also the time that a new leader gets to take over a reservation.
+"""
 ELECTION_S: Final = 30.0
 """A reservation waits this long for its job's next leader, who may first have to form a new Raft
 group without the old majority (see `grid.replication.recovery`).
@@ -76,18 +90,26 @@ class Starts:
     """The jobs that this peer is starting, and the scripts that run here on a reservation."""
 
     placer: Placer
+    """Knows the machines' offers of resources, and which machines suit a job."""
     dormancy: Dormancy
+    """Wakes dormant jobs. It also leads to this peer's table of jobs, and to its nursery."""
     on_change: Callable[[], None]
+    """Tells the queue that a start has ended."""
     waiters: dict[JobId, Waiter] = field(default_factory=dict, init=False)
-    """The runs that are blocked in `JobQueue.admit`."""
+    """The runs that this peer leads, and that wait in `JobQueue.admit` for leave to start."""
     under_way: dict[JobId, Start] = field(default_factory=dict, init=False)
     """The jobs that are in `_start`. `JobQueue` keeps requesting their reservations."""
     detaching: list[JobId] = field(default_factory=list, init=False)
-    """The jobs that can't move yet, because `grid submit -d` waits here for their files' copies."""
+    """The jobs that must not move yet, because `grid submit -d` is still waiting here until other
+    machines have copies of their files.
+    """
 
     @property
     def budget(self) -> int:
-        """The number of further jobs that may begin to start."""
+        """The number of further jobs that may begin to start.
+
+        Only recent starts count against the limit, and only until their job is running (`BEGUN`).
+        """
         since_s = trio.current_time() - STARTING_S
         recent = [start.hosted for start in self.under_way.values() if start.since_s > since_s]
         return STARTING_MAX - sum(hosted.life.phase not in BEGUN for hosted in recent)
@@ -100,7 +122,8 @@ class Starts:
     def begin_unreserved(self, hosted: HostedJob) -> None:
         """Start a job here, after all machines with enough resources have failed to prepare it.
 
-        It then runs, or fails with their reasons. Jobs that are alike do so one at a time.
+        The job then runs, or fails with their reasons. Jobs that need the same software and sandbox
+        (an equal `trial_key`) are started in this way one at a time.
         """
         others = [start.hosted.spec for start in self.under_way.values() if start.machine is None]
         if self.budget > 0 and trial_key(hosted.spec) not in map(trial_key, others):
@@ -109,12 +132,14 @@ class Starts:
     def moves_to(self, machine: PeerId, spec: JobSpec) -> bool:
         """Return True if a job whose reservation is on `machine` must be led there."""
         placer = self.placer
+        # `spec.placement` is set only if the queue may choose the machine that leads the job.
         if spec.placement is None or machine == placer.services.me:
             return False
         if kind_of(spec) is not JobKind.COMMANDS:
             return True
         # A batch job's commands can run there without its leader, so the job moves only to a
-        # machine that is likely to stay available.
+        # machine that is likely to stay available. That excludes the submitter's machine, and any
+        # with a `reluctance` above 0, such as another owner's machine or one that is leaving.
         is_submitter = machine == first_leader(spec)
         is_reluctant = placer.neighbours.reluctance(machine, spec)
         return placer.may_lead(machine, spec) and not (is_submitter or is_reluctant)
@@ -131,6 +156,8 @@ class Starts:
             # Steps 2 and 3: have the machine prepare, and move the job there if it must be led
             # there. A job without a reservation skips both, and its user may get a warning.
             if machine is None:
+                # The warning says that the script runs here. It is left out if a start here has
+                # failed too, or is still being tried (`is_in_doubt`).
                 if kind_of(run.spec) is JobKind.SCRIPT and not run.readiness.is_in_doubt(run.job):
                     text = UNRESERVED.format(self.placer.services.name)
                     if notice := run.notice("unreserved", [text]):
@@ -142,9 +169,9 @@ class Starts:
                 return
             # The job starts here: this lets `JobQueue.admit` return.
             waiter.admitted.set()
-            # Step 4. `UNUSED_S` applies only where resources are really set aside. A peer of an
-            # older release sets none aside (see `Offers._ask_older_peer`), and giving up its grant
-            # would make it seem to have room for another job.
+            # Step 4: keep the reservation. `UNUSED_S` applies only where resources are really set
+            # aside. A peer of an older release grants requests without doing so. Giving up such a
+            # grant would free nothing, but would make that peer seem to have room for another job.
             is_reserved = machine is not None and self.placer.offers.takes_reservations(machine)
             is_batch_job = kind_of(run.spec) is JobKind.COMMANDS
             with trio.move_on_after(UNUSED_S if is_reserved and is_batch_job else math.inf):
@@ -158,6 +185,8 @@ class Starts:
         me = self.placer.services.me
         pause = _pauses()
         with trio.move_on_after(ELECTION_S):
+            # Once this peer wins the election, a new run enters `waiters`. An abandoned run in
+            # there is left over from an earlier term.
             while hosted.job not in self.waiters or self.waiters[hosted.job].run.abandoned:
                 replica = hosted.replica
                 has_leader = replica and replica.leader != me and replica.loop.hears_leader()
@@ -204,8 +233,8 @@ class Starts:
         if machine != self.placer.services.me:
             request = Prepare(run.job, run.key)
             return await try_request(run.candidates.mesh, machine, request, ANSWER_S, Prepared)
-        # This machine needs no trial (see `grid.peer.takeover.readiness`), because the real start
-        # tests the same things. After a failed start, a trial must succeed first.
+        # This machine needs no trial, because the real start tests the same things. If the job has
+        # already failed to start here (`is_in_doubt`), a trial must succeed first.
         is_in_doubt = run.readiness.is_in_doubt(run.job)
         return run.readiness.check(run.job, run.spec, run.key) if is_in_doubt else READY
 
@@ -228,13 +257,15 @@ class Starts:
             if machine in replica.voters:
                 await run.hand_over([machine])
             else:
-                # Only a voter can lead, so have the machine added to the Raft group first.
+                # Only a voter can lead. Name the machine as the group's next member, and wake the
+                # background task that adds members.
                 replica.recruit = machine
                 replica.upkeep.unpark_all()
             await pause()
         replica.recruit = None
-        # 3. A reservation ends when no peer requests it. Keep requesting it until the new leader
-        # has taken it over, which that leader shows by logging a new note with `STARTING`.
+        # 3. Returning would release the reservation, so wait until the new leader has taken it
+        # over. The job's log has a *note* with its state in the queue, which that leader then
+        # rewrites with the phase `STARTING`.
         with trio.move_on_after(STARTING_S):
             while run.abandoned and replica.leader in (None, machine):
                 note = queueing.read_note(hosted.notes)
@@ -246,8 +277,12 @@ class Starts:
         """Return when the job no longer needs its reservation.
 
         That is normally when its script has submitted tasks, when one of its commands has a slot,
-        or when it ends. The reservation is also given up if the machine can't run the job. A script
-        that has not used the grid yet (`is_independent`) keeps it through an election.
+        or when it ends. The reservation is also given up if the machine can't run the job, or if
+        this peer loses the leadership.
+
+        A script that has not used the grid yet (`is_independent`) is an exception. Its process
+        keeps running through an election, so its reservation must last too (see
+        `grid.peer.takeover.kept_scripts`).
         """
         pause = _pauses()
         is_script = kind_of(run.spec) is not JobKind.COMMANDS
@@ -258,11 +293,12 @@ class Starts:
             if isinstance(next_run, ReplicatedRun) and run.script and next_run.script is run.script:
                 run = next_run
             if is_script and (script := run.script) and script.is_independent:
-                # Losing the leadership doesn't end this reservation: it brings the job back here
-                # after the election, even if the script has exited. It ends when the job has an
-                # outcome or the script's workspace closes. It also ends if the script is done on a
-                # provisional branch (a history formed without the old majority), which may wait
-                # minutes before it records the outcome.
+                # If another peer wins an election, this reservation makes it move the job back
+                # here, even if the script has exited. The reservation ends in three cases:
+                # - The script is done, but the group has lost its old majority (`provisional`). It
+                #   may then wait for minutes before it records the outcome.
+                # - The job has an outcome.
+                # - The script's folder and processes (its `tenancy`) are closing.
                 is_withheld = run.is_concluding and run.replica.job_state.provisional is not None
                 if is_withheld or run.output.outcome or not script.tenancy.is_open:
                     return
@@ -270,8 +306,8 @@ class Starts:
                 machine is not None and not self._is_led_and_reserved(run, machine)
             ):
                 return
-            # A script that has submitted tasks frees its reservation. Otherwise two scripts could
-            # deadlock, each holding the machine that the other's tasks need.
+            # A script that has submitted tasks (`next_stage` > 0) frees its reservation. Otherwise
+            # two scripts could deadlock, each holding the machine that the other's tasks need.
             if is_script and run.replica.job_state.next_stage:
                 return
             # The machine has reported that it can't run the job's tasks.
@@ -300,6 +336,8 @@ def _has_slot(run: ReplicatedRun) -> bool:
     """Return True while one of the job's tasks runs here, or another machine has taken one."""
     if run.scheduler is None or run.place is None or run.helpers is None:
         return False
+    # `claims` counts the tasks that each other machine (*helper*) holds. A helper gets tasks before
+    # it knows whether it can run the job, so it counts only once it is set up.
     claims = run.scheduler.claims
     helpers = filter(run.helpers.is_set_up, claims.peers())
     return bool(run.place.runner.busy or any(map(claims.total, helpers)))

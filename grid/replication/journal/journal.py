@@ -129,6 +129,7 @@ class Journal:
         self.in_thread = disk.run
         """Runs a function that blocks on the disk, without holding up the peer's thread."""
         self.at = at
+        """The `FaultHook`, which does nothing outside tests."""
         self._chain = Chain()
         self._generation = 0
         self._size = 0

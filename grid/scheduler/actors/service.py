@@ -1,32 +1,41 @@
 """Takes the calls of the script and of tasks to actors, and sends them the answers.
 
-A caller that runs again is recognised by its identity (`callers.py`). It must then repeat all its
-earlier calls, and gets their recorded answers. Anything else fails the job. For example, a task
-calls `counter.add(1)`, gets 5, and loses its machine. Its retry makes the same call and gets 5
-again, without reaching the actor. A retry that called `counter.add(2)` would fail the job.
+An actor is a stateful object in a worker process. A call to it must take effect exactly once,
+although its caller may run again: a task is retried, or a new leader reruns the script. All calls
+therefore pass through the job's leader, which records them with their answers in the job's log.
 
-A call's *position* is its index among its caller's calls. A `Link` is the connection to the process
-in which a caller runs. *Volumes* are the blobs into which old calls are moved.
+A caller that runs again must repeat all its earlier calls, and gets their recorded answers.
+Anything else fails the job. For example, a task calls `counter.add(1)`, gets 5, and loses its
+machine. Its retry makes the same call and gets 5 again, without reaching the actor. A retry that
+called `counter.add(2)`, or that ended without any call, would fail the job.
 
-Messages name a caller by a `wire.Caller`: the tuple (stage, task, call), in which `call` is the
-number of the call that the task is running if it is itself an actor. The script is (-1, -1, -1).
+A caller is the script, a task, or one call of an actor's method. Four types describe it:
 
-Every change is an event. It is applied to the leader's own `ActorTable` and given to the recorder
-before control returns to the event loop. Whatever a process does with an answer therefore enters
-the log after that answer. A rerun's calls may have to wait while their records are read from the
-volumes. All other calls are handled at once.
+- `wire.Caller` names it in messages, as the tuple (stage, task, call). `call` is the number of the
+  call that an actor is running, and -1 for an ordinary task. The script is (-1, -1, -1).
+- `Origin` names it in the record. Stage numbers may differ between runs, but an origin's `identity`
+  and `path` do not (see `callers.py`).
+- `Caller` is its record: its calls by *position*, which is a call's index among the caller's calls.
+- `Link` is the connection to the process in which it is running.
+
+Recent records are in memory, in the `ActorTable`. Old ones are *compacted*, which means moved into
+blobs called *volumes*. Only a caller whose record may be in a volume has to wait for a read.
 
 A call takes this path:
 
-1. `call` queues it on its link, and `_drain` finds out whether the caller has made it before.
+1. `call` adds it to `link.queued`, and `_drain` finds out whether the caller has made it before.
 2. `_record_new_calls` records a new call, which `Hosts` sends to the actor's worker.
    `_answer_from_record` instead compares a known call with its record in `link.page`, the recorded
-   calls that are loaded at present. Both enter the call's position into `link.wanted`.
-3. `publish` stores the actor's answer in `link.wanted`, unless a recorded one is there already.
+   calls that are loaded at present. Both add the call's position to `link.wanted`, which maps each
+   open call to its answer, or to None while there is none.
+3. `publish` stores the actor's answer in `link.wanted`.
 4. `_release` decides when the caller may have the answer, and `_send` sends and removes it.
 
-A rerun could also end before it has repeated all its calls. `_count_calls` therefore counts the
-calls of each run, and `may_complete` and `check_script` compare that count with the record.
+`_count_calls` counts the calls of each run. When the run ends, `may_complete` or `check_script`
+compares that count with the record.
+
+Every change is an event. It is applied to the table and passed to the log before control returns to
+the event loop. Whatever a process does with an answer therefore enters the log after that answer.
 """
 
 from __future__ import annotations
@@ -78,10 +87,15 @@ SAME_CALLS: Final = (
 
 
 class Actors:
-    """The actors of one job."""
+    """The actors of one job, as its leader sees them.
+
+    `record` keeps the table and the volumes, `hosts` talks to the actors' workers, and this class
+    talks to the callers. `waits` tracks which actors wait for which, in order to detect deadlocks.
+    """
 
     def __init__(self, scheduler: Dispatcher) -> None:
         self.replayer: Replayer | None = None
+        """Set if this leader is rerunning the script after an earlier leader (a *replay*)."""
         self.exist = False
         """True if the job has actors, or may have had some under an earlier leader."""
         self.fail_job: Callable[[str], None] = lambda why: None
@@ -92,13 +106,17 @@ class Actors:
         `RemoteCalls` assigns it when the job's helpers are connected to the scheduler.
         """
         self.script: Link | None = None
+        """The link to the script's process."""
         self.script_replay: ScriptReplay | None = None
+        """In a replay, this sends the script its recorded answers in batches, before it asks."""
         self._scheduler = scheduler
         self._links: dict[bytes, list[Link]] = {}
-        """The processes in which each caller runs."""
+        """The processes in which each caller runs, by the caller's identity."""
         self._has_failed = False
         self._queued_at_last_sweep: dict[int, int] = {}
-        """The result of `Hosts.queued` at the last sweep."""
+        """The number of tasks that waited for a slot at the last `sweep`, by stage. Only the stages
+        that run an actor, or that an actor has opened, are included.
+        """
         self._is_starved = False
         """True if an actor's queued tasks have got no slot between the last two sweeps."""
         self.waits = Waits()
@@ -136,6 +154,7 @@ class Actors:
         for identity, actor in self.table.actors.items():
             if actor.failure is None:
                 self.hosts.start(actor.created, actor.created.stage)
+            # Rebuild `waits`. A call's `owner` is the actor on whose behalf it was made, if any.
             for call in actor.unanswered:
                 if call.owner:
                     self.waits.add(call.owner, identity, 1)
@@ -152,9 +171,10 @@ class Actors:
     def seed_of(self, parent: Task, place: tuple[int, int]) -> int:
         """Return `StageOptions.seed` for the stage that the task `parent` opens in `place`.
 
-        A task that runs again opens its stages under new indices. Their tasks must still make the
-        same calls, so the seed is a hash (`step`) of the opener's identity instead. `place` is the
-        `call` of the opener's `wire.Caller`, and the number of stages that it has opened before.
+        A stage's random seed normally comes from its index, but a task that runs again opens its
+        stages under new indices. Their tasks must still make the same calls, so the seed is a hash
+        (`step`) of the parent's identity instead. `place` is a pair: the `call` of the parent's
+        `wire.Caller`, and the number of stages that the parent has opened before.
         """
         opener = origin_of(self._scheduler.ledger, self.hosts.stages, (*parent, place[0]))
         # The high bit keeps the seed from being 0, which means "use the stage's index".
@@ -216,16 +236,18 @@ class Actors:
             origin = link.origin
             caller_record = self.table.callers.get(origin.identity)
             repeated = []
+            # 1. The caller's record has been deleted, so its calls can't be answered again.
             if caller_record is None and self.table.was_trimmed(origin.identity):
                 self._fail_dropped_answer(message)
                 return
-            # The caller may have finished in an earlier run, and moved to a volume. `HEADER` is the
-            # pseudo-position under which a volume lists such a caller.
+            # 2. The caller may have finished in an earlier run, and moved to a volume. `HEADER` is
+            # the pseudo-position under which a volume lists such a caller.
             if caller_record is None and self.record.volume_store.may_have((origin.path, HEADER)):
                 self._drain_after(link, partial(self._reload_caller, origin))
                 return
-            # The caller has made these calls before. Look for their records in the loaded page,
-            # then in the table, then in the volumes. `repeated` gets the positions that are found.
+            # 3. The caller has made these calls before if they lie below the `end` of its record.
+            # Look for them in the loaded page, then in the table, then in the volumes. `repeated`
+            # gets the positions that are found, and stays empty if the calls are new.
             if caller_record is not None and message.first < caller_record.end:
                 if message.first not in link.page:
                     link.page = caller_record.page(message.first)
@@ -236,7 +258,7 @@ class Actors:
                 positions = range(message.first, message.first + len(message.calls))
                 repeated = list(itertools.takewhile(link.page.__contains__, positions))
             link.queued.popleft()
-            # If only the first calls are in the loaded records, the rest go back into the queue.
+            # 4. If only the first calls are in the loaded page, the rest go back into the queue.
             if 0 < (count := len(repeated)) < len(message.calls):
                 rest = {"first": message.first + count, "calls": message.calls[count:]}
                 link.queued.appendleft(msgspec.structs.replace(message, **rest))
@@ -246,6 +268,9 @@ class Actors:
                     "an actor of another job was called: make it in this job, with grid.actor"
                 )
                 return
+            # 5. Handle the calls. `spare` has the positions whose answers the record may drop if it
+            # must. `adopt` makes the record responsible for the blobs that hold large arguments,
+            # instead of the calling task.
             link.spare = message.spare
             self.record.adopt(message.caller[:2], (arguments for _, arguments in message.calls))
             (self._answer_from_record if repeated else self._record_new_calls)(link, message)
@@ -277,7 +302,8 @@ class Actors:
                     message.caller, position, self.table.actors[message.actor].created.name
                 )
                 return
-            # Empty `arguments.data` means that the answer was sent ahead (see `script_replay.py`).
+            # A replayed script omits the arguments of a call whose answer it got in advance from
+            # `script_replay`. `ANSWERED_AHEAD` keeps `_send` from sending that answer again.
             link.wanted[position] = recorded_call.answer if arguments.data else wire.ANSWERED_AHEAD
             if recorded_call.answer is not None:
                 answered.append(position)
@@ -327,6 +353,7 @@ class Actors:
             stored_caller = (await self.record.volume_store.read(blob)).callers.get(path)
             if stored_caller is not None and position in (page := stored_caller.page(position)):
                 if link is self.script and self.script_replay is not None:
+                    # The volume also says in which order the script once got these answers.
                     await self.script_replay.place(blob, stored_caller)
                 # The process may have moved on to another caller during the read.
                 if link.origin.path == path:
@@ -357,9 +384,10 @@ class Actors:
         stage, task, _ = caller
         if (link is self.script) != (stage < 0):
             raise RefusedError("an actor was called outside the script and its tasks")
-        # These are the three refusals, in the order above. `link.serves` and `hosts.stages` both
-        # give b"" for an ordinary task. A call at position 0 begins a new attempt, so it is
-        # admitted even from a superseded process.
+        # These are the three refusals, in the order above. `link.serves` is the actor that the
+        # process runs, and `hosts.stages` has the actor that its stage should run. Both give b""
+        # for an ordinary task. A call at position 0 begins a new attempt, so it is admitted even
+        # from a superseded process.
         if link is not self.script and (
             task in ledger.stage(stage).settled
             or link.serves != self.hosts.stages.get(stage, b"")
@@ -367,8 +395,8 @@ class Actors:
         ):
             self.dismiss(link)
             return False
-        # A new attempt begins in this process. An older one that waits for an answer is ended at
-        # once. Any other is only marked, and is refused above if it calls again.
+        # A new attempt begins in this process, and supersedes the task's attempts elsewhere. Those
+        # that wait for an answer are ended at once. The others are refused at their next call.
         if link.caller != caller or link.is_superseded:
             self._detach(link)
             link.caller, link.origin = caller, origin_of(ledger, self.hosts.stages, caller)
@@ -436,6 +464,7 @@ class Actors:
         async def visit_compacted(task: int, origin: Origin) -> None:
             visit(task, await self._reload_caller(origin))
 
+        # A task's identity and path are those of its stage, followed by the task's number.
         stage_prefix = stage_origin(ledger, self.hosts.stages, stage)
         for task in itertools.chain.from_iterable(
             itertools.starmap(range, stage.settled.gaps(lo, hi))
@@ -462,8 +491,10 @@ class Actors:
         )
 
     def may_complete(self, peer: bytes, index: int, lo: int, hi: int) -> bool:
-        """Fail the job unless the tasks' runs on `peer` made all their calls. Return False if the
-        job has failed. A compacted task that has repeated no call at all fails it a moment later.
+        """Check that the runs of tasks [lo, hi) on `peer` have made all their recorded calls.
+
+        If not, fail the job. Return False if the job has failed. A task whose record is still in a
+        volume is checked in the background, so it may fail the job after this has returned True.
         """
 
         def check(task: int, caller: Caller) -> None:
@@ -504,6 +535,7 @@ class Actors:
         )
         answered = self.record.add(event, parcels)
         self.hosts.feed(event.actor)
+        # Each item of `answered` is (caller's identity, position, answer).
         for identity, group in itertools.groupby(answered, lambda each: each[0]):
             answers = list(group)
             for link in list(self._links.get(identity, ())):
@@ -517,11 +549,13 @@ class Actors:
     def _release(self, link: Link, positions: list[int]) -> None:
         """Send answers. A replayed script gets them in their recorded order among its results."""
         replayer = self.replayer
-        # An actor needs a slot. Make the task wait, and ask it to give up its own (see `sweep`).
+        # An actor can't get a slot. Hold the answers back until the next `sweep`, and ask the task
+        # to give up its slot meanwhile.
         if self._is_starved and link is not self.script:
             link.held += positions
             link.post(wire.ActorStalled(), b"")
             return
+        # Only a replayed script has an order to follow, and only until that order is used up.
         if link is not self.script or replayer is None or replayer.order.over:
             self._send(link, positions)
             return
@@ -615,7 +649,7 @@ class Actors:
 
 
 def _pop_call_count(caller: Caller, peer: bytes, stage_index: int) -> int:
-    """Return how far the caller's run on `peer` has got, and forget that run."""
+    """Return the number of calls that the caller's run on `peer` has made, and forget that run."""
     call_count = caller.reached.pop((peer, stage_index), 0) if caller.reached else 0
     caller.reached = caller.reached or None
     return call_count

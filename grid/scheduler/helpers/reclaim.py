@@ -8,7 +8,12 @@ quota (`forecast.py`).
 The leader asks a busy helper for tasks just as any idle peer would. The helper replies with a
 *grant*, a signed list of the tasks that it hands over. The leader checks and acknowledges the
 grant. The helper sends only task numbers and no arguments, because the leader still has the
-arguments of every task.
+arguments of every task. As usual in work stealing, the request is a `Steal`, and the helper that is
+asked is the *victim*.
+
+Other jobs may be using the leader's machine too, and would take every slot that becomes free. This
+job has no queued task there with which to compete, so it enters a *bid* instead. When the bid wins,
+a slot is kept free while the leader asks for tasks (see `grid.worker.sharing.bids`).
 """
 
 from __future__ import annotations
@@ -51,18 +56,23 @@ class Reclaimer:
         outgoing: OutgoingQueue,
         request: Request,
     ) -> None:
-        """`busiest(peer)` returns the helpers that `peer` should ask for tasks, best first."""
+        """`busiest(peer)` returns the helpers that `peer` should ask for tasks, best first.
+
+        `epoch` is the leader's term. A grant is valid only for that term.
+        """
         self._scheduler = scheduler
         self._busiest = busiest
         self._epoch = epoch
         self._outgoing = outgoing
         self._request = request
         self._wake = trio.lowlevel.ParkingLot()
+        """`run` sleeps here until `look` wakes it."""
         self._is_pausing = False
+        """True during the pause after a request that brought no tasks. The bid is off meanwhile."""
         self._bid = Bid(
             scheduler.runner.party, lambda: not self._is_pausing and self._is_short_of_tasks()
         )
-        """The job's claim to its share of this machine while other jobs keep all slots busy."""
+        """The job's bid for a slot. Its `party` identifies the job among those on this machine."""
 
     def look(self) -> None:
         """Wake `run` if the leader has idle slots. Call this whenever a slot may be free."""
@@ -72,6 +82,7 @@ class Reclaimer:
     def _is_short_of_tasks(self) -> bool:
         """Return True if no task waits here, although other peers have unfinished ones."""
         runner = self._scheduler.runner
+        # `unsettled` counts all unfinished tasks, and `assigned_tasks` those of the local workers.
         return runner.has_no_backlog and self._scheduler.unsettled > runner.assigned_tasks
 
     def _wanting(self) -> bool:
@@ -108,6 +119,7 @@ class Reclaimer:
     async def _ask_one(self) -> bool:
         """Ask one busy helper for tasks. Return True if the helper handed over any."""
         me = self._scheduler.me
+        # Only the busiest helper is asked, if there is one.
         for victim in self._busiest(me)[:1]:
             slots = self._scheduler.runner.slots
             wanted = slots.open_to(self._bid.party)
@@ -119,14 +131,15 @@ class Reclaimer:
     async def relieve(self, victim: PeerId, steal: Steal, excess: int) -> None:
         """Take back at least `excess` of a helper's tasks, or all that have not begun.
 
-        `steal` is the helper's own request, whose offer covers tasks that the leader can't run.
+        A victim hands over only tasks that the asker has the resources for, and the leader may lack
+        a GPU, for example. `steal` is therefore a request that the helper itself once sent.
         """
         while excess > 0 and (taken := await self._ask(victim, steal)):
             excess -= taken
 
     async def _ask(self, victim: PeerId, steal: Steal) -> int:
         """Send a request for tasks, and return the number of tasks that it brought."""
-        # The leader has every stage and all arguments, so it asks for task numbers only.
+        # The leader has every stage and all arguments, so it asks for task numbers only (`bare`).
         steal = replace(steal, known_stages=((0, self._scheduler.ledger.next_stage),), bare=True)
         try:
             answer = await self._request(victim, steal, limits.STEAL_TIMEOUT_S)
@@ -143,6 +156,7 @@ class Reclaimer:
         )
         taken = 0
         for work in task_ranges:
+            # A helper may hand back only tasks that it was really given.
             for part in scheduler.granted.parts(victim, *work):
                 taken += scheduler.take_back(TaskRange(work.stage, *part))
         scheduler.tallies[scheduler.me].stolen += taken

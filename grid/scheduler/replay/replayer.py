@@ -1,34 +1,37 @@
 """Answers the calls of a restarted script with the results that an earlier leader recorded.
 
 When a job's leader dies, its successor runs the script again from the start. This is a *replay*.
-The script declares stages and segments. A *segment* holds the pickled arguments of consecutive
-tasks. The scheduler passes both to the replayer. `matching.py` finds them in the *record*, which is
-the job's log as the earlier leaders left it. The replayer then fetches the recorded results, and
-lets only the tasks without a recorded result run.
+The *record* is the job's log as the earlier leaders left it. The script declares its tasks in
+*segments*, each of which holds the pickled arguments of consecutive tasks. The matcher
+(`matching.py`) finds those segments in the record, without any I/O. The `Replayer` acts on the
+matcher's verdicts: it fetches results, writes to the log, and lets the remaining tasks run.
 
-- A recorded task does not run again as long as its result is available. The result must be in the
-  log or in a blob that some peer holds. Every blob that the task stored must still exist too,
-  unless the script has discarded it.
-- An *unordered* stage normally delivers its results as they finish. In a replay, they are delivered
-  in their recorded order. That order is abandoned if the script gets stuck because it is waiting
-  for a result that is not next in the order.
-- Other peers (*helpers*) may still be running tasks for the old leader. At the start of a replay,
-  unfinished tasks therefore wait `GRACE_S` seconds. In that time each helper can *claim* its tasks
-  by reporting that it holds them.
-- A task is *settled* once it has a result, has failed for good, or is cancelled.
-
-`declare` sends each task down one of four paths:
+A task is *settled* once it has a result, has failed for good, or is cancelled. The scheduler passes
+new segments to `declare`, which sends each task down one of four paths:
 
 1. Its outcome is in the log itself, and settles it at once (`_reuse_outcome`).
 2. Its outcome is in a blob or refers to blobs, and is fetched in the background (`_fetch_result`).
-   If that fails, the task runs.
-3. Its pickled arguments differ from the recorded ones. The script's process compares the values
-   (`_compare_arguments`), and its answer (`same`) leads to one of the other paths.
+   If one of those blobs is lost, the task runs.
+3. Its pickled arguments differ from the recorded ones, although the values may be equal. The
+   script's process compares them (`_compare_arguments`), and its answer (`same`) leads to one of
+   the other paths.
 4. It has no usable outcome, and runs (`_to_run`).
 
-The log must also be ready for the new result of a task that runs again. If the task has been
-*compacted* (moved from the job's state into a blob), the `Restorer` declares it again. If the log
-lists the task as done, a `Redo` event withdraws that result.
+For example, a script maps `f` over 100 items. The log has the results of tasks 0-39, and names a
+blob with those of tasks 40-59. `declare` settles the first 40 tasks and starts to fetch the blob.
+Tasks 60-99 take path 4.
+
+Three more rules apply:
+
+- Other peers (*helpers*) may still be running tasks for the old leader. Tasks on path 4 therefore
+  wait during a *grace period* at the start of the replay. In that time each helper can *claim* its
+  tasks by reporting that it holds them. If a helper claims 60-69 above, only 70-99 are queued.
+- An *unordered* stage normally delivers its results as they finish, and the script's next call may
+  depend on which came first. A replay therefore delivers them in their recorded order (`in_order`).
+  It abandons that order if the script gets stuck on it (`sweep`).
+- Before a recorded task runs again, the log must be ready for its new result. If the log lists the
+  task as done, a `Redo` event withdraws the old result. If the task has been *compacted* (moved
+  from the job's state into a blob), the `Restorer` first declares it again.
 """
 
 from __future__ import annotations
@@ -79,9 +82,11 @@ if TYPE_CHECKING:
 GRACE_S: Final = 0.4
 """Helpers need about this long to learn of the new leader and to claim the tasks that they hold."""
 CLAIM_DELAY_S: Final = 0.1
-"""A helper's claim follows the proofs of its grants within about this time."""
+"""A helper first proves that an earlier leader gave it tasks, and then claims them. The claim
+follows the proofs within about this time.
+"""
 GRACE_MAX_S: Final = 1.0
-"""The grace period ends after this time, even if proofs of grants are still arriving."""
+"""The grace period ends after this time, even if such proofs are still arriving."""
 RECALLS_MAX: Final = 8
 """The maximum number of recorded results or arguments that are fetched from other peers at once."""
 COMPARE_S: Final = 5.0
@@ -89,9 +94,11 @@ COMPARE_S: Final = 5.0
 process may be too busy running the script to answer.
 """
 PREVIEW_BYTES_MAX: Final = 512 << 10
-"""The limit on the arguments and results in one preview, which must fit into a frame's header."""
+"""The limit on the bytes that `Replayer.preview` returns, which must fit into a frame's header."""
 REGROUPED_BYTES_MAX: Final = 2 * wire.INLINE_BYTES_MAX
-"""A larger segment is not searched for a regrouped call. Calls of half this size are sent alone."""
+"""`Replayer.has_same_call` doesn't search a larger segment. A call of half this size is sent in a
+segment of its own, so each run groups it in the same way.
+"""
 QUIET_SWEEPS_MAX: Final = 2
 """The recorded order is abandoned after this many calls of `Replayer.sweep` without progress."""
 log = logging.getLogger(__name__)
@@ -127,14 +134,20 @@ class Replayer:
     ) -> None:
         """Begin the replay and its grace period.
 
+        `recorder` appends events to the job's log. Its method `again` takes a ready-made event.
         `copies` fetches blobs from other peers. `counts` tracks which tasks have stored which
-        blobs. `require_fingerprints` is `ChangedFiles.require`.
+        blobs. `require_fingerprints` bars releases that can't check results against changed files
+        from leading the job. If it is None, no stage is matched across changed files (see `open`).
         """
         self._stored_blobs = counts or StoredBlobs()
         self._needs_discarded = recorded.needs_discarded
+        """True if an earlier run has turned out to need a blob that the script had discarded."""
         self._comparisons: dict[int, _Comparison] = {}
+        """The comparisons that the script's process has yet to answer, by their numbers."""
         self._replay = recorded.matcher
+        """The matcher, which pairs this run's stages and segments with recorded ones."""
         self.order = recorded.matcher.order
+        """Holds back the results of unordered stages until it is their recorded turn."""
         self._scheduler = scheduler
         self._recorder = recorder
         self._copies = copies
@@ -151,12 +164,14 @@ class Replayer:
         self.record = recorded.matcher.record
         self._restorer = Restorer(recorded.matcher, recorder.again)
         self.files = ChangedFiles(recorded.first_mixed, recorder, require_fingerprints)
+        """Rejects the recorded results that depend on a file which differs in this run."""
         self._causes = Causes(self.record.first_parts)
         """The reasons why finished calls run again, which `end` reports to the user."""
         self._stuck_sweeps = 0
         self._last_progress = (-1, -1)
         """The numbers of the script's messages and of settled tasks at the last `sweep`."""
         self.stopped = False
+        """True once a checkpoint has replaced the record (see `stop`)."""
         self.frames = 0
         """The number of messages that the script has sent. A rising count shows progress."""
         nursery.start_soon(self._end_grace)
@@ -207,6 +222,8 @@ class Replayer:
         # try the *loose* id, which ignores them. `self.files` then checks each recorded result
         # against those files (see `changed_files.py`).
         key_tail = KeyTail.of(message.key)
+        # A stage that is found only by its loose id is *mixed*: the log will hold results that were
+        # computed with the old files, and results that were computed with the new ones.
         is_mixed = index is None
         loose_id = key_tail.loose or function
         if is_mixed and self.files.require is not None:
@@ -230,12 +247,17 @@ class Replayer:
         self.files.forget(stage.index)
 
     def preview(self, function: bytes, count: int) -> list[wire.Previewed]:
-        """Return up to `count` of the next recorded maps of `function`. See `wire.Preview`."""
+        """Return up to `count` of the next recorded maps of `function`, with their results.
+
+        A script that runs many small maps would need a round trip for each. It therefore reads
+        their records in advance, compares the arguments itself, and reports each map whose results
+        it has taken (`repeated`).
+        """
         previews = []
         size = 0
         for recorded_map in self._replay.upcoming(function, count):
-            # From `first_mixed` on, each result must be checked against the script's files. A
-            # preview would bypass that check.
+            # From the first mixed stage on (see `open`), each result must be checked against the
+            # script's files. A preview would bypass that check.
             if recorded_map.opened.stage >= self.files.first_mixed:
                 break
             arguments = cast(bytes, recorded_map.segments[0].arguments)
@@ -266,7 +288,12 @@ class Replayer:
         return self.record.knows(stage)
 
     def has_same_call(self, stage: int, task: int, name: bytes) -> bool:
-        """Return True if a call of the recorded segment `name` was submitted again in its place."""
+        """Return True if `task` has the same call now as in the recorded segment called `name`.
+
+        A helper's result names the segment from which its task came, which may be one of the
+        earlier run. Timing decides which calls of `grid.submit` share a segment, so that name may
+        be unknown in this run although the task's call is unchanged.
+        """
         stage_data = self._scheduler.runner.store.stages[stage]
         segment = stage_data.segments.at(task)
         if segment is None or segment.size > REGROUPED_BYTES_MAX:
@@ -285,8 +312,9 @@ class Replayer:
     ) -> list[TaskRange]:
         """Settle the recorded tasks of a page, and return the tasks that must be queued at once.
 
-        A page is the set of segments that the script sends together. It starts at task `lo`. `data`
-        holds its bytes if they are in memory.
+        A page is the set of segments that the script sends together. It starts at task `lo`.
+        `table` lists each segment as (number of tasks, size in bytes, hash), and `data` holds their
+        concatenated bytes if they are in memory.
         """
         next_task = lo
         offset = 0
@@ -307,6 +335,7 @@ class Replayer:
                 differing.append((next_task, position))
             reuses += [(reuse, verdict.same) for reuse in verdict.reuse]
             cancelled += verdict.cancelled
+            # These recorded segments have other bytes, but may hold equal values (path 3).
             for old in verdict.compare:
                 work = TaskRange(stage.index, old.lo, old.hi)
                 comparisons.append(
@@ -369,7 +398,10 @@ class Replayer:
     def _log_segments(
         self, stage: int, differing: list[tuple[int, int]], table: Table, data: bytes | None
     ) -> None:
-        """Log the segments that differ from the record. Adjacent segments share one event."""
+        """Log the segments that differ from the record. Adjacent segments share one event.
+
+        `differing` lists them as (first task, position in `table`).
+        """
         offsets = [0, *accumulate(size for _, size, _ in table)]
         # Group by the position in `table` minus the position in `differing`, which is constant for
         # adjacent segments: positions 2, 3 and 7 give 2, 2 and 5. A group is then `table[lo:hi]`.
@@ -397,7 +429,8 @@ class Replayer:
             location = result.result
             blobs = result.blobs
         # Even an inline outcome goes through `_fetch_result` if its tasks have stored blobs, which
-        # must still exist, or if a changed file invalidates it (an *objection*).
+        # must still exist. So does one for which `objection` names a file that differs in this run.
+        # In that second case, `_fetch_result` withdraws the outcome and runs the tasks again.
         is_at_hand = isinstance(location, bytes) and not (blobs and self._copies)
         if is_at_hand and not self.files.objection(stage.index, reuse.lo, cast(bytes, location)):
             self._settle(stage, reuse, cast(bytes, location))
@@ -417,6 +450,7 @@ class Replayer:
             self._scheduler.recorded_failure(stage, failure, payloads.read(body), result.peer)
             payloads.release(body)
         else:
+            # `body` may begin with the values of earlier tasks, which must be skipped.
             skip = reuse.source_first - result.first
             self._scheduler.recorded(stage, reuse.lo, reuse.hi, skip, body, result.peer)
 
@@ -432,7 +466,8 @@ class Replayer:
         """Fetch a recorded result and settle its tasks.
 
         The result may refer to blobs that its tasks stored. If the result or any of those blobs is
-        lost, the tasks run again. So they do if they may have used a file that differs in this run.
+        lost, the tasks run again. They also run again if they may have used a file that differs in
+        this run. Each entry of `task_blobs` has a task's offset from `reuse.lo`, and its blobs.
         """
         body: Payload | None = None
         stored = [(task_offset, blob) for task_offset, blobs in task_blobs for blob in blobs]
@@ -470,6 +505,7 @@ class Replayer:
         if body is not None:
             self._settle(stage, reuse, body)
             return
+        # The result is unusable. Undo the references above, withdraw it from the log, and rerun.
         for _, blob in stored:
             self._stored_blobs.withdraw(blob.blob)
         self._restorer.restore(*work)
@@ -526,6 +562,7 @@ class Replayer:
             return
         if difference:
             self._causes.differs(difference)
+            # `forget` uses this mark to tell the user why recorded results were left unused.
             self._replay.diverged.add(comparison.stage.index)
         # A call may already have got the result of an equal call at another position.
         unanswered = RangeSet(
@@ -635,6 +672,7 @@ class Replayer:
         )
         progress = (self.frames, settled_count)
         idle = not self._awaiting_record() and self._scheduler.is_idle
+        # Count the consecutive sweeps that find the script stuck.
         self._stuck_sweeps = (
             self._stuck_sweeps + 1 if progress == self._last_progress and idle and order.held else 0
         )

@@ -7,6 +7,10 @@ on an undecided task form its *ballot*. A peer that is caught lying is *quaranti
 more tasks, and its votes don't count. A *helper* is a peer other than the leader that runs tasks.
 An *owner* is the person to whom a machine or a job belongs.
 
+For example, helper A reports a task's result, and the validator has helper B run the task again. If
+the two hashes agree, the scheduler gets A's or B's result. If they differ, further runs decide. A
+report goes through `result` or `failure`, then `_count_votes`, and once decided through `_settle`.
+
 Some tasks can't be checked by comparing two runs. They run unchecked, and only on *own machines*.
 The own machines are the leader and the machines of the job's owner. The unchecked tasks are:
 
@@ -85,6 +89,7 @@ class Verifier:
     ) -> None:
         scheduler = context.scheduler
         self.findings = findings
+        """The job's statistics and notices about verification, and its trust in each peer."""
         self.nesting: set[int] = set()
         """The stages whose tasks submit further tasks. Only own machines may run these stages, for
         two reasons. First, two runs of such a task would each open their own stage, so the runs
@@ -100,7 +105,10 @@ class Verifier:
         self._scheduler = scheduler
         self._members = members
         self._steal_requests = context.requests
+        """Each helper's latest request for tasks, whose `offer` describes the helper's resources.
+        """
         self._speculator = context.speculator
+        """Measures how long the tasks of each stage take."""
         self._owners = Owners({members.owner, members.chain_of(scheduler.me)[-1].owner})
         self._owner_by_peer: dict[PeerId, bytes] = {}
         """Maps each peer to the owner under which the peer's votes are counted. Several owners may
@@ -136,6 +144,9 @@ class Verifier:
             return "must not run twice"
         if stage.index in self.nesting:
             return "make calls of their own"
+        # Varying results restrict a stage only with a quorum, and not with `--verify spot`, which
+        # checks a sample. One of the peers that can run the stage (`able`) must also be an own
+        # machine, or the stage could never finish.
         varies = self.validator.varies(stage.index) and not self.validator.mode.is_spot
         return (
             "have results that vary"
@@ -179,6 +190,7 @@ class Verifier:
         """
         stage = self._stage(function, work)
         bodies = result_hashes.split(body, work.size)
+        # A task is *settled* once its outcome is final. Only the other tasks get a vote.
         if not (unsettled_ranges := stage.settled.gaps(work.lo, work.hi)):
             payloads.release(body)
             return
@@ -268,6 +280,8 @@ class Verifier:
         decisions: list[DecidedTask] = []
         may_vote = self.counts(peer)
         own_only_reason = self.why_own(stage)
+        # The first branch is the usual one. In the second, the stage can't be checked, so an own
+        # machine's vote replaces any open ballot and becomes the task's decision.
         if may_vote and not own_only_reason:
             decisions = self.validator.take(stage.index, votes, self.conditions(stage))
         elif may_vote and self.is_own(peer):
@@ -316,6 +330,7 @@ class Verifier:
             # The second `batch.lo` is the task with whose result `batch.body` begins.
             stage_and_range = stage.index, stage.function, batch.lo, batch.hi, batch.lo
             scheduler.complete(batch.peer, *stage_and_range, batch.body, batch.elapsed_us)
+        # The batches above hold only results. Failures are passed on one by one.
         for task, decision, _, _ in decisions:
             if (vote := decision.witnesses[0]).failed:
                 scheduler.runner.queue.remove(stage.index, task, task + 1)
@@ -366,7 +381,8 @@ class Verifier:
         """
         ledger = self._scheduler.ledger
         trust = self.findings.trust
-        # Take over the quarantines that other jobs of this owner have imposed meanwhile.
+        # Take over the quarantines that other jobs of this owner have imposed meanwhile. `streaks`
+        # has an entry for each peer whose results this job has been judging.
         trust.quarantined += [
             peer for peer in trust.streaks if peer not in trust.quarantined and self.is_barred(peer)
         ]

@@ -46,6 +46,7 @@ class Spares:
         self, start: Callable[[Environment, SandboxSpec | None], ForkServer], is_wanted: bool
     ) -> None:
         self.job_ended = trio.Event()
+        """Setting this event cuts short the delay before the next spare (see `PAUSE_S`)."""
         self._start = start
         self._is_wanted = is_wanted
         self._servers: dict[SandboxSpec | None, ForkServer] = {}

@@ -101,7 +101,10 @@ def _write_filtered(target: Path, env: tools.Variables) -> None:
 
 
 def _filtered(value: Any, base: Path, key: str = "pip") -> Any:
-    """Return the value of `key` with only the keys in `_KEPT`, and with absolute paths."""
+    """Return the value of `key` with only the keys in `_KEPT`, and with absolute paths.
+
+    A whole file is filtered like its `[pip]` table, which explains the default `key`.
+    """
     if isinstance(value, list):
         return [_filtered(each, base, key) for each in value]
     if isinstance(value, dict) and key in ("pip", "index"):

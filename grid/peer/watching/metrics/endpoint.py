@@ -85,6 +85,7 @@ class Endpoint:
         return listener
 
     async def _serve(self, stream: Stream) -> None:
+        # Keep only the newest `CONNECTIONS_MAX - 1` connections, which leaves room for this one.
         for oldest in self._open[: 1 - CONNECTIONS_MAX]:
             oldest.cancel()
         with trio.move_on_after(CONNECTION_S) as scope, suppress(trio.BrokenResourceError):
