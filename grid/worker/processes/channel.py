@@ -150,7 +150,7 @@ class ChildChannel:
                 raise StopAsyncIteration
             # Each read yields to trio once. It waits for data if the last one emptied the socket.
             try:
-                if self._drained:
+                if self._drained and not self.closed:
                     await trio.lowlevel.wait_readable(self._socket)
                 else:
                     await trio.lowlevel.checkpoint()
