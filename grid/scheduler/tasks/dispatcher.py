@@ -531,9 +531,11 @@ class Dispatcher:
         failure = task_notes.noted(failure, index, stage.name)
         self.tracer.failed(peer, stage, failure, should_retry)
         if should_retry:
-            self.runner.store.stages[index].attempts[failure.index] = self.ledger.attempt(
-                index, failure.index
-            )
+            attempt = self.ledger.attempt(index, failure.index)
+            if self.runner.runs_commands:
+                # A command compares its attempt with its retries, which a worker's death spares.
+                attempt = stage.attempts.get(failure.index, 0)
+            self.runner.store.stages[index].attempts[failure.index] = attempt
             self.runner.push([TaskRange(index, failure.index, failure.index + 1)], head=True)
             return
         if failure.elapsed_us < limits.HEARTBEAT_S * 1e6:

@@ -225,3 +225,9 @@ def test_wrong_options_are_refused_in_one_line_before_anything_is_sent(peer: Pee
         done = peer("submit", *words)
         assert (done.status, done.err.count("\n"), text in done.err) == (2, 1, True), done.err
     assert len(peer("jobs", "--json").out.split('"submitted_s"')) == before
+
+
+@pytest.mark.slow
+def test_death_of_a_worker_uses_up_no_retry(peer: Peer, tmp_path: Path) -> None:
+    script = 'mkdir "$1/died" && kill -9 $PPID && exit; mkdir "$1/failed" && exit 3; echo ran'
+    runs(peer("submit", "--retries", "1", "--", "sh", "-c", script, "_", str(tmp_path)), "ran\n")
