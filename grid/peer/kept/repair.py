@@ -16,7 +16,7 @@ alike on every holder, so two holders that repair the same part choose the same 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -211,8 +211,19 @@ class Repair:
                     await self._copy_for_goal(goal, census, note)
                 lacking_parts += goal.unmet(census)
             for states in census.states.values():
-                self._holders.update(dict.fromkeys(peer for peer in states if peer != self.jobs.me))
+                self._add_holders(states)
         return lacking_parts
+
+    def _add_holders(self, peers: Iterable[PeerId]) -> None:
+        """Count on these machines, and have the next round check that the new ones are still there.
+
+        A census may wait for an unreachable machine after others have answered. If one of those
+        left meanwhile, its loss was ignored, because it was not in `_holders` yet.
+        """
+        for peer in peers:
+            if peer != self.jobs.me and peer not in self._holders:
+                self._holders[peer] = None
+                self._changed.set()
 
     async def _own_parts(self, jobs: Sequence[JobId]) -> list[Part]:
         """Return the parts of `jobs` that this machine keeps.
