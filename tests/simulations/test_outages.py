@@ -286,3 +286,17 @@ def test_job_survives_any_number_of_outages_with_a_state_of_bounded_size(outages
 
     # A stall, however unlikely, makes the simulation able to freeze machines.
     play(plot, 2, disk=world.scenario.Disk(stall=1e-12))
+
+
+@pytest.mark.parametrize("offline_s", [13, 15, 17, 19])
+def test_failure_on_a_helper_that_was_cut_off_does_not_reach_the_leader(offline_s):
+    """The report waits for a dial, which succeeds if the outage ends at the right moment."""
+
+    async def plot(story, desk, laptop, *others):
+        await story.submit(24, replicas=1)
+        story.cut_off(laptop)
+        await trio.sleep(offline_s)
+        story.reconnect(laptop)
+        await story.ends_everywhere("finished")
+
+    play(plot, 2)

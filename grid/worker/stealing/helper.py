@@ -777,6 +777,7 @@ class Helper:
             bool(helped.spec.options.verify),
             self._lacks,
             partial(self.remotes, data.job),
+            self._is_connected,
         )
         return remote
 
@@ -824,6 +825,9 @@ class Helper:
         if not isinstance(answer, Inherited):
             raise RefusedError(f"the job's leader has answered with {type(answer).__name__}")
         return answer
+
+    def _is_connected(self, peer: PeerId) -> bool:
+        return peer == self._services.me or self._mesh.hello(peer) is not None
 
     def _lacks(self, peer: PeerId, feature: str) -> bool:
         """Return True if the peer is connected, and its release is too old for the feature."""

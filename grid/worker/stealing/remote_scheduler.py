@@ -53,6 +53,7 @@ from grid.protocol.messages import (
     Accepted,
     Beat,
     Claims,
+    Completed,
     Discard,
     Drop,
     Give,
@@ -123,6 +124,7 @@ class RemoteScheduler:
         verified: bool = False,
         lacks: Callable[[PeerId, str], bool] = lambda peer, feature: False,
         family: Callable[[], Sequence[RemoteScheduler]] = tuple,
+        is_connected: Callable[[PeerId], bool] = lambda peer: True,
     ) -> None:
         """`lacks` returns True if a peer's release is too old for a protocol feature.
 
@@ -139,6 +141,7 @@ class RemoteScheduler:
         """The time of the leader's last message, on trio's clock."""
         self.completions = CompletionQueue(job, epoch, data, identity, verified)
         self._lacks = lacks
+        self._is_connected = is_connected
         self._data = data
         data.stored = self._stored
         self._identity = identity
@@ -626,8 +629,7 @@ class RemoteScheduler:
         unacknowledged = self.completions.unacknowledged()
         if unacknowledged and now_s - self.completions.last_exchange_s > limits.RESEND_S:
             self.completions.last_exchange_s = now_s
-            for message in unacknowledged[:RESENT_MAX]:
-                self._post(message)
+            self._send_batches(unacknowledged[:RESENT_MAX])
         self._print_bytes = 0
         self._send_prints()
 
@@ -689,9 +691,21 @@ class RemoteScheduler:
             batch, ranges = await completions.next()
             self._release_segments(ranges)
             self._send_prints()
-            self._post(batch)
+            self._send_batches([batch])
             await trio.sleep(limits.COMPLETION_DELAY_S)
             await self._collect_results()
+
+    def _send_batches(self, batches: Sequence[Completed]) -> None:
+        """Post batches of results, unless they may hold failures that an outage has caused.
+
+        Without a connection, a posted message waits for the dial. It would then leave ahead of
+        anything that `reconnected` does. A new session drops the failures and resends the results.
+        """
+        if self.completions.has_failures and not self._is_connected(self.leader):
+            self._renew_session()
+            return
+        for batch in batches:
+            self._post(batch)
 
     async def _collect_results(self) -> None:
         """Let more results gather while tasks are queued here, so that they share a signature.
