@@ -1,11 +1,21 @@
 """Manages this peer's replica of the catalogue, which lists the grid's shared files.
 
 Users name these files with URLs that start with `grid://`. The catalogue is a replicated log. Up to
-five peers each hold one replica of it, and form a Raft group. Every peer has one `Group`
-object, which creates, loads and deletes the replica on that peer. On the leader, the `Group` object
-also adds and removes members. The object bases its decisions on surveys, in which it asks all
-reachable peers for their status. A status includes a `Standing` if the peer has a replica. It names
-the replica's leader, the group's members and the end of its log.
+five peers each hold one replica of it, and form a Raft group. Nobody configures its members,
+and it must stay writable even if it loses its majority. Every peer therefore has one `Group`
+object, which founds, joins, branches and merges such groups as described below. On the leader, it
+also adds and removes members.
+
+`Group` bases its decisions on *surveys*, in which it asks all reachable peers for their status. If
+a peer has a replica, its status includes a *standing* (`Standing`), which has these fields:
+
+    history   the name of the replica's log; all replicas of one Raft group have the same
+    node      the replica's id in that group, and `members` the ids of the whole group
+    leader    the leader that the replica hears, or None
+    end       the (term, index) of the log's last entry
+    rank      a sort key; of two histories, the one with the lower rank wins
+
+`run` is the loop of surveys, and `_survey_and_act` makes the decisions.
 
 Founding: the catalogue is created when the first file is written. Three rules avoid a second one:
 
@@ -20,12 +30,13 @@ therefore resigns in favour of a voter with more connections, which is B in the 
 
 Branching: Raft stops when most replicas are unreachable, but users still need their files. After
 `ALONE_S` without a leader, the survivor with the most up-to-date log therefore founds a new group
-from its copy. This is called a branch, and each group's log is called a history. A branch is
-provisional until most of the old group's voters answer again (see `last_replicas.py`).
+from its copy. This is called a branch, and it starts a new history. A branch is provisional until
+most of the old group's voters answer again (see `last_replicas.py`).
 
-Merging: when two histories meet, `Standing.rank` decides which one continues. Each replica of the
-losing history stops and sends its files to the winner. It deletes its own log only after the winner
-has merged them. The invariant is that no acknowledged change is lost.
+Merging: when two histories meet, one with a leader wins, then one that is not provisional, and then
+the older one. Each replica of the losing history stops and sends its files to the winner. It
+deletes its own log only after the winner has merged them. The invariant is that no acknowledged
+change is lost.
 
 For example, a laptop leaves the office with one of three replicas. It opens a branch and writes a
 file. Back in the office, its survey finds the original history, which wins. The laptop
@@ -104,7 +115,16 @@ log = logging.getLogger(__name__)
 
 
 class Group:
-    """This peer's part in the Raft group that stores the catalogue."""
+    """This peer's part in the Raft group that stores the catalogue.
+
+    After each survey, a leader sets two flags on its replica, for which requests wait:
+
+    - `complete`: the group needs no further change of members. Writes wait for it.
+    - `united`: no reachable peer holds another history. Reads on a provisional branch wait for it.
+
+    `replica.state.awaited` lists the old group's voters while the history is a provisional branch,
+    and is empty otherwise.
+    """
 
     def __init__(
         self,
@@ -184,9 +204,7 @@ class Group:
         The connected peer may be able to join the group, or may hold another history.
         """
         if self.replica is not None:
-            # Writes wait until a survey has looked for new members and has set `complete`. On a
-            # provisional branch, where `awaited` lists the old group's voters, reads also wait
-            # until a survey has found no other history and has set `united`.
+            # Make writes wait for that survey, and on a provisional branch reads too.
             self.replica.complete = False
             self.replica.united &= not self.replica.state.awaited
             self.wake()
@@ -280,6 +298,7 @@ class Group:
         if self._has_unopened_log or self.lock.locked():
             return None
         async with self.lock:
+            # A peer without a replica starts an empty one, which the leader then fills.
             replica = self.replica or await self._create(None, history)
             if replica.history != history:
                 return None
@@ -411,9 +430,9 @@ class Group:
         statuses = await self._peers.survey(replica.standing if replica.leads() else None)
         our_standing = replica.standing
         standings = leader_claims.believed(statuses, self._peers.may_submit)
-        # A peer can falsely claim to lead, so `standings` omits any leader with too little support
-        # from other peers, together with its followers. `is_our_leader_doubted` is true if the
-        # local replica was omitted.
+        # A peer can falsely claim to lead. A leader is *credible* only if enough peers support it
+        # (see `leader_claims.py`). `standings` omits all other leaders and their followers, so the
+        # local replica is missing from it if its own leader is not credible.
         leader_standing = leader_claims.best_leader(standings)
         is_our_leader_doubted = all(each.node != our_standing.node for each in standings)
         async with self.lock:
@@ -438,6 +457,7 @@ class Group:
                     await self._drop(replica)
                 elif _should_branch(replica, standings):
                     await self._branch(replica)
+        # The rest is the leader's upkeep.
         if replica.leads():
             replica.united = all(
                 each.standing.history == our_standing.history
@@ -483,6 +503,7 @@ class Group:
         await replica.stop()
         state = replica.latest()
         # Nothing need be sent if the leader has all our changes, perhaps from another replica.
+        # `state.clock` is a version vector, and `Seen` asks whether the leader's vector covers it.
         seen_query = Seen(dots=tuple(state.clock.items()))
         with suppress(NoAnswer):
             if await self._peers.ask(leader, seen_query, bool) or await self._send(
@@ -497,6 +518,8 @@ class Group:
 
         Raises NoAnswer if the leader stops answering.
         """
+        # Small files may share blobs, called packs, which `state.blocks` describes. A leader of an
+        # earlier release can't read those.
         if state.blocks and not self._peers.knows_packs(leader):
             log.warning(
                 "this machine's files in grid:// can't be merged with those of %s: "
@@ -505,6 +528,8 @@ class Group:
             )
             await trio.sleep(ALONE_S)
             return False
+        # Send only the files and the version vector, and not the state that belongs to our own
+        # history, such as `awaited`.
         data = Catalogue(
             state.files,
             state.contents,
@@ -520,8 +545,9 @@ class Group:
                 # Another replica is probably merging at the same time. Give it time to finish.
                 await trio.sleep(self._rng.random() * ALONE_S)
                 break
-            # The leader distrusted our version vector, and put our new files into `lost+found`.
-            # They are safe, although it will never report them as seen.
+            # Our version vector claims entries of the leader's log that don't exist yet, so the
+            # leader put our new files into `lost+found`. They are safe there, although the query
+            # `seen` would fail.
             if outcome.path == CONFLICTS:
                 return True
         return bool(await self._peers.ask(leader, seen, bool))
@@ -533,6 +559,8 @@ def _should_branch(replica: CatalogueReplica, standings: list[Standing]) -> bool
     if not same_history:
         return False
     # Standings show replica ids in a hashed form, so ours must be `masked` to compare with them.
+    # The rule is the same as for a job's log: if the survivors have no leader and no majority, the
+    # one with the most up-to-date log opens the branch.
     verdict = survey.decide(
         masked(replica.raft.node),
         [masked(node) for node in replica.raft.log.config.voters],

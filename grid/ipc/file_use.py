@@ -17,7 +17,9 @@ The approach is to compare only the files that tasks have accessed, as a build s
    (`grid.scheduler.replay.changed_files`).
 
 For example, a script writes `config.json` and `run-0915.log`, and its tasks read only the former.
-Their results remain valid if the restarted script writes `run-0920.log` instead.
+Their fingerprint has one mark, the CRC-32 of "config.json", and a digest of that file's version.
+The restarted script writes `run-0920.log` instead, which changes the full identity but not the
+loose one. The mark selects `config.json` again, the digest is the same, and the results are reused.
 
 Each of the script's files is described by an `OwnFile`: (name, version, is_always_used). The
 version is a checksum. The flag makes the file count as accessed even if no worker has marked it.
@@ -59,11 +61,12 @@ SEARCHED_BYTES_MAX: Final = 1 << 20
 """Arguments are searched for names only if their pickles, without large buffers, are this small."""
 UNTOUCHED: Final = 128
 UNTOUCHED_MASK: Final = 4 | UNTOUCHED
-"""Most jobs' tasks access none of the script's files. Their segments have the flag `UNTOUCHED` in
-place of an empty fingerprint.
+"""Most jobs' tasks access none of the script's files. To save space, their segments have the flag
+`UNTOUCHED` in their header, in place of an empty fingerprint.
 
-The bit has a second meaning. If `--verify` has set its flag `PROBED` (4), then 128 is its flag
-`NUMERIC`. The test `flags & UNTOUCHED_MASK == UNTOUCHED` therefore also requires 4 to be clear.
+`--verify` uses the same bit as its flag `NUMERIC`, but only together with its flag `PROBED` (4).
+The bit therefore means `UNTOUCHED` only if `PROBED` is clear, which is what the expression
+`flags & UNTOUCHED_MASK == UNTOUCHED` tests.
 """
 LOOSE_BYTES: Final = 8
 """A fingerprint holds this many bytes of the loose identity."""
@@ -81,12 +84,17 @@ Marks: TypeAlias = Collection[int]
 
 
 class KeyTail(msgspec.Struct, array_like=True, frozen=True):
-    """The end of a stage's key in the log, which only replays read."""
+    """The end of a stage's key (see `KEY_BYTES`), which is read only after the script restarts.
+
+    It is the place in the log for the loose identity of step 1 above.
+    """
 
     loose: bytes = b""
     """The loose identity, or b"" if it equals the function's identity."""
     parts: dict[str, int] = {}
-    """In a function's first stage, a checksum of each thing that it depends on, by its name."""
+    """A checksum of each thing that the function depends on, by name. Only the first stage that
+    calls the function has these.
+    """
 
     @classmethod
     def of(cls, key: bytes) -> KeyTail:

@@ -73,12 +73,21 @@ it would ask too early and be refused.
 class BranchChoice:
     """The rules by which this peer keeps, replaces or stops its replicas of a job.
 
-    `knowledge.standing(job)` describes the job's best announcement as (standing, leader, age in
-    seconds). A `Standing` is (branch, epoch, version, whether the job has ended).
+    The methods answer three questions:
 
-    To *enlist* a peer is to ask it to create a replica. That replica is `empty` until the leader
-    has sent it the log. A branch `is_shown` if it may be confirmed, so that users may see its
-    output.
+    - May another peer act on a replica here? See `may_write` and `may_end`.
+    - May it *enlist* this peer, which means ask it to create a replica? See `check_first_enlist`
+      and `check_enlist`. The new replica is `empty` until the leader has sent it the log.
+    - Must a replica stop for a better history? `beats` decides that for an announced history, and
+      `give_way` then checks and stops it. `settle` decides between two replicas on this peer.
+
+    `knowledge.standing(job)` describes the job's best announcement as (standing, leader, age in
+    seconds). A `Standing` is (branch, epoch, version, whether the job has ended), and is what
+    `wins` ranks. The original history is a `Branch` too, with an empty name. A branch `is_shown` if
+    it is or may be confirmed, so that users may have seen its output.
+
+    A *survey* asks another peer about its replica of one history. A replica is *orphaned* if it has
+    heard no leader for `ORPHANED_S`.
     """
 
     me: PeerId

@@ -100,6 +100,7 @@ class BlobReader:
             "run grid doctor on both machines"
         )
 
+        # `remote.blob_attempts` holds the running attempts, each as its value of `reverse`.
         async def attempt(reverse: bool) -> None:
             nonlocal why
             try:

@@ -4,6 +4,9 @@
 (`grid.transport.frames`) in batches. A batch starts with one encrypted record that lists the kind
 and id of every frame. Each frame's payload follows in a record of its own.
 
+A request's id is repeated in its answer or cancellation. Two kinds use the id as a flag instead. In
+a `MESSAGE`, 1 means urgent. In a `PING`, 1 means that the sender wants a permanent connection.
+
 - A link's reader, writer and running request handlers all stop together.
 - Queued frames are lost when a link breaks or `end` is called. With `finish`, both sides first send
   what they have queued.
@@ -134,12 +137,15 @@ class Link:
         self._original = channel
         """The connection on which the link started."""
         self._replies_in_transit = 0
-        """The number of directions in which an answer is being written or read at this moment."""
+        """The number of directions in which an answer is being written or read at this moment. With
+        `_replied_s`, it tells `request` whether a long wait is a stall or just a busy link.
+        """
         self._replied_s = -math.inf
         """The time at which an answer was last written or read completely."""
         self._moving = trio.Event()
         """Set when `move` has supplied the new connection."""
         self._moved_directions = 0
+        """How many of the reader and the writer have left `_original`."""
         self._answer = answer
         self._handler_slots = trio.Semaphore(at_once)
         self._first = first

@@ -1,11 +1,20 @@
 """Runs fewer of a job's tasks at once if they don't fit into this machine's memory together.
 
-Suppose that eight tasks grow to 3 GB each on a machine that offers 16 GB. The youngest are stopped,
-and the job then runs five at a time. The *offer* is the memory that all workers may use together. A
-task is *large* if its peak exceeds one slot's share of the offer.
+Few tasks declare their memory, so a machine first fills all its slots. Suppose that eight tasks
+then grow to 3 GB each on a machine that offers 16 GB. The youngest are stopped and queued again,
+and the job runs five at a time from then on. The code uses these terms:
 
-Each `TaskRunner` has a `Throttle`, and `balance` updates them all after each measurement of the
-workers. `sharing/memory.py` has the rules. `WorkerPool` kills a task that doesn't fit alone.
+    offer   the memory that all workers on this machine may use together
+    share   the offer divided by the number of slots
+    peak    the most memory that a task of some function has used lately
+    large   a task whose peak exceeds the share
+    room    the part of the offer that one job's running tasks may plan to use
+
+Each job has a `TaskRunner` on this machine, and each runner has a `Throttle`. After each
+measurement of the workers, `balance` works out every job's room, and stops tasks if memory is
+short. Before a runner starts tasks, it reads `Throttle.openings`, which is about room / peak minus
+the running tasks. `sharing/memory.py` has the formulas, and chooses the tasks to stop. A task that
+doesn't fit even alone is killed by `WorkerPool`.
 
 - A job is not limited until memory has run short, and until then starting a task costs nothing.
 - Idle workers end before any task is stopped, so their memory counts as free.
@@ -61,12 +70,14 @@ class Throttle:
         """True while it is another job's turn to run a large task."""
         self._peaks = memory.Peaks()
         self._sent_notices: set[int] = set()
+        """The kinds of notices that `tell` has sent."""
 
     @property
     def openings(self) -> int:
         """The number of further tasks that may start. It is negative if too many are running."""
         if not self.is_limited:
             return sys.maxsize
+        # This is the number of tasks that may run at once.
         width = memory.width(self.room_bytes, self.peak_bytes, self.must_yield)
         return width - len(self._running())
 
@@ -80,7 +91,10 @@ class Throttle:
         return max([0, *current, *map(self._peaks.of, functions)])
 
     def _running(self) -> dict[WorkerHandle, int]:
-        """Return the stage of each worker that runs a task, except actors and waiting parents."""
+        """Return the stage's number for each worker that is running a task.
+
+        Actors (`is_resident`) and tasks that wait for their own subtasks (`blocked`) are left out.
+        """
         return {
             worker: bundle.stage
             for worker in self.runner.workers
@@ -95,13 +109,19 @@ class Throttle:
             if worker.gone:
                 continue
             stage = self.runner.store.stages[stage_number]
+            # The worker began its current work when it left idleness, or when it finished its
+            # previous batch of tasks (`idle_since_s`), whichever is later.
             began_s = max(worker.busy_since_s, worker.idle_since_s)
             # The same start time means that the worker is still on the same task.
             if worker in previous_tasks and previous_tasks[worker].began_s == began_s:
                 self.tasks[worker] = previous_tasks.pop(worker)
                 continue
-            # Commands never count as pure, but they work in copies of the files unless in place.
+            # A task that has effects is stopped last, because its rerun may repeat them. A shell
+            # command has none as long as it works in a copy of the files. With `--in-place`
+            # (`is_exclusive`), every task has effects.
             is_pure = stage.options.pure or self.runner.runs_commands
+            # The worker may still hold memory from its previous task, which must not count as this
+            # task's peak.
             earlier_task = previous_tasks.get(worker)
             self.tasks[worker] = memory.Task(
                 self,
@@ -120,14 +140,18 @@ class Throttle:
             task.measured(worker.child.charged_bytes, self._peaks.of(task.function))
 
     def relieve(self, excess_bytes: int) -> bool:
-        """Make room in a job that is over its sandbox's limit. Return False if nothing helps."""
+        """Free `excess_bytes` in a job that is over its sandbox's own memory limit.
+
+        Idle workers end first, and then tasks are stopped. Return False if neither is possible.
+        """
         self.update()
         if idle.free(self.runner.workers, excess_bytes):
             return True
         excess_bytes -= idle.releasing(self.runner.workers)
         stopped = memory.to_stop(list(self.tasks.values()), excess_bytes)
-        # That limit also covers memory outside the workers, such as the script's. Recording a peak
-        # at which only the remaining tasks fit keeps the stopped ones from starting again at once.
+        # The sandbox's limit also covers memory outside the workers, such as the script's, so the
+        # stopped tasks may still seem to fit into `room_bytes` and start again at once. To prevent
+        # that, record a made-up peak at which only the remaining tasks fit.
         for task in stopped:
             self._peaks.add(task.function, self.room_bytes // (len(self.tasks) - len(stopped)))
         self.stop(stopped)
@@ -175,12 +199,16 @@ class Throttle:
 def balance(jobs: Sequence[Throttle], share_bytes: int, total: int, available: int) -> None:
     """Stop tasks if memory is short, and work out the room of each job.
 
-    `share_bytes` is one slot's share of the offer. `total` and `available` describe the machine.
+    `share_bytes` is one slot's share of the offer. `total` and `available` are the machine's memory
+    in bytes.
 
     A job's room is the memory that no busy worker uses, plus what its own tasks use, minus the
-    claims of its rivals. Suppose that jobs A and B have tasks of 10 GB on an offer of 16 GB. While
-    A runs one, B is limited and waits, so it claims 10 GB. That leaves A a room of 6 GB, and A must
-    yield. When its task ends, A starts no other, and B gets its turn.
+    claims of its rivals. Jobs are *rivals* if both have large tasks. A limited job with no running
+    task *claims* room for one task, because its rivals would otherwise never leave it any.
+
+    Suppose that jobs A and B have tasks of 10 GB on an offer of 16 GB. While A runs one, B is
+    limited and waits, so it claims 10 GB. That leaves A a room of 6 GB, and A must yield. When its
+    task ends, A starts no other, and B gets its turn.
     """
     jobs_that_were_running = [job for job in jobs if job.tasks]
     for job in jobs:
@@ -190,15 +218,16 @@ def balance(jobs: Sequence[Throttle], share_bytes: int, total: int, available: i
     sizes = {worker: worker.child.charged_bytes for worker in workers}
     # A lower offer takes effect once the workers that started under the higher one have ended.
     offer = max((worker.child.offer_bytes for worker in workers), default=share_bytes)
-    # `room` is what all workers may plan to use, and `excess` is what they must release now.
+    # `room` is what all workers may plan to use, and `excess` is what they must release now. The
+    # next line reduces `room` to the part that no busy worker uses.
     room, excess = memory.budget(offer, sum(sizes.values()), total, available)
     room -= sum(size for worker, size in sizes.items() if not (worker.idle or worker.gone))
-    # A job that waits for memory claims room for one task, or the others would never leave it any.
+    # Divide that room among the jobs.
     large_jobs = [job for job in jobs if job.peak_bytes > share_bytes]
     claims = {job: job.peak_bytes for job in large_jobs if job.is_limited and not job.tasks}
     for job in jobs:
-        # Only jobs with large tasks compete. One that has just been running leaves room for those
-        # that wait.
+        # Only a job that has just been running gives way to claims. If waiting jobs gave way to
+        # each other's claims, none of them would start.
         rivals = [other for other in large_jobs if other is not job and job in large_jobs]
         claimed_bytes = (
             sum(claims.get(other, 0) for other in rivals) if job in jobs_that_were_running else 0

@@ -10,6 +10,9 @@ checks the captures, and sends the function again if they have changed.
 - Mutable data is pickled again and compared with its earlier pickle. For large data this slows down
   every `submit`, so a warning suggests alternatives.
 
+For example, `f` uses the globals `rate` and `rates`. After `rate = 0.2`, the first check fails.
+After `rates.append(0.2)`, the second does. Either way, the next `grid.submit(f)` sends `f` again.
+
 The check takes about a microsecond if the function uses only functions, modules and constants.
 """
 
@@ -75,11 +78,21 @@ _DATA = Policy(lambda obj: by_address(obj) if isinstance(obj, _DEFINITIONS) else
 class Captures:
     """A snapshot of everything that a callable or class refers to.
 
-    The snapshot does not keep the callable itself alive, so `changed` takes it as an argument.
+    The snapshot does not keep the callable itself alive, so `changed` takes it as an argument. Each
+    kind of change has its own record:
+
+        change                                      record
+        a global or an attribute is rebound         _namespaces
+        an attribute is added                       _attribute_counts
+        a function's code or defaults are replaced  _own_code_and_defaults, _other_functions
+        a closure variable is rebound               _cells
+        a global that `grid.setup` made is changed  _setup_globals
+        data is modified in place                   _mutable_values, _original_dump
     """
 
     def __init__(self, thing: Any) -> None:
         self._is_unknown = False
+        """True if the snapshot could not be taken, so that `changed` always returns True."""
         self.codes: list[types.CodeType] = []
         """The code of the functions that are sent, and not imported by name."""
         try:
@@ -122,6 +135,7 @@ class Captures:
                         id(value),
                         (f"{part.__qualname__.replace('<locals>.', '')} -> {name}", value),
                     )
+        # Only the namespaces with recorded values need to be checked.
         self._namespaces = [pair for pair in self._namespaces_by_id.values() if pair[1]]
         # The other functions that are sent, each with its present code and defaults.
         self._other_functions = [
@@ -216,6 +230,7 @@ class Captures:
             if cloudpickle._get_cell_contents(cell) is not value:
                 return True
         for module, name, value in self._setup_globals:
+            # `is_own` compares a checksum, to see whether the value is as `grid.setup` left it.
             if not own_variables.is_own(module, name, value):
                 return True
             if self._is_warning_due(size := own_variables.size(module, name)):

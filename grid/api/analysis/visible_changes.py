@@ -1,8 +1,11 @@
 """Decides whether the users of a library's object could see that it has changed.
 
-The object's state can't decide that, because many objects fill caches when they are only read. A
-graph keeps both its edges and its cached views in private dictionaries, for example. We therefore
-ask the object itself, in two steps:
+The main use is to warn of lost updates. A task works on a copy of the script's objects. If it
+changes one, as in `graph.add_edge(1, 2)`, the script never sees that change.
+
+The object's state can't decide whether that has happened, because many objects fill caches when
+they are only read. A graph keeps both its edges and its cached views in private dictionaries, for
+example. We therefore ask the object itself, in two steps:
 
 1. `Original` pickles the object before and after a task. Usually the bytes are the same.
 2. If they differ, it unpickles both versions, and compares them through their public interface:
@@ -84,6 +87,7 @@ class _Unpickler(pickle.Unpickler):
     code: dict[int, Any]
 
     def find_class(self, module: str, name: str) -> Any:
+        # `by_address` pickles a function or class as the call `id(address)`.
         is_address = (module, name) == ("builtins", "id")
         return self.code.__getitem__ if is_address else super().find_class(module, name)
 

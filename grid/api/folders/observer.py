@@ -1,18 +1,23 @@
 """Observes a job's file accesses, and publishes them as events to the other modules.
 
-There are three sources, and no other module has to know which of them it can rely on:
+The grid must know which files a script or a task uses, for example to warn that a file was not
+uploaded, or to tell which files a result depends on. No single mechanism sees every access, so this
+module combines three:
 
-- Patches see the calls of this process's Python code. Each call is one `Event`, however many
-  modules `subscribe` to its `Action`.
+- Wrappers around functions such as `open` (see `patches.py`) see the calls of this process's Python
+  code. Each call is one `Event`, however many modules `subscribe` to its `Action`.
 - In a worker, the kernel reports how C code and other programs open files for writing (see
   `grid.platform.open_filter`).
 - inotify shows that a folder was listed, and which files may have changed (see `watcher.py`).
 
-The last two come too late to act on a call, so `reports` returns them after the fact.
+The last two come too late to act on a call, so `reports` returns them after the fact. For example,
+after `subscribe(Action.OPEN, before=f)`, a task's `open("a.csv")` calls `f` before the file opens.
+But `os.system("echo x >> a.csv")` shows up as an append only in the next `reports`.
 
-Nothing shows that C code or another program has looked for a file. The kernel could pause those
-calls too, but a signal would then make them fail, and a program would take an existing file for
-missing. Consumers therefore ask `has_run_programs`, and assume that a program has looked.
+A *program* here is any child process of the job's code. Nothing shows that C code or a program has
+merely tested whether a file exists. The kernel could pause those system calls too in order to
+report them, but a signal would then make them fail, and a program would take an existing file for
+missing. Consumers therefore ask `has_run_programs`, and assume that a program has looked for files.
 """
 
 from __future__ import annotations
@@ -76,7 +81,9 @@ class Event(NamedTuple):
 Handler = Callable[[Event], object]
 
 _PAUSABLE_ACTIONS: Final = Action.OPEN, Action.OPEN_DESCRIPTOR, Action.TRUNCATE
-"""The actions whose system calls the seccomp filter may pause. Signals are delayed meanwhile."""
+"""The actions whose system calls the kernel may pause in order to report them. A signal would make
+a paused call fail with EINTR, so `_publish` delays signals during such a call.
+"""
 _HELPER_MODULES: Final = "os", "shutil", "genericpath", "posixpath", "subprocess"
 """A call through one of these modules is attributed to the code that called the module."""
 _PROBING_MODULES: Final = "ctypes.util", "platform"
@@ -92,10 +99,13 @@ _MODE_FLAGS: Final = {
 _handlers: dict[Action, tuple[list[Handler], list[Handler]]] = {}
 """The handlers of each action: those that run before the call, and those that run after it."""
 _watch: Watch | None = None
+"""The inotify watcher of the job's folder, once `follow` has been called."""
 _reap_counter_baseline = 0
-"""The number from `processes.children_state` at the last `forget`.
+"""The value that the reap counter had at the last `forget`.
 
-That number grows whenever a child is reaped, so a different value shows that a program has run.
+`processes.children_state` returns that counter, which grows whenever a child process is reaped. A
+different value therefore shows that a program has run, even one that C code has started. To keep a
+harmless child from counting, the baseline is moved forward after that child has been reaped.
 """
 
 
@@ -121,6 +131,10 @@ def subscribe(action: Action, before: Handler | None = None, after: Handler | No
 def _publish(
     action: Action, name: str, before: list[Handler], after: list[Handler], call: patches.Call
 ) -> None:
+    """Turn a call of the function `name` into an `Event`, just before the function runs.
+
+    The `before` handlers run at once, and the `after` handlers are scheduled for the call's end.
+    """
     flags = 0
     if action is Action.OPEN:
         given = call.argument(0, "file")
@@ -158,6 +172,7 @@ def _is_pipe(path: str) -> bool:
 
 
 def _pattern(call: patches.Call, name: str) -> str:
+    """Return the whole pattern of a glob call, such as "data/**/*.csv", or "" if it is invalid."""
     if name == "glob.iglob":
         parts = [call.kwargs.get("root_dir") or "", call.argument(0, "pathname")]
     else:
@@ -219,10 +234,10 @@ def own_child() -> Iterator[None]:
 
 
 def excuse_probe(event: Event) -> None:
-    """Keep a program that one of `_PROBING_MODULES` is starting from counting once it has been
-    reaped.
+    """Handle an `Action.START`, so that a mere query about the machine doesn't count as a program.
 
-    Importing PyTorch runs one, and would otherwise make every result depend on the whole folder.
+    This applies to the programs that `_PROBING_MODULES` start. Importing PyTorch runs one, and
+    would otherwise make every result depend on the whole folder.
     """
     if event.module not in _PROBING_MODULES or has_run_programs():
         return
@@ -240,7 +255,11 @@ def excuse_probe(event: Event) -> None:
 
 
 def reports(log: str, remove: bool) -> Iterator[Entry]:
-    """Yield the entries of this process's log, and one for each folder that a program listed."""
+    """Yield what C code and programs have done: how they opened files, and what they listed.
+
+    `log` is the file in which the kernel's reports about this process are collected (see
+    `grid.platform.open_log`). With `remove`, that file is deleted.
+    """
     yield from open_log.read(log, remove)
     if _watch is not None and _watch.listings.found and has_run_programs():
         yield from (Entry(open_log.LISTED, name or ".") for name in sorted(_watch.listings.found))

@@ -1,16 +1,25 @@
 """Watches a process's copy of the job's folder for changes, using inotify.
 
-The kernel reports every change, whether it is made by Python, a C library or a subprocess. Checking
-for pending events takes half a microsecond, so a worker can afford to check between tasks. The same
-watcher also covers the sandbox's /tmp and home folder. `private.py` collects the changes in those
-two folders.
+A worker must know which files each task has read or written, and scanning the folder after each
+task would be too slow. inotify reports every change, whether it is made by Python, a C library or a
+subprocess. Checking for pending events takes half a microsecond, so a worker can afford to check
+between tasks. If a task writes out/a.csv, for example, `Watch.take` returns a key "out/a.csv" whose
+mask includes MODIFY and CLOSE_WRITE. A *name* is such a path relative to the job's folder.
 
-A user may have only a few inotify queues, so one queue serves these purposes. `Watch.take` drains
-it, and dispatches each event by the watch that it comes from. Reads of folders go to `listings.py`.
-A name is a path relative to the job's folder.
+A user may have only a few inotify queues, so one queue serves several purposes. `take` drains it,
+and sorts the events:
 
-The peer also walks this folder at times, and its reads must not count as the job's. It announces
-each walk through a *marker*, which is a file beside the folder.
+    events                                  are watched after    and go to
+    changes and reads of the job's files    follow               the result of `take`
+    closes of files that were not written   follow               `closed_by_readers`
+    listings of the job's folders           follow_listings      `listings`
+    opens of the job's files                follow_opens         `opened_names`
+    changes in the sandbox's /tmp and home  follow_outside       `elsewhere`, for `private.py`
+
+inotify doesn't say which process caused an event. The peer also *walks* this folder at times, for
+example to measure its size, and its reads must not count as the job's. It therefore announces each
+walk through a *marker*, a file beside the folder. It touches and locks the marker before the walk,
+and closes it afterwards. `listings.walks` holds the markers of the walks in progress.
 
 If inotify is unavailable or runs out of watches, the watcher always reports that anything may have
 changed. Its callers then scan the whole folder, which is slower but still correct.
@@ -79,12 +88,15 @@ class Watch:
     def __init__(self, root: str, kinds: int = ALL) -> None:
         self._root = root
         self._reported_events = kinds
+        """The mask of the inotify events that `take` returns."""
         self._folders: dict[int, str] = {}
         """The relative path of each watched folder below the root, by its watch descriptor."""
         self._outside_folders: dict[int, str] = {}
         """The absolute path of each watched folder outside the root, by its watch descriptor."""
         self._unwatchable: dict[str, bool] = {}
-        """The outside folders that could not be watched. They always count as changed."""
+        """The outside folders that could not be watched. They always count as changed, so each
+        maps to True, ready to be merged into `elsewhere`.
+        """
         self.elsewhere: dict[str, bool] = {}
         """The changed paths in the folders that were passed to `follow_outside`. A value of True
         means that anything below the path may have changed too.
@@ -104,6 +116,7 @@ class Watch:
         self._extra_events = 0
         """The events that are watched only for `listings` and `opened_names`."""
         self._events = Notifications(is_allowed)
+        """The inotify queue."""
         self._has_all_watches = True
         self._open_detector = OpenDetector(root)
 
@@ -143,7 +156,8 @@ class Watch:
         marker = os.open(path, os.O_RDONLY | os.O_CREAT, 0o600)
         self._marker_watches.add(watch_id := self._events.watch(path, ATTRIB | CLOSE_WRITE))
         if watch_id is None:
-            # The user's watches are used up, so any listing may be part of an unseen walk.
+            # The user's watches are used up, so any listing may be part of an unseen walk. None
+            # stands for a walk that never ends.
             self._has_all_watches = False
             self.listings.walks.add(None)
         try:
@@ -228,9 +242,9 @@ class Watch:
         if mask & READ:
             self.listings.note_read(path, is_folder=bool(mask & IS_FOLDER))
         # During a walk, the peer may read a file that the task has written, in order to copy it.
-        # That must not count as the task's read, so READ is dropped from the mask and the name is
-        # kept out of `closed_by_readers`. `READ_FIRST` is still reliable: the peer's read follows a
-        # write.
+        # That must not count as the task's read. READ is therefore dropped from the mask, and a
+        # close without a write goes to `opened_names` instead of `closed_by_readers`. `READ_FIRST`
+        # may still be set: the peer's read follows the task's write, so it is never a first event.
         peer_is_walking = bool(self.listings.walks)
         is_listing = mask == READ | IS_FOLDER
         if mask & OPEN or (peer_is_walking and mask & CLOSE_UNWRITTEN):

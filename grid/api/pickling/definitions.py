@@ -9,6 +9,10 @@ script's process, and `main_module.py` loads it in the worker.
 The snapshot holds three kinds of globals. Definitions are the functions, classes and similar named
 objects that the script defines. Imports are recorded by name only. All other globals are data.
 
+For example, a script has `import math`, `RATE = 2`, `rows = [1, 2]`, and a function `f` that uses
+`RATE`. The snapshot holds the definition `f`, the import `math`, and the data `RATE`. It leaves out
+`rows`, which no function mentions.
+
 - The snapshot is reused until a global is rebound, or until a data global or a class is modified in
   place.
 - Data is included only if it is small and a function of the script mentions its name. If any
@@ -52,10 +56,18 @@ _ATTRIBUTES = ("__name__", "__package__", "__file__", "__doc__")
 
 
 class _Snapshot:
-    """A snapshot of the script's globals. Its `script` attribute is the form that is sent to
-    workers.
+    """A snapshot of the script's globals, with the means to tell when it is out of date.
 
-    `previous` is the previous snapshot. Its pickles are reused if they are still valid.
+    The result is `script`, which is sent to workers. Taking a snapshot is slow, so the other
+    attributes let `Definitions` check cheaply whether this one still holds:
+
+        change              detected by      from
+        `x = 2`, `del x`    same_bindings    count, _bindings
+        `items.append(1)`   unchanged        _mutable_data, _data_pickles
+        `Point.scale = 2`   unchanged        _class_attributes
+
+    `values` are the script's globals. `previous` is the last snapshot, whose work on the
+    definitions is reused if they are the same.
     """
 
     def __init__(self, values: Namespace, previous: _Snapshot | None) -> None:
@@ -82,6 +94,7 @@ class _Snapshot:
             self._mentioned_names = reusable_snapshot._mentioned_names
         # 2. Divide the other globals into imports and data. Data that no code can reach is dropped.
         mentioned_names = self._mentioned_names
+        # Code that uses `eval`, `globals` or the like may reach any global, so all data is kept.
         looks_names_up = not mentioned_names.isdisjoint(
             {*main_module.LOOKUPS, main_module.SUBCLASSES}
         )
@@ -114,6 +127,7 @@ class _Snapshot:
             {name: value for name, value in self.data.items() if name not in missing}, missing
         )
         self._omitted_data: Missing = dict(missing)
+        """The reason for each data global that was too large or could not be pickled."""
         # 4. Keep what `unchanged` needs to detect changes in place, such as `items.append(1)`.
         self._mutable_data = {
             name: self.data[name]
@@ -124,7 +138,7 @@ class _Snapshot:
             each for each in self.definitions.values() if main_module.name_of(each)
         ]
         self._memo = {id(each): (index, each) for index, each in enumerate(named_definitions)}
-        """A pickler's memo with the definitions to which data refers by name alone."""
+        """A pre-filled memo (pickle's table of objects already written) for `_fingerprint`."""
         self._confirmed_fingerprint: object = None
         """The last result of `_fingerprint` for which the data matched `_data_pickles`."""
         # 5. Pickle the definitions. `code` is a hash of their code objects.
@@ -135,7 +149,8 @@ class _Snapshot:
         )
         definitions, omitted_definitions, code = self._pickled_definitions
         missing.update(omitted_definitions)
-        # A missing subclass raises no error in a task, so the user must be warned here.
+        # If a task asks for an omitted definition by name, it gets an error. But if the code finds
+        # classes through `__subclasses__()`, an omitted one is silently absent, so warn here.
         for name, reason in (
             omitted_definitions.items() if main_module.SUBCLASSES in mentioned_names else ()
         ):
@@ -146,8 +161,9 @@ class _Snapshot:
                     "If tasks need that class, define it in a module that the script imports",
                     about=loss,
                 )
-        # 6. Assemble the `Script`. An argument may refer to the definitions in `names` by name
-        # alone, so those that would lack a global in the worker are excluded.
+        # 6. Assemble the `Script`. `Rest` holds the globals that a worker loads only on demand.
+        # `names` lists the definitions that a task's pickled arguments may refer to by name,
+        # instead of including them. One that uses a missing global would not work, and is left out.
         rest = Rest(
             imported,
             _submodules(imported.values(), mentioned_names),
@@ -191,7 +207,9 @@ class _Snapshot:
         )
 
     def _fingerprint(self) -> object:
-        """Pickle the mutable data for a comparison. After an error, the result equals no other.
+        """Return a value that differs from the last one if the mutable data has changed.
+
+        It is a pickle, or 0 if there is no such data. After an error, it equals no other value.
 
         This runs for every map, so it must be fast. It pickles all data at once, and `_memo` turns
         each definition into a back reference, which saves the search for its name.
@@ -204,9 +222,9 @@ class _Snapshot:
 
     def unchanged(self) -> bool:
         """Return True if neither the pickled data nor a class has been changed in place."""
-        # A fingerprint has another format than `_data_pickles`, and can only be compared with an
-        # earlier fingerprint. Each new one is therefore confirmed once by the slow, exact
-        # comparison.
+        # There are two checks. The fast one compares the fingerprint with the last confirmed one.
+        # If they differ, or there is none yet, the slow one pickles each global again and compares
+        # it with the snapshot. If that finds no change, the new fingerprint is confirmed.
         if (fingerprint := self._fingerprint()) != self._confirmed_fingerprint:
             if _dump_values(self._mutable_data, {}) != {
                 name: self._data_pickles[name] for name in self._mutable_data
@@ -277,6 +295,7 @@ DEFINITIONS = Definitions()
 
 
 def _is_definition(name: str, value: Any) -> bool:
+    """Return True for the script's own functions, classes, type variables and sentinels."""
     if isinstance(value, types.FunctionType | type):
         return value.__module__ == "__main__"
     return name[:2] != "__" and bool(main_module.name_of(value))
@@ -392,9 +411,10 @@ def _describe(values: Namespace) -> Namespace:
 def dump(value: Any, size: int, part: str, memo: dict[int, Any] | None = None) -> bytes:
     """Pickle a value in at most `size` bytes.
 
-    `part` is `main_module.DATA` or `main_module.DEFINITIONS`. Raise OverflowError if the value is
-    too large. Any error from pickling propagates. A pickle that is made with a `memo` can only be
-    compared, and not loaded.
+    `part` says how the script's functions and classes are written: by name for `main_module.DATA`,
+    and in full for `main_module.DEFINITIONS`. Raise OverflowError if the value is too large. Any
+    error from pickling propagates. A pickle that is made with a `memo` can only be compared, and
+    not loaded.
     """
     out = BoundedBuffer(size)
 

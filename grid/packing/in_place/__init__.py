@@ -1,8 +1,11 @@
 """Packs a job that works in the user's own folder, which the machines share (`--in-place`).
 
-The folder may be on NFS, for example, so none of the user's files is sent. The job carries only its
-packages, its Hugging Face models, its stdin and, for a batch job, the list of commands (the
-*plan*). Its tarball has only the files that the grid generates.
+To *pack* a job is to turn a command line into a `Submission`, whose files are written to a
+`staging` folder. Normally, a tarball carries the user's code to the other machines. With
+`--in-place`, they all see the user's folder, on NFS for example, so none of the user's files is
+sent. The job carries only its packages, its Hugging Face models, its stdin and, for a batch job (a
+job of shell commands), the list of commands, called the *plan*. Its tarball has only the files that
+the grid generates.
 
 A Slurm script is the exception. sbatch runs the text that was submitted, and users count on that
 when they rewrite one file for each job, so such a script is sent with the job.
@@ -54,6 +57,7 @@ class InPlacePacker:
         prepared = prepare(path, args, self.options, self.staging, self.recipient, module)
         prepared.submission.notes += _note_outside_code(prepared.code)
         snapshot = _InPlaceSnapshot()
+        # A job that runs an installed Python tool is started through that tool's script.
         if prepared.launcher:
             prepared.submission.script = add_launcher(snapshot, prepared.launcher)
         return self._finish(prepared, snapshot, {})
@@ -66,12 +70,14 @@ class InPlacePacker:
         submission = prepared.submission
         calls = [*commands.calls_of(command)]
         files = {}
-        # Only a Slurm script has `adjust`. Its commands run the copy that is sent.
+        # Only a Slurm script has `adjust`, which applies its settings to each command. Send a copy
+        # of such a script, and make each command run that copy.
         if command.adjust and commands.is_shell_script(program):
             runnable = commands.runnable_copy(program, staging, submission.notes)
             name = plan.SCRIPTS + os.path.basename(program.file)
             files[name] = str(runnable or program.file)
             for call in calls:
+                # The script's path follows its interpreter, as in ["bash", "job.sh"].
                 call.argv[len(program.interpreter)] = name
         else:
             submission.notes += _note_outside_code(prepared.code)
@@ -84,7 +90,10 @@ class InPlacePacker:
     def _finish(
         self, prepared: Prepared, snapshot: _InPlaceSnapshot, files: InputPaths
     ) -> Submission:
-        """Write the tarball, stage `files` and the job's models, and name the folder."""
+        """Write the tarball, add `files` and the models as inputs, and record the user's folder.
+
+        `files` maps names in the job to local paths.
+        """
         submission = prepared.submission
         specs = prepared.specs
         if submission.options.get("verify", "none") != "none":
@@ -96,6 +105,7 @@ class InPlacePacker:
         snapshot.write(self.staging / TARBALL)
         submission.in_place = InPlace(os.getcwd(), os.stat(os.curdir).st_ino)
         submission.models = inputs.models(specs)
+        # `specs` are the job's input files, as given by `--file`. Only the models are sent.
         if len(specs) > len(submission.models):
             submission.notes.append(
                 "the files of --file are not sent: the job works in place, "
@@ -107,7 +117,11 @@ class InPlacePacker:
 
 
 def named_by_commands(manifest: Path, packs: Mapping[bytes, Path], folder: str) -> set[str]:
-    """Return the paths that the commands of a packed job name in its `folder`. This blocks."""
+    """Return the paths that the commands of a packed job name in its `folder`. This blocks.
+
+    The plan is one of the job's input files. `manifest` says where it lies within one of the blobs
+    in `packs`. Its first line holds settings, and each other line a command.
+    """
     file = Manifest.read(manifest).files[plan.PLAN]
     with packs[file.pack].open("rb") as pack:
         pack.seek(file.offset)

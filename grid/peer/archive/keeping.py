@@ -1,12 +1,19 @@
 """Saves an ended job's calls and results, so that `--reuse` and `grid retry` can use them later.
 
-The calls and results are in the job's Raft log, which is deleted after the job ends. Each replica
-therefore extracts an index of them (`book.Earlier`), and writes it into the job's folder. The
-archive pins the blobs that the index refers to, and counts them towards the ended jobs' share of
-the disk.
+The calls and results are in the job's Raft log, which is deleted after the job ends. Before that,
+each peer with a replica of the log calls `keep`, which writes two files into the job's folder:
+
+    folders.REUSABLE        a `Kept`, whose main part is the *call index* (`book.Earlier`): the
+                            job's stages, with the arguments and results of their tasks
+    folders.REUSABLE_BLOBS  the blobs that reuse needs, such as large results and the job's code
+
+The peer's archive of ended jobs protects those blobs from eviction, and counts them towards its
+share of the disk. When a user later types `grid submit --reuse`, the submitting peer asks one of
+these peers for the index (see `grid.peer.reuse.requests`).
 
 A long job has moved its older history out of the log, into blobs called *volumes*. Reading them is
-slow, so `keep` only saves a snapshot that refers to them. `whole` reads them on demand.
+slow, and most jobs are never reused. `keep` therefore indexes only the recent history, and saves a
+snapshot that refers to the volumes. `whole` builds the complete index on demand.
 
 A later job must know whether its `--env` values are the same, but those may be secrets. Only their
 names and a keyed digest are therefore kept. The digest's key is derived from the job's own key, and
@@ -53,7 +60,7 @@ class Kept(msgspec.Struct, array_like=True, frozen=True):
     """The content of the file `folders.REUSABLE`."""
 
     earlier: bytes
-    """The encoded `book.Earlier`."""
+    """The encoded call index (`book.Earlier`)."""
     env_digest: bytes
     wrapped_key: bytes
     """The key of `env_digest`, encrypted so that only this peer can read it."""
@@ -81,14 +88,18 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
     """
     state = replica.job_state
     spec = replica.spec
-    # A job that has opened stages is reusable only if a leader has logged what reuse needs.
+    # Reuse must know which results may depend on data outside the job, such as the network (their
+    # *exposure*). Leaders of earlier releases didn't log that. It doesn't matter for a job that has
+    # opened no stage (`next_stage` is 0), which has no results.
     if state.outcome is None or (state.next_stage and not exposure.is_recorded(state.notes)):
         return []
-    # 1. Build `Kept`. The leaders' Raft terms (`epochs`) let `extract` check that each leader has
-    # logged what reuse needs. A job without `--env` has an empty key.
+    # 1. Build `Kept`. With the Raft terms (`epochs`) in which the job had a leader, `extract` can
+    # check that every one of those leaders has logged the exposure.
     epochs = [epoch for _, epoch in recorded_leaders(replica, first_leader(spec))]
     variables = env_encryption.decrypt_env(spec, replica.key)
     call_index = replace(earlier.extract(replica.job, state, epochs), variables=tuple(variables))
+    # `replica.key` encrypts the job's `--env` values. It is empty if there are none, and the
+    # digest's key is then empty too.
     key = replica.key and blake3(replica.key, derive_key_context=KEY_DOMAIN).digest()
     kept = Kept(
         codec.encode(call_index),
@@ -98,8 +109,10 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
     )
     # 2. Collect the blobs to keep: for `--reuse`, for `grid retry`, and for the volumes.
     blobs: BlobSizes = {}
-    # `--reuse` needs blobs only if some stage has results, and a `key` by which a later job can
-    # recognise the same call. Such a stage may also be hidden in the volumes (`kept.sealed`).
+    # `--reuse` needs blobs only if some stage has results, and has the hashes (`stage.key`) by
+    # which a later job recognises the same call. If the job has volumes (`kept.sealed`), such a
+    # stage may be hidden in them. The blobs are the job's code and input files, which are compared
+    # with the new job's, and those that hold arguments and results.
     if kept.sealed or any(stage.key and stage.results for stage in call_index.stages):
         blobs = {ref.id: ref.size for ref in (spec.code, spec.inputs) if ref is not None}
         blobs |= {part.blob: part.blob_size for part in earlier.parts_of(call_index)}

@@ -1,7 +1,18 @@
 """Builds the parts of a running peer that deal with membership, and acts on revocations.
 
-A revocation is a signed statement in the roster, the list of membership statements that all peers
-share. When the roster changes, this module reacts as follows:
+A member proves its membership with a *chain* of certificates, which ends with its own. Later
+changes are signed statements in the *roster*, a list that all peers share. `Members` builds and
+connects these parts:
+
+    sync        exchanges the roster with other peers
+    admission   makes invites, and admits the machines that use them
+    renewal     renews certificates before they expire
+
+It also learns the user names of *owners*, the people to whom the machines belong.
+
+A revocation is a statement that removes a machine from the grid. `membership.amendments` holds the
+effect of all statements, and so says who is revoked. When the roster changes, this module reacts as
+follows:
 
 - Connections to a revoked machine are closed.
 - The revoked machine's jobs are cancelled. Each job is cancelled by its leader. If the leader is
@@ -112,11 +123,12 @@ class Members:
         )
         self.out = self._revoked_machines()
         """The revoked machines, mapped to their names. A name is "" if it is unknown."""
+        # The handshake carries statements too, so that a refused machine learns of its revocation.
         mesh.credentials.statements_for = self._statements_for
         mesh.credentials.refused_with = sync.take
 
     def declare(self, wiring: Wiring) -> None:
-        """Exchange rosters, renew certificates, and handle the commands about members."""
+        """Register these parts' handlers and background tasks with the peer."""
         sync = self.sync
         admission = self.admission
         profile = self.profile
@@ -146,7 +158,8 @@ class Members:
             self.supervisor.start_soon(self._ask_for_user, peer)
 
     def _own_machine_joined(self) -> None:
-        # The invite that `grid join` prints may never be used, so the trust begins only now.
+        # A machine has joined with our `--same-owner` invite, so trust the machines of our owner.
+        # That doesn't happen when the invite is made, because it may never be used.
         with suppress(ControlError):
             self.profile.trust.add_owner()
         self.invite_used()
@@ -157,6 +170,7 @@ class Members:
         """Return the label of this machine's owner, after asking a few members for theirs."""
         owner = self.membership.owner
         owners = self.jobs.owners
+        # The owner's first machine is asked first, because its user name takes precedence.
         peers = sorted((each.id for each in self.node.contacts()), key=lambda peer: peer != owner)
         await for_each(self._ask_for_user, peers[:OWNERS_ASKED_MAX], OWNERS_S)
         return owners.label(owner.hex(), user(), self.jobs.me.hex())
@@ -183,6 +197,7 @@ class Members:
                 check_still_member(self.home, self.membership)
             self.stop()
             return
+        # Close the connections to revoked machines, tell the user, and end those machines' jobs.
         self.mesh.recheck()
         already_revoked = self.out
         self.out = self._revoked_machines()
@@ -198,6 +213,7 @@ class Members:
         decide.
         """
         if peer not in self._disagreeing:
+            # Peers that have disconnected are forgotten, which bounds the set.
             self._disagreeing = {peer, *self._disagreeing.intersection(self.mesh.connected())}
             name = self.presence.name(peer)
             revoked = self.out.get(peer_id(admin)) or "an admin"
@@ -213,6 +229,7 @@ class Members:
 
     def _revoked_machines(self) -> dict[PeerId, str]:
         """Return the name of each revoked machine. The grid's root key is not a machine."""
+        # Start with the keys that revocations name, and add the listed machines that are out.
         names = dict.fromkeys(
             sorted(self.membership.amendments.revoked - {self.membership.grid}), ""
         )

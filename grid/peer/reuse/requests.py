@@ -4,13 +4,26 @@ With `--reuse`, a job takes the results of unchanged calls from an ended job ins
 them again. For example, a user fixes a typo in a script's last line, and keeps the results of the
 `grid.map` before it.
 
-The submitting peer asks the earlier job's replicas for what they have kept (`archive/keeping.py`).
-It compares the two jobs, and writes which results can be reused into a file, the *book*
-(`grid.ipc.reuse.book`). The book is one of the new job's files, so any of the new job's leaders can
-read it.
+`ReuseRequests` has both sides of the exchange:
 
-An ended job's *holders* are the machines that still store it. The parameter `pins` is the name
-under which blobs are protected from eviction until the caller releases them.
+- `answer` runs on a *holder*, a machine that still stores the ended job. It returns the job's spec
+  and its *call index* (`book.Earlier`), which lists its stages with their arguments and results
+  (see `archive/keeping.py`).
+- `prepare` runs on the submitting peer. It gets the index from a holder, and compares the two jobs.
+  It writes the index and the differences into a file, the *book* (`grid.ipc.reuse.book`). The book
+  travels with the new job, whose script and leader later use it to judge each call.
+
+The book has a field for each of three kinds of difference:
+
+    field     example                      the calls that must run again
+    changed   another seed or Python       all
+    inputs    an edited data file          those that may do more than compute, such as read a file
+    sources   an edited Python file        those that the new script finds to be affected
+
+The user can overrule these with `--keep-results-of FUNCTION`, which fills the book's field `kept`.
+
+The parameter `pins` is a name under which the fetched blobs are protected from eviction, until the
+caller releases that name.
 """
 
 from __future__ import annotations
@@ -53,9 +66,9 @@ T = TypeVar("T")
 
 
 class _Answer(NamedTuple):
-    """A replica's answer to the question "reusable". `Kept` describes its fields.
+    """A holder's answer to the request "reusable". `Kept`, below, describes the last two fields.
 
-    `signed` is the job's spec, and `earlier` the blob with its encoded stages and results.
+    `signed` is the job's spec, and `earlier` is the blob with its encoded call index.
     """
 
     signed: SignedSpec
@@ -67,8 +80,9 @@ class _Answer(NamedTuple):
 class Kept(NamedTuple):
     """An ended job, as the machines in `holders` keep it.
 
-    `earlier` lists its stages and results. The values of its `--env` variables are not kept, so
-    they are compared by `env_digest`, their hash under the key `env_key`.
+    This is a holder's decoded answer, whereas `keeping.Kept` is the holder's file. `earlier` is the
+    call index. The values of the job's `--env` variables are not kept, so they are compared by
+    `env_digest`, their hash under the key `env_key`.
     """
 
     job: JobId
@@ -125,7 +139,8 @@ class ReuseRequests:
     ) -> tuple[JobSpec, BlobRef]:
         """Store the book of a new job under the pin `pins`. Return the job's spec and the book.
 
-        Raises ControlError if the earlier job can't be reused.
+        `submission` is the request of `grid submit --reuse` or `grid retry`. Its key "reuse" names
+        the earlier job. Raises ControlError if that job can't be reused.
         """
         job = JobId(bytes.fromhex(submission["reuse"]))
         kept_functions = tuple(submission.get("kept") or ())
@@ -153,17 +168,20 @@ class ReuseRequests:
         elif old_spec.seed != spec.seed:
             global_change = book.SEED
         elif old_spec.after != spec.after:
+            # `after` lists the job's dependencies, whose output files it starts with.
             global_change = book.FILES
-        # 3. Settle `kept_functions`, the functions whose results are reused despite changes. For
-        # `grid submit`, they are the values of `--keep-results-of`, which are only checked. For
-        # `grid retry`, the list is nonempty only with `--keep-finished`, and is replaced here.
+        # 3. Decide whose results are reused despite changes (`kept_functions`):
+        # - `grid submit` passes the values of `--keep-results-of`, which are only checked.
+        # - `grid retry` passes ["*"] for `--keep-finished`, and otherwise nothing. If it has that
+        #   option or the job is unchanged, the first branch works out the real list.
         is_unchanged_job = not global_change and (old_spec.code, old_spec.inputs) == (
             spec.code,
             spec.inputs,
         )
         if submission.get("retry") and (is_unchanged_job or kept_functions):
-            # A batch job keeps all its finished commands. A script keeps all its calls only with
-            # `--keep-finished`. Otherwise `names` is empty, and the calls are judged one by one.
+            # A batch job (one of shell commands) keeps all its finished commands. A script keeps
+            # all its calls only with `--keep-finished`. Without it, `names` is empty, and the calls
+            # are judged one by one.
             is_commands = kind_of(spec) is JobKind.COMMANDS
             names = tuple(stage.name for stage in earlier.stages if kept_functions)
             kept_functions = (book.EVERY_PROGRAM,) if is_commands else names
@@ -255,6 +273,7 @@ class ReuseRequests:
                     why = error.message
             except (codec.CodecError, OSError, *BLOB_ERRORS):
                 codes.append("damaged")
+        # No holder has answered. Turn their error codes (see `answer`) into one reason.
         if "no-room" in codes:
             why = "its results were dropped, because disk space was running low"
         elif codes and all(code in ("too-old", "unknown-method") for code in codes):
@@ -264,6 +283,7 @@ class ReuseRequests:
         )
 
     async def _fetch(self, ref: BlobRef, holders: Sequence[PeerId], pins: str) -> Path:
+        """Return the local path of a blob, which is downloaded from `holders` if necessary."""
         others = [peer for peer in holders if peer != self.jobs.me]
         return await self.fetcher.fetch(BlobId(ref.id), ref.size, others, owner=pins)
 
@@ -299,7 +319,8 @@ class ReuseRequests:
             edits, adds = await compare(in_manifests, old.inputs, new.inputs)
             has_edited_files = has_edited_files or edits
             has_more_files = has_more_files or adds
-        # Any uploaded file may replace one that a dependency has written, even a module.
+        # A job with dependencies (`after`) starts with their output files. Any uploaded file may
+        # replace one of those, even a module, so a changed file affects every call.
         if new.after and (has_more_files or has_edited_files):
             return replace(new_book, changed=new_book.changed or book.FILES)
         # One reason is enough for `Book.inputs`, so the first that applies is taken.

@@ -1,18 +1,25 @@
-"""Logs the events about actors, and keeps their table small.
+"""Logs the calls to a job's actors and their answers, and bounds the memory that they take.
 
-The table (`ActorTable`) holds the calls to a job's actors and their answers. A caller that runs
-again gets its answers from there, so that no call takes effect twice. Arguments and answers are
-*parcels*: pickled values, of which the large ones are stored in blobs.
+The problem. The script or a task may run again after a failure, but its calls to actors must not
+take effect twice. The leader therefore keeps each call and its answer in a table (`ActorTable`),
+from which a caller that runs again gets the same answers. The table also serves to *rebuild* an
+actor whose worker was lost, by repeating the calls since the actor's last snapshot. A job may make
+millions of calls, and the table must still fit into a snapshot of the job's Raft log.
 
-An answer is needed for as long as its caller may run again, and a job may make millions of calls.
-Whenever the table has grown by `VOLUME_BYTES`, the leader therefore moves its answered calls into a
-volume on disk (see `volumes.py`).
+Arguments and answers are *parcels*: pickled values, of which the large ones are stored in blobs.
+`ActorRecord` does three things with them:
 
-No answer that a rerun could need is ever dropped. If the disk fills up, the run ends with an error.
+- `add` applies an event to the leader's table at once, and queues it for the log.
+- `tidy` drops the calls that nobody can need again. It moves the other answered calls to disk, into
+  immutable blobs called *volumes* (see `volumes.py`). No answer that a rerun could need is ever
+  dropped, so the run ends with an error if the disk fills up.
+- `is_backlogged` applies backpressure while committing events, delivering answers or writing
+  volumes has fallen too far behind. The actors then get no new calls, and may send only
+  `hosts.CREDIT_BYTES` of further answers. Their callers wait too.
 
-The record also applies backpressure. It is *backlogged* while committing events, writing volumes or
-delivering answers to other peers has fallen too far behind. The actors then get no new calls, and
-may send only `hosts.CREDIT_BYTES` of further answers. Their callers wait too.
+For example, a script calls `counter.add(1)` in a long loop. Once the table has grown by 2 MiB
+(`VOLUME_BYTES`), its answered calls go into a volume, while new calls continue. If the table's
+growth passes 6 MiB (`GROWTH_BYTES_MAX`) before that volume is stored, the calls wait.
 """
 
 from __future__ import annotations
@@ -47,20 +54,31 @@ GROWTH_BYTES_MAX: Final = 6 << 20
 """The actors also wait for the next volume once the table has grown by this much since the last."""
 BLOB_ALLOWANCE_SHARE: Final = 0.04
 BLOB_ALLOWANCE_BYTES_MAX: Final = 512 << 20
-"""Unused blobs are freed each time that the record's blobs have grown by a step, which is the
-lesser of this size and `BLOB_ALLOWANCE_SHARE` of the job's disk space. The log may lag by one step.
+"""The *blob allowance* is the lesser of this size and `BLOB_ALLOWANCE_SHARE` of the job's disk
+space. It limits two things: the bytes of new blobs between two searches for unused ones, and the
+bytes of blobs whose events are not committed yet.
 """
 LAG_BYTES_MAX: Final = 2560 << 10
-"""The size of the events by which the log may lag."""
+"""The limit on the total size of the events that are not committed yet."""
 EVENT_BYTES_MAX: Final = 512 << 10
 """The limit on one event, which must fit into an entry of the log."""
 DROPPED: Final = Parcel(b"dropped")
-"""The snapshot of an actor that can't be pickled, if an earlier release dropped its calls."""
+"""A marker that earlier releases logged in place of a snapshot, when they dropped the calls of an
+actor that can't be pickled. Such an actor can't be rebuilt.
+"""
 log = logging.getLogger(__name__)
 
 
 class ActorRecord:
-    """The leader's own table of one job."""
+    """The leader's table of one job's calls to actors.
+
+    There are two copies of the table. `table` is ahead of the log, because it includes events that
+    are not committed yet. `committed()` is the copy that this peer's Raft replica builds from the
+    committed events.
+
+    Two background tasks may run. `_flush` reduces `_lag_share`, and runs while `_is_flushing` is
+    set. `_compact` writes volumes, and runs while `_is_compacting` is set. Both call `caught_up`.
+    """
 
     def __init__(
         self,
@@ -73,7 +91,8 @@ class ActorRecord:
         """
         self.table = ActorTable()
         self.committed: Callable[[], ActorTable] = lambda: self.table
-        """A function that returns the replica's table. Only that one has the answers' turns.
+        """A function that returns the replica's table. Only that table records the order in which
+        the script received its answers.
 
         `ActorKeeping` assigns it if the job has a log.
         """
@@ -99,11 +118,13 @@ class ActorRecord:
         """
         self._is_compacting = False
         self._blob_growth_share = 0.0
-        """The blobs' growth since the last cleanup, in units of `_blob_allowance_bytes`."""
+        """The size of the blobs added since `tidy` last acted, as a share of the blob allowance."""
         self._baseline_bytes = 0
         """The table's smallest size since the last volume. Its growth is measured from there."""
         self._lag_share = 0.0
-        """The size of the uncommitted events and their blobs, as a share of the allowed lag."""
+        """How far the log is behind `table`, where 1 is the limit. It is the sum of two shares:
+        uncommitted events / `LAG_BYTES_MAX`, and their blobs / the blob allowance.
+        """
         self._is_flushing = False
 
     def begin(
@@ -122,14 +143,17 @@ class ActorRecord:
         )
 
     def restore(self, table: ActorTable) -> None:
-        """Continue the table of earlier leaders."""
+        """Start from a copy of the committed `table`, which earlier leaders have filled."""
         self.table = ActorTable.unpack(table.pack())
         for blob, _ in table.blobs():
             self.hold(blob)
+        # Rebuild `_call_blobs`. A parcel's `own_blobs` hold its value, as opposed to blobs that the
+        # value merely refers to.
         for actor in table.actors.values():
             for call in actor.calls:
                 self._call_blobs.update(dict(own_blobs((call.arguments, call.answer))))
         for caller in table.callers.values():
+            # `items` decompresses all of a caller's answers, so first check that one has a blob.
             if any(caller.blobs(0, caller.end)):
                 self._call_blobs.update(
                     dict(own_blobs(record.answer for _, record in caller.items()))
@@ -147,8 +171,7 @@ class ActorRecord:
         self._scheduler.recorder.actor(event, blobs)
         self._lag_share += size / LAG_BYTES_MAX
         if blobs:
-            # The log may lag by `LAG_BYTES_MAX` of events or by one step of blobs. Both are
-            # converted into shares of their limit, and the record is backlogged above a sum of 1.
+            # A large parcel makes only a small event, so its blob is counted separately.
             blob_share = stored_bytes(parcels) / self._blob_allowance_bytes
             self._lag_share += blob_share
             # `tidy` need not track a snapshot, because `Hosts` frees it when the next one arrives.
@@ -162,9 +185,10 @@ class ActorRecord:
         return answered
 
     def adopt(self, task: Task, parcels: Iterable[Parcel | None]) -> None:
-        """Take over the blobs of these parcels from the task that has stored them.
+        """Note that the blobs of these parcels now belong to the table, and not to `task`.
 
-        A replay would otherwise run the finished task again, once the blobs have been deleted.
+        A restarted script reuses a finished task's result only if the task's blobs still exist. The
+        table deletes these blobs when it no longer needs them, which must not make the task rerun.
         """
         if blobs := own_blobs(parcels):
             self._scheduler.recorder.handed_over(task, dict(blobs))
@@ -202,7 +226,7 @@ class ActorRecord:
     # ---- keeping the table small ----
 
     def tidy(self) -> None:
-        """Shrink the table if it has grown by `VOLUME_BYTES`, or its blobs by a step.
+        """Shrink the table if it has grown by `VOLUME_BYTES`, or its blobs by their allowance.
 
         Call this after adding an event. The cheap remedies come first:
 
@@ -223,7 +247,8 @@ class ActorRecord:
             for volume_hash in table.obsolete_volumes()
             for blob in (volume_hash, *table.volumes[volume_hash].arguments)
         ]
-        # `keeps` is False if the job has no log. Its script then never runs again.
+        # `keeps` is False if the job has no log. Its script then never runs again, so the answers
+        # that the script has read, and those of its finished tasks, are `spare`.
         unneeded_answers = () if self._scheduler.recorder.keeps else self._open_work().spare(table)
         # Even an empty event drops those volumes, and the calls of methods that no rebuild repeats.
         self.add(ActorsTrimmed((), unneeded_answers))
@@ -237,10 +262,12 @@ class ActorRecord:
         recorder = self._scheduler.recorder
         try:
             while True:
-                # A volume must have the order in which the script got its answers (their turns).
-                # Only the replica's table has that, so wait until it has caught up.
+                # A volume must record the order in which the script got its answers. Only the
+                # replica's table has that order, so wait until it has caught up.
                 await recorder.flushed()
                 draft = Draft(self.committed(), self._open_work())
+                # A draft selects the calls for one volume. It lists them by caller, for reruns, and
+                # by actor (`lists`), for rebuilds. If it is full, another volume follows.
                 if draft.callers or draft.lists:
                     await self._store(draft)
                 if not draft.is_full:
@@ -261,6 +288,7 @@ class ActorRecord:
         self.caught_up()
 
     async def _store(self, draft: Draft) -> None:
+        """Write a volume, and log the event that removes its calls from the table."""
         data = await trio.to_thread.run_sync(draft.encode)
         blob = await self.volume_store.put(data)
         event = draft.event(blob, len(data), self.table, self._open_work())

@@ -1,16 +1,22 @@
 """Copies a script's stdout and stderr from their pipes into the job's replicated log.
 
 The *driver* is the process that runs the script, and this module runs in the peer that started it.
-When another peer takes a job over, it runs the script again. Output that an earlier run has already
-produced is then not recorded a second time (`grid.scheduler.replay.output`).
+Users should see each line once, even if the job's leader changes. There are two such cases:
+
+- The script *restarts* under the new leader, and prints its earlier output again. A filter for each
+  stream drops what the log already has (`grid.scheduler.replay.output`). If the first run printed
+  "epoch 1" and "epoch 2", the second run's output is recorded from "epoch 3" on.
+- The script's process survives, and the next leader on this machine *adopts* it (see
+  `grid.scheduler.script`). It prints nothing again, but the last lines that it printed may never
+  have been committed. The uncommitted end of each stream is therefore kept in a `_Tail`, from which
+  the next leader records it again.
+
+`fd` is always 1 for stdout or 2 for stderr. The grid inserts notices of its own into the log's
+stderr. `JobState.told` has their byte ranges, and they don't count as the script's output.
 
 Both `copy` and `drain` read the pipes. Neither yields to other coroutines between reading bytes and
-passing them to the stream's `ReplayedOutput`, or between taking bytes from there and passing them
-to the `EventRecorder`, which writes the log. The two therefore can't reorder the output.
-
-A script's process may also outlive its leader's term, and be adopted by the next `JobRun` on this
-machine (see `grid.scheduler.script`). That run's log may lack its latest output. The uncommitted
-end of each stream is therefore kept in a `_Tail`, from which the next run records it again.
+passing them to the filter, or between taking bytes from the filter and passing them to the
+`EventRecorder`, which writes the log. The two therefore can't reorder the output.
 """
 
 from __future__ import annotations
@@ -59,9 +65,10 @@ class _Tail:
     """The end of a stream, which a later leader's log may lack."""
 
     first: int
-    """The position of `data` among the script's own bytes in the log."""
+    """The offset of `data[0]` in the log's stream, not counting the grid's notices."""
     data: bytearray = field(default_factory=bytearray)
     has_ended: bool = False
+    """True once the pipe's end has been handled, which an adopting run must not do again."""
 
     def forget_before(self, at: int) -> None:
         """Drop the bytes before position `at`, and all but the last `UNSAFE_BYTES_MAX`."""
@@ -78,6 +85,10 @@ def _script_length(job_state: JobState, fd: int) -> int:
 
 class DriverOutput(Extension):
     """The output of one run of a script. `shown` holds the output of earlier runs.
+
+    `start`, `prepare` and `open` are called first, and `copy` then runs for each stream.
+    `script_ended` and `conclude` are called at the end (see `Extension`). Checkpoints use `drain`,
+    `behind` and `skip_to`.
 
     Bytes pass from a pipe (`_receive`) through a filter (`_compare`) into the log (`_record`). Each
     stream has its own filter, a `ReplayedOutput`, whose `feed` returns only the bytes that users
@@ -108,9 +119,11 @@ class DriverOutput(Extension):
         self.last_stderr = b""
         """The end of this run's stderr, including the lines that were dropped as repetitions."""
         self.behind = False
-        """True if the script was still repeating earlier output at the last call of `drain`."""
+        """True if the script was still repeating earlier output at the last call of `drain`. No
+        checkpoint is saved then, because it could discard results on which that output depends.
+        """
         self._repetitions = {1: 0, 2: 0}
-        """Each stream's `ReplayedOutput.repetitions` at the last call of `drain`."""
+        """Each filter's count of the repetitions that it had dropped, at the last `drain`."""
         self._held_since_s = {1: 0.0, 2: 0.0}
         """The time at which each stream's unfinished line began."""
         self._zone: tzinfo = UTC
@@ -126,7 +139,10 @@ class DriverOutput(Extension):
         return self
 
     async def prepare(self) -> None:
-        """Wait while this peer is fetching earlier output, which the comparison needs."""
+        """Wait while this peer is fetching earlier output, which the comparison needs.
+
+        `filling` is that download. The wait ends if it makes no progress for `FETCH_STALLED_S`.
+        """
         shown = self._earlier_output
         least_missing = math.inf
         with trio.move_on_after(FETCH_STALLED_S) as timeout:
@@ -216,7 +232,10 @@ class DriverOutput(Extension):
             self._report_difference()
 
     def conclude(self) -> str:
-        """Notify the user of any difference. Output that is shorter than before counts as one."""
+        """Notify the user of any difference. Output that is shorter than before counts as one.
+
+        The result is always "", which means that the difference doesn't fail the job.
+        """
         for stream_filter in self._filters.values():
             stream_filter.differs |= stream_filter.is_repeating
         self._report_difference()

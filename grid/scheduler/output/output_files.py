@@ -7,16 +7,21 @@ synchronous disk writes. The job's outcome, which is the record of how the job e
 files. If that list is long, it is stored in blobs too (`grid.protocol.listing`). If some files
 can't be stored, the job's error says how many and why.
 
-A task's large file never comes here unless the script opens it. It is a blob on the task's machine
-and on one more, and the script's folder has only a stub (`grid.platform.stubs`). The list
-names that blob, and the stub is not read.
+A large file that a task has written is not copied to the script's machine unless the script opens
+it. It is a blob on the task's machine and on one more. The script's folder has only a *stub*, a
+placeholder of the same name and size (`grid.platform.stubs`). The outcome names the existing blob.
 
 Other processes of the job may still be running, and could replace a folder with a symbolic link.
 The folders are therefore read only through `grid.storage.trees`, which follows no links.
 
+For example, a script leaves a.txt (10 bytes), b.txt (20 bytes) and model.pt (50 MB). The text files
+share one blob, in which b.txt has `start` 10, and model.pt gets a blob of its own. The outcome has
+an `OutputFile` for each of the three.
+
 In this file, `place` is the job's workspace on this machine, `root` is a process's copy of the
-job's folder, and `top` is an open file descriptor of `root`. A `Found` describes a file as (path,
-mode, size, mtime in ns).
+job's folder, and `top` is an open file descriptor of `root`. `owner` is the name under which the
+blobs are pinned (protected from eviction). A `Found` describes a file as (path, mode, size, mtime
+in ns).
 """
 
 from __future__ import annotations
@@ -235,8 +240,8 @@ async def _store(
 ) -> BlobRef:
     """Store the files of a batch in one durable blob. Raises one of `_STORAGE_ERRORS`.
 
-    The blob is first prepared in the private folder of the `exchange`. A large file is moved there,
-    and so leaves the script's folder. Small files are copied into one pack.
+    The blob's file is first prepared in the peer's private folder (see `Exchange`). A large file is
+    moved there, and so leaves the script's folder. Small files are copied into one pack.
     """
     exchange = place.spool.exchange
     first_name = batch[0][0]
@@ -247,6 +252,8 @@ async def _store(
     else:
         path = exchange.private_path()
         await trio.to_thread.run_sync(_pack, top, root, batch, path)
+    # An untrusted (`hostile`) job may still have a moved file open, and could change the blob
+    # through it. `guard` then makes the store copy the file.
     blob_id = await store.adopt_file(
         path, durable=True, owner=owner, guard=has_own_blob and exchange.hostile
     )
@@ -297,8 +304,9 @@ class _FileList:
                 *self._pages,
                 *(OutputFile(listing.PLACEHOLDER, blob) for blob in listed_blobs),
             ]
-            # A job counts as fetched once all blobs here have been read, and its files may then be
-            # evicted. One blob of files therefore stays, so that reading the list is not enough.
+            # If the entries don't all fit, keep the pages and one blob of files. A job counts as
+            # fetched once all the blobs listed here have been read, and its files may then be
+            # evicted. Without that one blob, merely reading the list would count as a fetch.
             return tuple(entries if _fit_outcome(entries) else entries[: len(self._pages) + 1])
         files = self._pending
         while not _fit_outcome(files):

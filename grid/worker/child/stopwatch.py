@@ -1,26 +1,32 @@
-"""Times single tasks, and describes the slow and the failed ones to the peer in `wire.Slow`.
+"""Tells the peer which of a worker's tasks were slow or have failed, and with which arguments.
 
 The job's trace and a failed task's error show the task's arguments, which only the worker can read.
-To *describe* a task is to send a short text of its arguments, with its time so far. To *announce* a
-task is to describe it before it starts.
+To *describe* a task is to send a `wire.Slow` message with a short text of its arguments and its
+time so far. That costs far more than a trivial task, so most tasks are never described.
 
-The loop in `tasks.py` reads the clock only between groups of tasks. Any task of about a millisecond
-or more forms a group of its own, and is therefore timed exactly. A larger group consists of tasks
-that were expected to be trivial. While it runs, the worker's background thread (the clock thread)
-samples the index of the running task (the progress cell), and charges the time since its last
-sample to the task that it finds there. That also works for a task that holds the GIL in C, because
-the waiting clock thread gets the GIL before the next task starts.
+Finding the slow tasks. The loop in `tasks.py` runs a bundle (a batch of tasks) in *groups*, and
+reads the clock only between groups:
 
-A task that crashes its worker, or is killed while it holds the GIL, can't be described afterwards.
-A task in a group of its own is therefore announced before it starts, as often as that is cheap.
-A retried task and a worker's first task are always announced, which covers the reruns that follow a
-crash or a lack of memory. So is the task that follows a slow one.
+- A task of about a millisecond or more forms a group of its own, and is therefore timed exactly.
+- A larger group consists of tasks that were expected to be trivial. While it runs, a background
+  thread (the clock thread) works like a sampling profiler. It reads the index of the running task,
+  and charges the time since its last sample to that task. That also works for a task that holds the
+  GIL in C, because the waiting clock thread gets the GIL before the next task starts.
 
-For example, tasks 100 to 163 form a group, and task 120 takes a second. The samples find 120 in the
-cell, and describe it once it has run for `SLOW_NS`. When it has ended, it is described again with
-its whole time. The other 63 tasks cause no message.
+For example, tasks 100 to 163 form a group, and task 120 takes a second. The samples find 120
+running, and describe it once it has run for `SLOW_NS`. When it has ended, it is described again
+with its whole time. The other 63 tasks cause no message.
 
-Both threads call this class. The lock of the `Reporter` may be held when they do.
+Surviving a crash. A task that crashes its worker, or is killed while it holds the GIL, can't be
+described afterwards. A task in a group of its own is therefore *announced*, which means described
+before it starts, in these cases:
+
+- It is a retry or the worker's first task. That covers the reruns after a crash or lack of memory.
+- It follows a slow task, and so is probably slow too.
+- A rate limit allows it (see `ANNOUNCE_NS`).
+
+The main thread calls `open` and `close` around a bundle, and `start` and `ended` around a group.
+The clock thread calls `watch`. Either thread may hold the lock of the `Reporter` during a call.
 """
 
 from __future__ import annotations
@@ -36,8 +42,10 @@ from grid.platform.processes import own_cpu_us
 SLOW_NS: Final = 20_000_000
 SLOW_NS_MAX: Final = 500_000_000
 """A task is slow if it takes `SLOW_NS`. The trace keeps only the slowest tasks, so once it is full,
-the peer raises that threshold (`wire.Run.slow_us`), at most to `SLOW_NS_MAX`. It does so only for
-short tasks that would run again after a crash, so those need no announcements either.
+the peer raises that threshold by setting `wire.Run.slow_us`, at most to `SLOW_NS_MAX`.
+
+The peer does so only for short tasks that would run again after a crash. Such a retry is always
+announced, so their first attempts need no announcements while `slow_us` is set.
 """
 ANNOUNCE_NS: Final = 200_000_000
 """The average interval between announcements of fast tasks, which keeps their cost near 0.1 %. It
@@ -55,7 +63,12 @@ _NO_TASK: Final = -1
 
 
 class Stopwatch:
-    """The timer of the tasks that one worker runs."""
+    """The timer of the tasks that one worker runs.
+
+    It times one task at a time, `_timed_index`. In a group of one, that task is known from the
+    start. In a larger group, it is `_NO_TASK` until a sample finds a task running. `_stop` ends the
+    timing of a task, and makes its end the start time of the next one.
+    """
 
     def __init__(self, cell: memoryview, send: Callable[[wire.Slow], None] | None = None) -> None:
         """`send` is None if the peer keeps no traces.
@@ -67,10 +80,12 @@ class Stopwatch:
         self._cell = cell
         self._lock = threading.RLock()
         self._needs_samples = threading.Event()
+        """Set while the clock thread must sample often, because larger groups are running."""
         self._run = wire.Run(-1, -1, -1, 0, 0, 0)
+        """The peer's order to run the current bundle. The initial value is a placeholder."""
         self._describe: Callable[[int], str] | None = None
         self._unfinished = range(0)
-        """The tasks of the running group whose time has not been settled."""
+        """The indexes of the running group's tasks that are not known to have ended."""
         self._timed_index = _NO_TASK
         """The task that is being timed."""
         self._sent_description: str | None = None
@@ -80,13 +95,15 @@ class Stopwatch:
         self._cpu_read_at_ns = self._last_cpu_us = 0
         """The time of the last sample or other reading of the CPU time, and its result."""
         self._next_announcement_ns = 0
+        """The time from which the rate limit allows another announcement."""
         self._slow_ns = SLOW_NS
         self._was_slow = True
         """True at first, and if the last timed task was slow, so that the next probably is too."""
 
     def open(self, run: wire.Run, describe: Callable[[int], str]) -> None:
         """Begin a bundle. `describe` returns the text of the arguments of one of its tasks."""
-        # Earlier stages must not use up the announcements of tasks that may be killed.
+        # Tasks with a time limit (`timed`) may be killed, so they need their announcements most.
+        # Reset the rate limit, which earlier stages may have used up.
         if run.timed and run.stage != self._run.stage:
             self._next_announcement_ns = 0
         self._run = run
@@ -112,6 +129,7 @@ class Stopwatch:
                 self._needs_samples.set()
             if now_ns - self._cpu_read_at_ns > CPU_READ_NS:
                 self._cpu_read_at_ns, self._last_cpu_us = now_ns, own_cpu_us()
+            # The CPU time is estimated from its last reading (see `CPU_READ_NS`).
             self._task_start_ns = now_ns
             self._task_start_cpu_us = self._last_cpu_us + (now_ns - self._cpu_read_at_ns) // 1000
             return now_ns
@@ -143,6 +161,7 @@ class Stopwatch:
     def failed(self, index: int, error: str = "") -> None:
         """Describe a task that has failed, however short it was. Call this before reporting it."""
         with self._lock:
+            # First end the timing of any earlier task, so that the remaining time is this one's.
             self.ended(index)
             if self._describe is not None and self._timed_index in (_NO_TASK, index):
                 self._timed_index = index

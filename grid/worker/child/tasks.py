@@ -1,14 +1,25 @@
 """The inner loop of a worker process, which runs a bundle (a batch of tasks) in the main thread.
 
-A job may have millions of trivial tasks, so the overhead per task must stay near 0.1 microseconds.
-The loop therefore does no hashing, locking, sending or timing per task, unless the task has a time
-limit. It runs tasks in groups that take about `CHECK_INTERVAL_NS`. Between two groups it sends
-results, collects the tasks' files and output, and restores the process's settings.
+The problem. A job may have millions of trivial tasks, so the overhead per task must stay near 0.1
+microseconds. Yet a task must seem to have the process to itself: its prints and files go with its
+result, and a setting that it changes must not affect the next task.
 
-Before each task, the loop writes the task's index to the progress cell, a few bytes of memory that
-it shares with the peer. After a crash, the cell shows the peer which task was running. The peer
-writes to the same memory to *recall* bundles, which takes back the unstarted tasks that wait behind
-a slow one. The memory holds six integers:
+The approach. The loop does no hashing, locking, sending or timing per task, unless the task has a
+time limit. It does its bookkeeping at two other points:
+
+- Between *groups* of tasks, which are sized to take about `CHECK_INTERVAL_NS`. There it sends
+  results, collects the tasks' files and output, and restores the process's settings.
+- Right after a task that has asked for it. Hooks on printing, warnings, `grid.map` and the like add
+  a label to the list `_cleanup_reasons`, and the loop only tests whether that list is empty.
+
+For example, a bundle of 1,000 trivial tasks may run in groups of 1, 4, 16, 64, 256 and 659. If task
+30 prints, only that task is followed by `_after_task`, which attaches the text to its result. To
+follow the code, read `run` and then `_run_all`. The constructor builds the parts and their hooks.
+
+Before each task, the loop writes the task's index to the *progress cell*, a few bytes of memory
+that it shares with the peer. After a crash, the cell shows the peer which task was running. The
+peer writes to the same memory to *recall* bundles, which takes back the unstarted tasks that wait
+behind a slow one. The memory holds six integers:
 
     cell[0]     the index of the running task, or -1
     cell[1]     the start time of that task or of its group, in nanoseconds
@@ -64,7 +75,18 @@ GROUP_TASKS_MAX: Final = 1024
 
 
 class TaskLoop:
-    """Runs bundles of tasks, and holds the state that they share in this process."""
+    """Runs bundles of tasks, and holds the state that they share in this process.
+
+    It coordinates these parts:
+
+        loader      unpickles functions and arguments
+        reporter    hands out the bundle's task indexes, and collects and sends the results
+        prints      captures stdout and stderr
+        stopwatch   times the tasks for the job's trace
+        session     serves the grid calls that tasks make themselves, such as a nested `grid.map`
+        _seeder     gives each task its own random seed
+        _tidy       undoes changes to the process's settings, such as the recursion limit
+    """
 
     def __init__(
         self,
@@ -82,7 +104,9 @@ class TaskLoop:
         self.loader = Loader()
         self._cell = cell
         self._recall = cell[4:] or memoryview(bytes(wire.RECALL.size)).cast("q")
-        """The two numbers of `wire.RECALL`, which stay 0 under a peer that never recalls."""
+        """The last two integers of the shared memory. If the peer's cell lacks them, they are
+        private zeros, which recall nothing.
+        """
         self._cleanup_reasons: list[str] = []
         """Labels for whatever the current task has changed, such as the process's settings. If the
         list is not empty, `_after_task` must run when the task ends.
@@ -96,6 +120,7 @@ class TaskLoop:
         more modules have been imported.
         """
         self._open_files = OpenFiles()
+        """The files that tasks have left open. They are flushed before their content is sent."""
         self._open_files.watch()
         self._job_folder = folder.current
         """This worker's private copy of the job's folder, or None if it has none."""
@@ -106,12 +131,15 @@ class TaskLoop:
         )
         self._open_files.running, self._open_files.spool = lambda: self.session.task, setup.spool
         self._attempt: WorkerAttempt | None = None
+        """The running task's access to its checkpoints. It is created on first use."""
         self._is_probed = False
         """True if the bundle is a *probe*: under `--verify`, its results have differed between
         machines, so it runs again to see whether its tasks read anything that varies.
         """
         self.session.attempt = self._running_attempt
 
+        # Install the hooks through which a task asks for `_after_task`: for its prints, its
+        # warnings and its changes to the process's settings.
         def touched() -> None:
             self._cleanup_reasons.append("its process")
 
@@ -128,6 +156,7 @@ class TaskLoop:
             lambda: cell[0] >= 0, lambda: self._cleanup_reasons.append("its warnings")
         )
         warning_hooks.forward = self._warnings.add
+        # The trace shows the tasks' arguments, and must not show the values of secret variables.
         secrets = [setup.env[name] for name in setup.sealed]
         self._argument_text = ArgumentText(secrets, setup.workdir if setup.code else "")
         self.stopwatch = Stopwatch(cell, self._describe_task if setup.traces else None)
@@ -149,7 +178,10 @@ class TaskLoop:
         (channel.defer if message.has_ended else channel.send)(message)
 
     def claim(self, bundle: int) -> bool:
-        """Show the peer that a bundle begins here. Return False if it has been recalled."""
+        """Show the peer that a bundle begins here. Return False if it has been recalled.
+
+        As with tasks, the write must precede the read of the recall.
+        """
         previous_bundle = self._cell[2]
         self._cell[2] = bundle
         if bundle <= self._recall[1] and bundle != self._recall[0]:
@@ -160,9 +192,10 @@ class TaskLoop:
     def run(self, run: wire.Run, body: Any) -> None:
         """Run a bundle that has been claimed, and report each of its tasks once.
 
-        `body` holds the pickled arguments, unless `run.path` names a file with them. If the
-        function or the arguments can't be loaded, all tasks fail. The process exits here if it is
-        unfit for further tasks, as after a failed `grid.setup` function.
+        The bundle consists of the tasks [run.lo, run.hi). `body` holds their pickled arguments,
+        unless `run.path` names a file with them. If the function or the arguments can't be loaded,
+        all tasks fail. The process exits here if it is unfit for further tasks, as after a failed
+        *set-up*, which is a function that the script has passed to `grid.setup`.
 
         The steps are:
 
@@ -183,7 +216,10 @@ class TaskLoop:
         # Unpickling can run user code, which is attributed to the bundle's first task.
         self.session.task = (run.stage, run.lo, run.attempt)
         self.session.seed_stage = run.seed or run.stage
+        # The peer may allow tasks to share a `grid.put` object that is checked for changes only
+        # after they have run.
         cache.checks_late = run.checks_late
+        # 1. Load the function.
         try:
             loaded = self._load(run)
         except OutdatedWorkerError:
@@ -197,6 +233,7 @@ class TaskLoop:
                 self._flush_and_exit()
             reporter.fail_all("raised", error, f"{refusals.NO_FUNCTION}{error}")
             return
+        # 2. Load the arguments.
         try:
             # A call with futures as arguments must see the files that their tasks wrote. Unpickling
             # lists those in `inherited`, and `enter_inherited` puts them over the caller's files.
@@ -214,7 +251,8 @@ class TaskLoop:
         self._is_probed = run.probe
         if run.probe:
             call = reporter.probing(call)
-        # Files that have changed before the first task, as during imports, are not its output.
+        # 3. Prepare for the first task. Files that have changed before it, as during imports, are
+        # not its output, so they are taken and thrown away.
         if self._job_folder is not None and self._job_folder.touched():
             self._job_folder.take()
             outside_writes.current.skip()
@@ -223,6 +261,8 @@ class TaskLoop:
         # expects to see that change.
         if loaded.guard is not None:
             call = loaded.guard.around(loaded.guard.seeding(call, self._seed_of), len(items))
+        # Warnings normally travel with a task's files. A worker without a copy of the job's folder
+        # sends no files, so it must look for warnings after each task.
         may_warn = loaded.guard is not None or outside_writes.current.new is not None
         if may_warn and self._job_folder is None:
             call = partial(self._with_warnings, call)
@@ -235,6 +275,7 @@ class TaskLoop:
             process.PROCESS.adopt()
             self._restore_process()
         self._cleanup_reasons.clear()
+        # 4. Run the tasks. Afterwards, `taken_until` is the index after the last one that has run.
         self.stopwatch.open(
             run, lambda at: self._argument_text.of_task(loaded.function, kind, items[at - run.lo])
         )
@@ -252,9 +293,12 @@ class TaskLoop:
 
     def _load(self, run: wire.Run) -> LoadedFunction:
         """Return the bundle's function. Raises what `Loader.function` does."""
-        # Per-task seeds must not override a PyTorch seed from the user. A function is in `pickled`
-        # until its first use, when `loading` detects a seed from its set-ups or imports. On later
-        # uses, `spares_torch` preserves a seed from its pool's initializer.
+        # If the user has called `torch.manual_seed`, per-task seeds must not override that seed.
+        # `spares_torch` tells the seeder to leave PyTorch alone. There are two cases:
+        # - The function is still `pickled`, so this is its first use. `loading` notices if its
+        #   set-ups or imports seed PyTorch.
+        # - It was used before. `has_own_seed` says whether the initializer of its process pool has
+        #   seeded PyTorch (see `_after_initializer`).
         if run.fn in self.loader.pickled:
             self._seeder.spares_torch = False
             with self._seeder.loading():
@@ -270,6 +314,7 @@ class TaskLoop:
 
     def _run_all(self, run: wire.Run, call: Callable[[Any], Any], items: Sequence[Any]) -> None:
         """Run the bundle's tasks in groups, and do the periodic work between the groups."""
+        # Local variables are faster than attributes in the hot loop.
         cell = self._cell
         seeder = self._seeder
         reporter = self.reporter
@@ -290,6 +335,8 @@ class TaskLoop:
             # This is the hot loop, so every line adds to each task's cost.
             for index, item in zip(group, arguments, strict=False):
                 cell[0] = index
+                # If the bundle is recalled, return its unstarted tasks to the peer. The first task
+                # always runs, so that the worker makes progress.
                 if recall[1] >= bundle and index > run.lo:
                     cell[0] = index - 1
                     reporter.give_back(index)
@@ -322,6 +369,7 @@ class TaskLoop:
                 one_at_a_time = True
             if not self.prints.is_quiet() and reporter.take_prints(group.start):
                 one_at_a_time = True
+            # Stop if the bundle is finished or recalled. Otherwise prepare the next group.
             if group.stop == run.hi:
                 break
             if recall[1] >= bundle:
@@ -385,6 +433,7 @@ class TaskLoop:
             self.reporter.attach(self._cell[0], outside_writes.current.take())
 
     def _take_prints(self) -> bytes:
+        """Remove and return the running task's output so far, including its warnings."""
         self._warnings.print_all()
         self.prints.flush()
         return self.prints.take()
@@ -394,6 +443,7 @@ class TaskLoop:
         return task_seed(stage_seed(number, self.session.seed_stage), self._cell[0])
 
     def _report_failure(self, index: int, error: BaseException) -> None:
+        """Clean up after task `index`, and report its error together with its files."""
         with contextlib.suppress(Exception):
             self._after_task(error)
         self._take_files(index)
@@ -425,6 +475,7 @@ class TaskLoop:
             self._restore_process()
 
     def _restore_process(self) -> None:
+        """Undo the tasks' changes to the process's settings, or else arrange for it to exit."""
         try:
             self._tidy.put_right()
         except Exception:
@@ -499,6 +550,7 @@ class _TaskSession(Session):
 
 
 def _reporter_for(setup: wire.Setup) -> type[Reporter]:
+    """Return the reporter's class. `--verify` needs one that lets results be compared singly."""
     if not setup.verify:
         return Reporter
     from grid.worker.child.separate import SeparateReporter

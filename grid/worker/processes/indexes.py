@@ -61,6 +61,7 @@ def configured(uv: str, env: Mapping[str, str]) -> Indexes:
     This blocks while uv runs. If uv can't read its settings, the defaults are returned, and the
     next real run of uv reports the problem.
     """
+    # Compiling an empty list of requirements makes uv print just the indexes that it would use.
     command = [uv, "pip", "compile", "--quiet", "--no-header", "--offline", "--python"]
     command += [sys.executable, "--emit-index-url", "--emit-find-links", "-"]
     try:

@@ -1,8 +1,12 @@
 """Installs a job's packages into a new environment, without trusting the job or the packages.
 
-A job lists its packages in a lock, a requirements file with pinned versions and hashes.
-`environment.py` calls an `Installer` for each environment that it builds. On a machine without a
-sandbox, the steps are the same, but nothing confines them.
+A job lists its packages in a *lock*, a requirements file with pinned versions and hashes. A `Pin`
+is one requirement of it. `environment.py` calls an `Installer` for each environment that it builds.
+
+The problem. A private package index needs this machine's credentials, and the code of a package
+must never see those. But installing can run such code: a package's build does, and so may the
+environment's Python, which uv starts each time. The installation is therefore split into steps with
+different rights. On a machine without a sandbox, nothing confines the steps.
 
 - A lock may contain only pinned packages with hashes. Options, paths and variables are refused.
 - Most wheels come from the package index that this machine is configured to use. We install them
@@ -11,7 +15,8 @@ sandbox, the steps are the same, but nothing confines them.
 - Whenever uv starts, it may run the environment's Python, and with it the code of packages that are
   already installed. All later steps therefore run in a job's sandbox, which has no credentials.
 - Wheels that travel with the job (see `wheels.py`) are installed without network access.
-- If the index fails, wheels from other members are installed like those (see `members.py`).
+- If the index fails, wheels from other members of the grid are installed like those (see
+  `members.py`).
 - Building a package runs its code. Packages without a wheel, and those given by URL, are therefore
   installed in a sandbox that has network access and a separate cache. Such builds happen only if
   the machine's owner allows them.
@@ -67,7 +72,11 @@ because it may be a URL with a password.
 
 @dataclass(frozen=True)
 class Prefix:
-    """A folder of conda packages (see `conda/prefix.py`). Its contents are untrusted."""
+    """A conda environment, which conda calls a prefix (see `conda/prefix.py`).
+
+    A job that uses conda has one in addition to its virtual environment. Its contents are
+    untrusted.
+    """
 
     path: str
     version: str
@@ -86,7 +95,10 @@ class Prefix:
         return f"{self.path}/lib/python{self.version.rpartition('.')[0]}/site-packages"
 
     def activated(self, outside: Variables) -> dict[str, str]:
-        """Return `outside` with the prefix's variables, whose search paths come first."""
+        """Return the environment variables `outside`, as they are after activating the prefix.
+
+        The prefix's folders are put at the front of the search paths.
+        """
         paths: dict[str, str] = {
             name: self.variables[name] + os.pathsep + outside[name]
             for name in ("PATH", loader.LIBRARY_PATH)
@@ -100,8 +112,9 @@ class Installer:
     """Installs packages under a sandbox and resource limits.
 
     `builds` is True if this job's packages may be built here, which runs their code with network
-    access. With a `prefix`, the packages are for its Python. They then go straight into it, except
-    for those that uv installs with this machine's credentials.
+    access. With a conda `prefix`, the packages are for conda's Python. They are then installed into
+    the prefix, except in the step with credentials, which uses the virtual environment (see
+    `_command`).
     """
 
     sandbox: Sandbox | None = None
@@ -112,8 +125,9 @@ class Installer:
     prefix: Prefix | None = None
 
     async def install_own_package(self, venv: Path, requirement: str = "") -> None:
-        """Install `OWN_PACKAGE`, or else `requirement`, from this machine's index into `venv`,
-        which must be empty.
+        """Install msgspec (`OWN_PACKAGE`), which the grid's own code needs in every environment.
+
+        `venv` must be empty. `requirement`, if given, is installed in place of msgspec.
 
         This step runs outside the sandbox, and uv starts the environment's Python, which could run
         the code of packages that are already installed. If the index fails and there are `members`,
@@ -140,11 +154,15 @@ class Installer:
         if not pins:
             return
         python = os.readlink(venv / "bin/python")
+        # 1. Divide the pins into those that the job's own wheels satisfy on this platform
+        # (`target`), and those that must come from the index.
         plan = InstallPlan(pins)
         if wheels:
             target = await Target.of(python, venv.parent)
             target = target.for_version(self.prefix.version) if self.prefix else target
             plan = await trio.to_thread.run_sync(InstallPlan.of, pins, wheels, target)
+        # 2. Install from the index, and then from the wheels. Afterwards, check that the packages
+        # have added no links or special files, and have left `pyvenv.cfg` alone.
         sensitive_before = await trio.to_thread.run_sync(_sensitive_entries, venv)
         try:
             from_members = await self._from_index_or_members(plan.from_index, venv, python)
@@ -178,7 +196,11 @@ class Installer:
         await self.in_sandbox([*command, "--find-links", str(folder)], venv.parent, [venv], python)
 
     async def _from_index_or_members(self, pins: list[Pin], venv: Path, python: str) -> list[Pin]:
-        """Install packages from the index. Return those whose wheels members have sent instead."""
+        """Install packages from the index. Return those whose wheels members have sent instead.
+
+        `members.obtain` tries the index through the callback `from_index`. If that raises
+        IndexFailed, it downloads wheels into the folder "wheels", for `_from_wheels` to install.
+        """
         if not pins:
             return []
         if self.members is None:
@@ -213,6 +235,7 @@ class Installer:
             if self.sandbox is None:
                 await tools.run(self._command(pins, venv), venv.parent, settings.variables)
                 return
+            # This is the step with credentials. The builds below run without them.
             to_build = await self._install_ready_wheels(self.sandbox, pins, venv, settings)
         if not to_build:
             return
@@ -342,6 +365,7 @@ class Installer:
             network=network,
             pid_max=self.limits.pid_max,
         ) as command:
+            # `--as-pid-1` is an option of bubblewrap, so it must precede the program's arguments.
             command.argv.insert(command.argv.index("--seccomp"), "--as-pid-1")
             return await tools.run(command.argv, work, env, command.fds, self.build_limits)
 
