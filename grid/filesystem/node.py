@@ -11,6 +11,10 @@ defined in `messages.py`, which is imported as `asked`:
     Hold, Release, Inventory    store, delete or list copies (`Holdings`)
     Check, Chunk                find and repair damaged copies (`Scrubber`)
 
+If a network split leaves a side without most of the replicas, that side continues with a
+*provisional* catalogue of its own. When the network heals, one catalogue is sent to the other's
+leader in `Merge` operations. The group is *united* once no such merge is outstanding.
+
 A grid that never uses files should pay nothing for them. The node therefore starts asleep, with no
 background tasks and no folder. It wakes when the catalogue's leader contacts it, when it is asked
 to store a copy, when it downloads a file, or when it creates the catalogue. From then on, its
@@ -118,6 +122,7 @@ class FileNode:
         if self.awake:
             return
         folder = self.holdings.folder
+        # These are the subfolders of `Holdings`.
         for name in ("held", "sums", "tmp"):
             (folder / name).mkdir(parents=True, exist_ok=True)
         # The folder and its parent may both be new. A new name survives a power cut only if the
@@ -191,7 +196,9 @@ class FileNode:
     ) -> asked.Status:
         """Return this peer's status to `peer`.
 
-        If `peer` claims to lead the catalogue, `standing` describes the replica that `peer` holds.
+        `standing` is given if `peer` claims to lead the catalogue, and describes its Raft group. A
+        survey thus also tells every peer who leads. `founding` means that `peer` is about to create
+        the catalogue.
         """
         if standing is not None:
             self.wake()
@@ -205,6 +212,8 @@ class FileNode:
                 # submit jobs). If any other peer claims to lead, we forget who the leader is.
                 # `CatalogueClient` then asks the other peers.
                 self.catalogue.leader = peer if self.peers.may_submit(peer) else None
+            # Remember who holds the catalogue. A provisional one may become permanent only if
+            # enough of those peers confirm that the original is out of use.
             await self._last_replicas.hear(standing)
         holdings = self.holdings
         replica = self.group.replica

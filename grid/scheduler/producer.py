@@ -6,9 +6,16 @@ We call such a process a *producer*, because it produces tasks. The job's leader
 functions, open stages and send *pages*. A page consists of *segments*, each of which holds the
 pickled arguments of consecutive tasks.
 
-The `Producer` translates the process's own stage numbers into the job's, passes the pages to the
-scheduler, and sends the results back. A stage's `number` is the process's, and its `index` is the
-job's.
+The `Producer` passes the pages to the scheduler, and sends the results back. Each process numbers
+its own stages from 0. That is a stage's `number`, whereas its `index` is unique in the job. A
+task's first `map` may thus have the number 0 and the index 7. One small map goes like this:
+
+    from the process      here                                        to the process
+    Define                the function is stored in `_functions`
+    Stage                 `_begin` opens the stage in the scheduler
+    Page                  `_page` *declares* (adds) its tasks
+                          the scheduler calls `settle` as tasks end   Result or Failure
+    Consumed              `_flush` may send further results
 
 - Results are sent only as fast as the process consumes them (`delivery.py`). If the waiting results
   take too much memory, some are written to disk. Those that are needed last are written first.
@@ -19,6 +26,8 @@ After a change of leader, the script runs again, which is a *replay*. The `Repla
 new stage with one in the job's log, and supplies the recorded results. It recognises a stage by its
 first segment and by `Function.same`, an id of the function that is equal in every run. With
 `--reuse`, the `_reuser` supplies the results of an earlier job.
+
+The same connection carries the process's messages about actors, which are passed on to `Actors`.
 """
 
 from __future__ import annotations
@@ -157,6 +166,7 @@ class Producer(StageOwner):
                 if total and (left_s := self._scheduler.left_s(state.index, total)):
                     text += f" {left_s:.0f}"
                 self._post(wire.Reply(number, text=text), b"")
+            # A job that runs a batch of shell commands reports their total and their failures.
             case wire.CommandCounts() if not self._nested:
                 self._scheduler.count_commands(message)
             # A replayed script prefetches the results of its next maps, to save round trips. It
@@ -185,12 +195,14 @@ class Producer(StageOwner):
             # With `--reuse`, this precedes each page, and has the script's verdict on its tasks.
             case wire.Reusable(stage) if self._reuser is not None:
                 self._reuser.expect(stage, payloads.read(body))
+            # The process asks to use an optional feature of the protocol.
             case wire.Need():
                 self._scheduler.hooks.need(message, self._post)
             # This is the script's answer to `compare`.
             case wire.Same(number, ranges, difference) if not self._nested:
                 if self._replayer is not None:
                     self._replayer.same(number, ranges, difference)
+            # The process has read `size` bytes of results, so that many more may be sent.
             case wire.Consumed(stage, size):
                 index = self._stage(stage).index
                 delivery = self._deliveries.get(index)
@@ -218,7 +230,10 @@ class Producer(StageOwner):
         self._removed = max(self._removed, number)
 
     def _preview(self, number: int, count: int) -> str:
-        """Return the answer to `wire.Preview`."""
+        """Return the recorded results of the next `count` maps with the function of stage `number`.
+
+        The answer is a list in base64, which is empty outside a replay.
+        """
         previews: list[wire.Previewed] = []
         if self._replayer is not None and number in self._unopened and not self._nested:
             function = self._functions[self._unopened[number].fn]
@@ -238,6 +253,7 @@ class Producer(StageOwner):
         return self._begin(self._unopened.pop(number), first)
 
     def _open(self, message: wire.Stage) -> None:
+        """Handle the frame that announces a stage. Raises RefusedError if it is invalid."""
         if (
             message.fn not in self._functions
             or message.stage in self._stages
@@ -265,14 +281,18 @@ class Producer(StageOwner):
             self._scheduler.defaults, message.options, self._nested, self._scheduler.gpus_max
         )
         name = message.name or function.name
-        # Unlike its index, a stage's place is the same in every attempt of its opener. It is (the
-        # actor's call that the opener is running or -1, the number of its earlier stages).
+        # A task that is retried opens its stages again under new indices. Their *place* stays the
+        # same: it is (call, n) for the n-th stage of the task. `call` is -1, unless the task is an
+        # actor, for which it is the number of the method call that is running.
         place = message.place or (-1, message.stage)
         if parent is not None and self._actors.exist:
+            # The new tasks may call actors, and must make the same calls after a retry. Their
+            # random seed therefore depends on the place, and not on the index.
             options = msgspec.structs.replace(options, seed=self._actors.seed_of(parent, place))
             # The tasks' calls to actors belong to this place. A replay must not give their results
             # to an equal stage in another place, whose own calls would then never be made.
             function = function._replace(same=blake3(function.same + repr(place).encode()).digest())
+        # In a replay, look for the recorded stage that this one continues. None opens a new stage.
         recorded_index = None
         is_submitted = message.kind == wire.CALLS
         if self._replayer is not None:
@@ -285,8 +305,7 @@ class Producer(StageOwner):
         )
         if self._replayer is not None and recorded_index is None:
             self._replayer.opened(stage)
-        # `executor` is (executor's number, its `max_workers`). An executor's stages share one
-        # limit.
+        # `executor` is (its number, its `max_workers`). All stages of an executor share one limit.
         if (executor := message.options.limit) and not self._nested:
             queue = self._scheduler.runner.queue
             limit = CallLimit(self._scheduler.ledger, queue, executor[1])
@@ -314,12 +333,13 @@ class Producer(StageOwner):
             raise RefusedError(
                 f"a page has {len(message.counts)} segments, but lists references for {len(refs)}"
             )
-        # Each piece describes a segment: (number of tasks, size, blobs that it refers to).
+        # Each segment is described by (number of tasks, size, blobs that it refers to).
         segments = list(zip(message.counts, message.lengths, refs, strict=True))
         digests = self._digests(message.lengths, body)
         first_segment = (segments[0][0], digests[0]) if digests else None
-        # A stage's first page begins after task 0 if that task still waits for futures. (0, b"")
-        # then stands for an unknown first segment, whereas None would mean an empty stage.
+        # In a replay, the first page opens the stage, which is matched by its first segment. That
+        # page may begin after task 0, if that task still waits for the futures in its arguments.
+        # (0, b"") then stands for an unknown first segment, whereas None means an empty stage.
         stage = self._stage(message.stage, (0, b"") if message.first else first_segment)
         # `declare` lets the replayer or the reuser answer tasks, and returns those that must run.
         declare: Declare | None = self._replayer.declare if self._replayer is not None else None
@@ -330,6 +350,7 @@ class Producer(StageOwner):
             self._replayer.files.search(stage.index, message.first, counts_and_lengths, body)
         if self._reuser is not None:
             declare = self._reuser.declare(message.stage, declare)
+        # `reads` names the blobs that tasks will read, so that they can run near their data.
         if message.reads:
             self._scheduler.hooks.will_read(stage.index, message.reads)
         self._scheduler.add_page(stage, message.first, segments, body, digests, declare)
@@ -394,7 +415,10 @@ class Producer(StageOwner):
     # ---- to the process ----
 
     def settle(self, stage: StageState, lo: int, hi: int, item: Item) -> None:
-        """Take the outcome of tasks [lo, hi), and send it when order and flow control allow."""
+        """Take the outcome of tasks [lo, hi), and send it when order and flow control allow.
+
+        `item` holds their results or a failure, or neither if they were cancelled.
+        """
         replayer = self._replayer
         # A replayed script must get unordered results in their recorded order. `in_order` may hold
         # this one back, or release others that have waited for it, even those of other stages.
@@ -411,8 +435,10 @@ class Producer(StageOwner):
     ) -> bool:
         """Ask the script to compare the segments `old` and `new`.
 
-        The script will report which tasks have the same arguments in both. Return False if the
-        script can't be asked.
+        In a replay, equal arguments may be pickled to different bytes, and only the script can
+        unpickle them. Both segments hold `count` tasks of the stage `index`, from task `first` on.
+        The script answers with a `wire.Same` that has the id `number`. Return False if it can't be
+        asked.
         """
         if self.closed or self._nested:
             return False
@@ -433,6 +459,7 @@ class Producer(StageOwner):
             self._spill()
 
     def _flush(self, index: int) -> None:
+        """Send those of a stage's waiting outcomes that order and flow control allow."""
         number = self._numbers[index]
         delivery = self._deliveries[index]
         for lo, hi, item in delivery.ready():
@@ -549,6 +576,7 @@ def post_body(
 
     A large result is passed as a file, which then belongs to the process.
     """
+    # Send the bytes in the frame, unless they are a result that is large or already a whole file.
     if not isinstance(message, wire.Result) or (
         payloads.size_of(body) <= wire.INLINE_BYTES_MAX
         and not (isinstance(body, FileSlice) and body.whole)

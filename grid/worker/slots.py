@@ -4,24 +4,37 @@ A slot is a unit of capacity. A running task takes one slot, or as many as its `
 for. The peer has one `Slots` object, and each job registers its `TaskRunner` there. Any code that
 queues a task or frees a slot then calls `Slots.fill`.
 
-A `Party` is a job with its owner and priority. A `Demand` is those of its waiting tasks that need
-the same resources. The machine's *offer* is all that its owner lets tasks use. A *bid* competes for
-a job whose tasks are still on another machine. If it wins, a slot is held while we ask for them.
+A `Party` is a job with its owner and priority. The machine's *offer* is all that its owner lets
+tasks use. Three things compete for the offer, and each is described by a `Demand`:
 
-- `fill` decides which tasks start. It never blocks, and it may be called from within another call
-  of `fill`. `sharing/turns.py` has the rule by which it chooses between owners and their jobs.
-- GPUs, memory and slots each have their own order of turns. The tasks that need a GPU compete for
-  it first, and only the winner goes on to compete for memory and for slots. A task that waits for a
-  GPU therefore keeps no slot empty.
-- A job whose turn has come may not be ready: it may have to start a worker, download arguments, or
-  ask another machine for tasks (`sharing/bids.py`). The resources are then *promised* to it. If
-  they went to another job instead, a delay of milliseconds could cost a turn of hours. Promises are
-  not stored. Each `fill` works them out again.
-- A job that has yet to start competes through a reservation (`sharing/reservations.py`).
-- A machine may *rest* (see `grid.peer.rest`). It then starts no task and keeps no idle worker.
-- Otherwise idle workers stay until their memory is needed, by the rules in `sharing/idle.py`.
-- If a job's runner raises an exception, only that job stops on this machine. The exception does not
-  reach the caller of `fill`, which may be working for another job.
+- A job's queued tasks that need the same resources.
+- A *reservation* (`sharing/reservations.py`), for a job that has yet to start. Once granted, it
+  keeps the resources of one task until the job's first task takes them over.
+- A *bid* (`sharing/bids.py`), for a job whose tasks are still on another machine. If it wins, a
+  slot is kept free while we ask for them.
+
+`fill` picks one winner at a time, until the slots run out. It never blocks, and it may be called
+from within another call of `fill`.
+
+- For each of GPUs, memory and slots, a `Turns` (`sharing/turns.py`) chooses fairly between owners
+  and their jobs. The tasks that need a GPU compete for it first, and only the winner goes on to
+  compete for memory and for slots. A task that waits for a GPU therefore keeps no slot empty.
+- A winner may not be ready: it may have to start a worker, download arguments, or ask another
+  machine for tasks. The resources are then *promised* to it, and stay free. If they went to another
+  job instead, a delay of milliseconds could cost a turn of hours. Each `fill` works the promises
+  out again.
+- If the winner needs more slots than are free, the free ones are *held back* until it has enough.
+
+For example, job A fills all four slots when job B queues a task. Once a task of A ends, B wins the
+slot, because it holds less. B has no worker yet, so the slot is promised to it while one starts,
+and A's queued tasks keep waiting. A later `fill` finds B's worker idle, and starts the task.
+
+A machine may *rest*, for example while it is paused (see `grid.peer.rest`). It then starts no task
+and keeps no idle worker. Otherwise idle workers stay until their memory is needed
+(`sharing/idle.py`).
+
+If a job's runner raises an exception, only that job stops on this machine. The exception does not
+reach the caller of `fill`, which may be working for another job.
 """
 
 from __future__ import annotations
@@ -61,12 +74,23 @@ IDLE_CHECK_S = 5.0
 COUNTED: Final = ("gpus", "memory_bytes", "cpus")
 """The fields of `Resources` that are shared out, in the order in which tasks compete for them."""
 ONE_SLOT: Final = Resources()
+"""The needs of an ordinary task, which asks for no GPU and declares no memory."""
 _BUSY: Callable[[Runner], int] = attrgetter("busy")
 _PARTY: Callable[[Demand], Party] = attrgetter("party")
 
 
 class Runner(Protocol):
-    """The part of a job's `TaskRunner` that `Slots` uses."""
+    """The part of a job's `TaskRunner` that `Slots` uses.
+
+    - `busy` counts the job's slots in use, and `in_use` has all resources that its tasks hold.
+    - `demands` lists its queued tasks. `feed` starts one of them, or raises `Demand.promised` if
+      the task is not ready. It returns False if it can do neither.
+    - `feed_ahead` gives busy workers their next batch of tasks in advance, and `recall_tasks` takes
+      back unstarted tasks that wait behind a slow one.
+    - `has_gpus_for` says whether a task can get its GPUs now, and `keeps_gpus` whether it may take
+      them out of turn.
+    - `check_timeouts` kills overdue tasks, and returns True while any task has a time limit.
+    """
 
     party: Party
     workers: list[WorkerHandle]
@@ -112,6 +136,7 @@ class Slots:
         """
         assert total >= 0, f"the number of slots is negative: {total}"
         self.given_tags = self._tags = frozenset(tags)
+        """The tags that the user gave. The peer adds those of its own to `tags`."""
         self.pool = pool
         self.total = total
         self._cores = capacity.cpus()
@@ -131,11 +156,12 @@ class Slots:
         self.on_free: list[Callable[[], object]] = []
         """Callbacks that run after each `fill`, when slots may have become free."""
         self.timed = trio.Event()
-        """An event that is set when a worker receives tasks with a time limit, or a bid wins."""
+        """Wakes `_enforce_limits`. It is set when a worker gets time-limited tasks or a bid
+        wins."""
         self.batched = trio.Event()
-        """An event that is set when a worker receives a task that has to wait for another."""
+        """Wakes `_recall_tasks`. It is set when a worker gets a task that waits behind another."""
         self.draining = False
-        """True if no further tasks may be given to workers."""
+        """True if no further task may start, because the machine rests or the peer is leaving."""
         self.rests_because = ""
         """The reason why the machine rests, such as "paused", or "" if it doesn't. See `rest`."""
         self.closes_s = math.inf
@@ -228,7 +254,9 @@ class Slots:
         )
 
     def is_saving_for(self, needs: Resources) -> bool:
-        """Return True if a task with these needs waits here for more than a single slot."""
+        """Return True if this machine could run a task with these needs, but must first gather
+        more slots, GPUs or memory for it.
+        """
         if self.draining or not self.total or not self.offer.covers(needs):
             return False
         free_bytes = self._free_memory_bytes()
@@ -239,6 +267,7 @@ class Slots:
         )
 
     def _free_memory_bytes(self) -> int | None:
+        """Return the memory that no task or reservation has declared, or None without a limit."""
         used = sum(runner.in_use.memory_bytes for runner in self.runners)
         used += sum(each.needs.memory_bytes for each in self.reservations.in_state(State.GRANTED))
         return max(0, self.memory_bytes - used) if self.memory_bytes else None
@@ -263,6 +292,7 @@ class Slots:
 
     def fill(self) -> None:
         """Start queued tasks until no slot is free or no task can start."""
+        # A nested call only asks the outer one for another round.
         self._fill_again = True
         if self._filling:
             return
@@ -287,6 +317,7 @@ class Slots:
         `queued` maps each demand of tasks or of a reservation to the object that serves it, and
         `bids` does so for bids. `waiting` has the demands of both that are still competing.
         """
+        # Step 1: count and collect.
         self._promised = {}
         self._is_holding_back = False
         queued: _Queued = {}
@@ -320,7 +351,8 @@ class Slots:
             for each in self.runners:
                 _guarded(each, each.end_workers, busy_too=False)
         has_given_out_memory = False
-        # Bids compete only while some queued task or reservation is waiting too.
+        # Step 2: serve one winner at a time. The loop ends once only bids are waiting, because
+        # the slots that are left stay free for them anyway.
         while free_slots > 0 and not queued.keys().isdisjoint(waiting):
             if (demand := self._next(waiting, queued, free_slots, free_bytes)) is None:
                 break
@@ -333,6 +365,7 @@ class Slots:
             elif isinstance(source := queued[demand], Reservations):
                 source.grant(demand, now_s)
                 if not demand.awaits_exits:
+                    # It was granted, with no wait for idle workers to exit and free its GPUs.
                     # Other reservations may now have their turn, so the sharing begins again.
                     self._fill_again = True
                     return
@@ -359,7 +392,8 @@ class Slots:
                 if amount := cpus if name == "cpus" else getattr(demand.needs, name):
                     turns.took(party, amount)
             if demand.awaits_exits:
-                # Some of its GPUs may be free already, and no other task may take those meanwhile.
+                # The winner waits for idle workers to exit and free its GPUs. Some of those may be
+                # free already, and no other task may take them meanwhile.
                 waiting = [each for each in waiting if not each.needs.gpus]
             elif demand.promised >= demand.tasks:
                 waiting.remove(demand)
@@ -368,8 +402,8 @@ class Slots:
         # workers that hold that memory must end now.
         if has_given_out_memory:
             self._make_room(now_s)
-        # A worker that always has its next batch queued never frees its slot, so workers may queue
-        # ahead only while no other tasks wait, and no slot has to be given up.
+        # Step 3: queue ahead. A worker that always has its next batch queued never frees its slot,
+        # so this is allowed only while no other tasks wait, and no slot has to be given up.
         if (
             len(waiting) == 1
             and not self._is_shrinking
@@ -386,10 +420,13 @@ class Slots:
 
         Return the slots and the memory that remain free.
         """
+        # A job that has tasks here by now gives up its reservation, so that they can use it.
         self.reservations.yield_to(queued)
         for each in self.reservations.in_state(State.GRANTED):
             in_use[each.party] = each.needs
         room = self.room
+        # A *starved* job has tasks that would fit, but runs none. An owner who has several such
+        # jobs may not start a further one.
         runnable_parties = [demand.party for demand in queued if not room.shortage(demand.needs)]
         starved = {party for party in runnable_parties if not in_use[party].cpus}
         if not self.draining:
@@ -400,6 +437,7 @@ class Slots:
         """Return a demand for each job that bids against the queued tasks of other jobs."""
         open_bids = {}
         for party, bid in self.bids.items():
+            # A bid is needless if it has no rival, or if its own job has tasks here.
             if not queued or party in map(_PARTY, queued):
                 bid.reset()
             elif bid.is_open(now_s):
@@ -407,7 +445,7 @@ class Slots:
         return open_bids
 
     def _advance(self, now_s: float, in_use: dict[Party, Resources], waiting: list[Demand]) -> None:
-        """Bring the orders of turns up to date."""
+        """Tell each resource's `Turns` how much time has passed, who holds what, and who waits."""
         elapsed_s = now_s - self._turns_updated_s
         self._turns_updated_s = now_s
         parties = {party for party, used in in_use.items() if used.cpus or used.gpus}
@@ -427,10 +465,9 @@ class Slots:
     def _next(
         self, waiting: list[Demand], queued: _Queued, free_slots: int, free_bytes: int
     ) -> Demand | None:
-        """Return the demand whose task gets some of the `free_slots` slots next, or None if all
-        wait.
+        """Return the demand whose task may start next, or None if all must wait.
 
-        `free_bytes` is the memory that is not yet given to a task.
+        `free_slots` and `free_bytes` are what is neither in use nor promised.
         """
         if not self._turns and waiting[0].needs == ONE_SLOT:
             return waiting[0]  # It has no rival, and a free slot is all that it needs.
@@ -447,12 +484,14 @@ class Slots:
                 fits[resource](demand) for resource in COUNTED if getattr(demand.needs, resource)
             ):
                 return demand
-        # Each round removes all demands that need the resource, except for the winner.
+        # This is a knockout with one round per resource. Of the demands that need the resource,
+        # only the winner stays in `waiting`. Demands that don't need it skip the round.
         for resource in COUNTED:
             rivals = [demand for demand in waiting if getattr(demand.needs, resource)]
             if not rivals:
                 continue
-            # Some jobs need not wait for their turn (see `TaskRunner.keeps_gpus`).
+            # A job goes first if its idle worker's turn on a GPU still lasts, or if its tasks hold
+            # GPUs while they wait for nested calls. Making the latter wait could deadlock.
             if resource == "gpus":
                 rivals = [each for each in rivals if queued[each].keeps_gpus(each)] or rivals
             if self._turns:
@@ -473,6 +512,7 @@ class Slots:
             nursery.start_soon(self._enforce_limits)
 
     async def _recall_tasks(self) -> None:
+        """Take back unstarted tasks that wait behind slow ones, for as long as any may do so."""
         while True:
             await self.batched.wait()
             await trio.sleep(recall.INTERVAL_S)
@@ -514,6 +554,7 @@ class Slots:
         self._make_room(now_s)
 
     def _make_room(self, now_s: float) -> None:
+        """End the surplus idle workers of all jobs, by the rules in `sharing/idle.py`."""
         workers_by_job = [runner.workers for runner in self.runners]
         idle.make_room(workers_by_job, self.total, self.memory_bytes, now_s)
 
@@ -527,6 +568,7 @@ class Slots:
             runner.tracer.measured()
         workers = [worker for runner in self.runners for worker in runner.workers]
         idle.relieve(workers, total_bytes, available_bytes, now_s)
+        # A job's throttle limits how many of its tasks run at once, by the memory that they use.
         throttles = [runner.throttle for runner in self.runners]
         balance(throttles, self.memory_bytes // max(1, self.total), total_bytes, available_bytes)
         if any(throttle.is_limited for throttle in throttles):

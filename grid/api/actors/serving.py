@@ -14,7 +14,12 @@ constructor, fails the task, and the leader decides whether it runs again.
 For flow control, the leader gives *credit*: the number of bytes of answers that the actor may send.
 The actor runs no further call while it has exceeded its credit.
 
-A *parcel* is a pickled argument list, answer or snapshot, with the blobs that it refers to.
+A *parcel* is a pickled argument list, answer or snapshot, with the blobs that it refers to. A small
+one is sent *inline* and takes room in the job's log. A large one is stored in a blob.
+
+For example, a counter has answered calls 0 to 9, and its last snapshot was made after call 7. In a
+new worker, `build` unpickles that snapshot. `run` repeats calls 8 and 9, checks that their answers
+are the recorded ones, and goes on with call 10.
 """
 
 from __future__ import annotations
@@ -42,11 +47,11 @@ from grid.api.session.session import Session
 from grid.ipc import wire
 
 SAVE_AFTER_S: Final = 1.0
+"""A snapshot is due once a rebuild would spend this long repeating calls."""
 SAVE_AFTER_BYTES: Final = 1 << 20
-"""A snapshot is due once a rebuild would spend this long in methods, or once the calls since the
-last snapshot take this much of the job's log, and more than the snapshot does. The second
-condition compares with the snapshot's size only if the leader can archive old calls in blobs,
-which are called volumes.
+"""A snapshot is also due once the calls since the last one take this much of the job's log, and
+more than that snapshot did. The latter is not required if the leader is of an earlier release,
+because such a leader can't move old calls from memory into blobs.
 """
 SAVE_AFTER_STORED_BYTES: Final = 8 << 20
 """A snapshot is also due once it would free this many bytes of blobs, and more than it takes."""
@@ -56,7 +61,7 @@ SAVE_SHARE: Final = 0.1
 """Snapshots that are due to time take at most this share of the time that the methods take."""
 UNPACED_ANSWER_BYTES_MAX: Final = 4 << 10
 """The largest answer that is sent inline to a leader of an earlier release. Such a leader gives no
-credit and has no volumes, so it holds all inline answers in memory.
+credit, and holds all inline answers in memory.
 """
 BATCH_ANSWERS_MAX: Final = 128
 TRACEBACK_CHARS_MAX: Final = 4 << 10
@@ -72,6 +77,9 @@ def serve(
     keeps_slot: bool,
 ) -> NoReturn:
     """Run an actor. `data` and `blobs` are the parcel with its constructor's arguments.
+
+    A `stateless` actor gets no snapshots. Unless `keeps_slot` is set, the worker gives up its slot
+    while it serves, so that other tasks can run.
 
     Stored pickles refer to this function by name, so it must not be renamed or moved.
     """
@@ -101,7 +109,12 @@ def finished(value: Any) -> Any:
 
 
 class _Server(open_stages.Stage):
-    """One run of an actor's task. It is a `Stage` only so that the flusher can send its answers."""
+    """One run of an actor's task.
+
+    The leader's messages wait in `_inbox`, and answers wait in `_answers` to be sent in batches.
+    This class is a `Stage` only so that the session's background thread, the flusher, can send a
+    waiting batch while a slow method runs.
+    """
 
     def __init__(self, session: Session, stateless: bool) -> None:
         self._session = session
@@ -117,14 +130,14 @@ class _Server(open_stages.Stage):
         self._was_restored = False
         """True once a snapshot of the object has been unpickled, which proves that it can be."""
         self._rebuild_s, self._unsaved_log_bytes, self._snapshot_s = 0.0, 0, 0.0
-        """The run time and the log bytes of the calls since the last snapshot, and the time that
-        making that snapshot took.
+        """The time that a rebuild would spend in the calls since the last snapshot, the bytes that
+        they take in the log, and the time that making that snapshot took.
         """
         self._stored_bytes = self._snapshot_bytes = 0
         """The bytes in blobs of the calls since the last snapshot, and of that snapshot."""
         self._credit_bytes = self._sent_bytes = 0
         """The totals of the leader's credit, and of the answers that count against it. A leader
-        of an earlier release gives no credit.
+        of an earlier release gives no credit, so `_credit_bytes == 0` identifies such a leader.
         """
 
     def take(self, message: wire.ActorStart | wire.ActorWork) -> None:
@@ -149,6 +162,7 @@ class _Server(open_stages.Stage):
 
     def begin(self) -> wire.ActorStart:
         """Announce this worker to the leader, and return the state to start from."""
+        # `nested` means that the running task exchanges calls with the leader.
         self._session.nested = True
         self._session.send(wire.ActorServe(self._session.begin_call()))
         # Work may still arrive for an earlier attempt in this process.
@@ -174,6 +188,7 @@ class _Server(open_stages.Stage):
         while True:
             work: wire.ActorWork = self._next()
             for arguments, recorded in work.calls:
+                # Wait for more credit if it is used up.
                 if 0 < self._credit_bytes < self._sent_bytes:
                     self._wait(lambda: self._sent_bytes <= self._credit_bytes)
                 began_s = time.monotonic()
@@ -186,12 +201,13 @@ class _Server(open_stages.Stage):
                 )
                 self._stored_bytes += parcels.stored_bytes(arguments)
                 self._stored_bytes += int(ANSWER_SHARE * parcels.stored_bytes(answer))
-                # A snapshot is due if it saves enough time in a rebuild, room in the log, or room
-                # in blobs. The `SAVE_` constants give the reasons.
                 if self._can_save and (
+                    # A rebuild would take long, also compared with the time for a snapshot.
                     self._rebuild_s > max(SAVE_AFTER_S, self._snapshot_s / SAVE_SHARE)
+                    # The calls take too much of the job's log.
                     or self._unsaved_log_bytes
                     > max(SAVE_AFTER_BYTES, self._snapshot_bytes if self._credit_bytes else 0)
+                    # The calls' blobs take more room than a snapshot would.
                     or self._stored_bytes > max(SAVE_AFTER_STORED_BYTES, self._snapshot_bytes)
                 ):
                     self._save()
@@ -199,7 +215,11 @@ class _Server(open_stages.Stage):
                 self._save()
 
     def _as_caller(self, number: int, function: Function, args: list[Any], kwargs: Kwargs) -> Any:
-        """Run the method of call `number`, and wait for the calls that it makes itself."""
+        """Run the method of call `number`, or the constructor for -1, and return its result.
+
+        The method may itself start tasks or call other actors. Those calls are attributed to
+        `number`, and are finished before this returns.
+        """
         session = self._session
         session.caller.begin(number)
         try:
@@ -227,6 +247,7 @@ class _Server(open_stages.Stage):
             method, args, kwargs = unpickle()
             value = self._as_caller(self._number, getattr(self._object, method), args, kwargs)
         except BaseException as raised:
+            # A failure of the session is no answer of the method, and ends the task.
             if self._session.error is not None:
                 raise
             error = raised
@@ -306,10 +327,11 @@ class _Server(open_stages.Stage):
 
 
 def _pack_value(value: Any, inline_bytes_max: int) -> wire.Parcel:
+    """Pack a method's result. If it can't be pickled, pack an error for the caller instead."""
     try:
         return parcels.pack(value, inline_bytes_max)
     except GridError as error:
-        # The machine has failed to store the answer, which another machine might not.
+        # This machine can't store the answer. Fail the task, because another machine may succeed.
         error.args = (
             f"an answer can't be stored: {error}. Answers are kept for reruns until the script "
             "calls grid.checkpoint, so call that in the script's loop",
@@ -344,6 +366,7 @@ def _pack_error(error: BaseException, inline_bytes_max: int) -> wire.Parcel:
 def _with_text(answer: wire.Parcel, printed: bytes, inline_bytes_max: int) -> wire.Parcel:
     """Attach a method's printed text to its answer, in a blob if the text is large."""
     blobs = answer.blobs
+    # `STORED` is the marker for "in a blob", so a text that happens to equal it is stored too.
     if len(printed) > inline_bytes_max or printed == parcels.STORED:
         blob = bytes.fromhex(current().requests.put([printed], len(printed)))
         blobs = (*blobs, (blob, len(printed)))
@@ -356,6 +379,7 @@ def _is_alike(answer: wire.Parcel, recorded: wire.Parcel) -> bool:
 
     Only the types of exceptions are compared, since their texts may hold paths and addresses.
     """
+    # Equal bytes settle it, unless they are only the marker for a value that is in a blob.
     if answer.data == recorded.data != parcels.STORED:
         return True
     if answer.error or recorded.error:

@@ -14,10 +14,16 @@ wrong result:
 `losses` changes but is not in the state, so it starts empty again. `optimizer` refers to the first
 model, and goes on training that one instead of the copy.
 
-The approach. `resume` looks for variables that refer to a part of the state. When the loop begins,
-we remember the variables that carry a value from one iteration to the next, including those of the
-functions that it may call. Each checkpoint compares them with these first values. A variable is
-exempt if a restart gives it the right value anyway:
+The approach. There is one check for each mistake. Both begin early, and `LoopState.forgotten` gives
+their verdict at each checkpoint:
+
+1. Stale references (`optimizer`). During `resume`, `_Scope.referring_to` finds the variables that
+   refer to a part of the initial state. They are reported if that part is really saved.
+2. Unsaved changes (`losses`). When the loop begins, `_Scope.watches` remembers the values of the
+   variables that *carry* a value from one iteration to the next, including those of the functions
+   that the loop may call. They are reported if they have changed.
+
+A variable is exempt if a restart gives it the right value anyway:
 
 - It is assigned by `resume`, or is a counter or an iterator that is positioned with its result.
 - It is loaded after `resume` and also saved, as a model is with `load_state_dict` and `state_dict`.
@@ -28,11 +34,18 @@ We don't try to recognise other harmless changes, such as a total of durations o
 method resets. A false alarm only skips a checkpoint, with a warning that gives the remedy. A wrong
 exemption would silently change the result.
 
-`loop_source.py` reads the loop's source, and `loop_objects.py` compares the values. A loop over a
-stream saves checkpoints automatically, and gets the same check.
+A loop over a stream of records saves checkpoints automatically, and gets the same checks. Its state
+is a dictionary that is refilled in place, and not replaced with a copy.
 
-Objects are identified by *keys* (`keys_of`), which also match arrays that share their memory. The
-*parts* of a value are the objects that a `Walker` reaches from it, including the value itself.
+`loop_source.py` reads the loop's source, and `loop_objects.py` compares the values. They define:
+
+    path      a variable in the source: ("model", "rate") for `model.rate`
+    use       one read of a path, or one assignment to it (`binds`)
+    parts     a value and all objects that a `Walker` reaches from it. A predicate can say which
+              objects the walk may enter.
+    keys      identities of objects (`keys_of`, `is_among`). They are like `id`, but the views of an
+              array match that array.
+    own       defined by the user's code, and not by a library
 """
 
 from __future__ import annotations
@@ -99,6 +112,7 @@ class _Variable(NamedTuple):
         return id(self.owner), self.key
 
     def value(self, local: Mapping[str, Any]) -> Any:
+        """Return the present value, or `_UNBOUND`. `local` has the loop's local variables."""
         owner = local if self.owner is None else self.owner
         values = owner if type(owner) is dict else attributes_of(owner)
         return peek(values.get(self.key, _UNBOUND))
@@ -121,9 +135,11 @@ class LoopState:
         self._code = frame.f_code
         self._is_stream = is_stream
         self._watches: list[tuple[_Variable, Watch]] = []
+        """The variables that the loop must not change, each with a record of its first value."""
         self._state_referrers: dict[str, set[int]] = {}
         """The variables that refer to the state, each with the `keys_of` the parts in question."""
-        # The loop may be in a caller of the function that resumes.
+        # The loop may be in a caller of the function that resumes, so search outwards through the
+        # user's frames. A stream's loop can only be in the first frame.
         for caller, line in traceback.walk_stack(frame):
             code = caller.f_code
             first_line, _, column, _ = position_of(code, caller.f_lasti)  # Each may be None.
@@ -144,7 +160,8 @@ class LoopState:
         """
         if not source.before or sys.gettrace() is not None:
             # Either the loop's own head resumes, so we are there already, or a debugger owns the
-            # trace function. In that case, the names in the statements between stay unchecked.
+            # trace function. With a debugger we must begin now, so the variables in the statements
+            # between `resume` and the loop stay unchecked.
             self._begin(caller, source, resumed, unknown=words(*source.before[1:]))
             return
         lines = range(source.loop.lineno, (source.loop.end_lineno or 0) + 1)
@@ -188,9 +205,12 @@ class LoopState:
         # The checkpoint may come from a helper function, so search the stack for the loop's frame.
         frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
         if frame := next((frame for frame in frames if frame.f_code is self._code), None):
+            # `OPTIMIZED` marks a function's code. At the top level, all variables are globals.
             local = locals_of(frame) if self._code.co_flags & OPTIMIZED else {}
             for variable, watch in self._watches:
                 if variable.name not in by_name and watch.changed(value := variable.value(local)):
+                    # A lazy import that the loop has triggered has no first value to compare with,
+                    # so it is judged by its type.
                     if not watch.is_lazy:
                         by_name[variable.name] = Forgotten(variable.name, type(value))
                     elif _may_hold_state(value):
@@ -202,15 +222,17 @@ class _Scope:
     """The variables that a loop can reach at one moment, from the frame that runs it.
 
     An instance serves one check: `referring_to` during `resume`, or `watches` when the loop begins.
-    Both work by filling two collections, so the order of their calls matters:
+    Both checks take the same steps, in this order:
 
-    - `_walker.skipped` has the exempt variables. `_skip` adds to it.
-    - `_candidates` has the candidates. `_add_carried` adds those that some code reads, and follows
-      them into the user's functions and classes. It doesn't follow a variable that is already
-      exempt.
+    1. `_skip` exempts the variables that a restart assigns, by adding them to `_walker.skipped`.
+       No later search follows them.
+    2. `_add_carried` collects the variables that the loop reads in `_candidates`, and follows them
+       into the user's functions and classes.
+    3. `_exempt_reloaded` exempts the candidates that the script itself saves and loads.
 
-    `_exempt_reloaded` chooses among the candidates, so it runs after `_add_carried`. It adds to
-    both collections.
+    In the module's example, `_rebound` has `first` and `model`, and `_loading_nodes` is the line
+    with `resume`. `_saved_names` includes `epoch` and `model`, and `_candidates` includes `losses`
+    and `optimizer`.
     """
 
     def __init__(self, frame: FrameType, source: LoopSource, is_stream: bool) -> None:
@@ -219,16 +241,20 @@ class _Scope:
         self._source = source
         self._is_stream = is_stream
         self.local = dict(frame.f_locals) if code.co_flags & OPTIMIZED else {}
+        """The frame's local variables. There are none at the top level of a script."""
         self._walker = Walker(code)
         self._candidates: dict[tuple[int, str], _Variable] = {}
         """The variables to check, by the `id` of their owner and their key."""
         self._reached_names = words(source.loop, *source.before)
-        """The names in all code that has been reached."""
+        """The names in the loop, the statements before it, and the functions found so far. Of a
+        user's module, only the variables with these names become candidates.
+        """
         self._rebound = {use.path for use in uses(*source.before) if use.binds}
         """The variables that are assigned from the call of `resume` up to the loop."""
         self._loading_nodes = loop_source.loading(source)
+        """The statement that calls `resume`, and those before the loop that use its result."""
         self.loaded = source.program.reach({"resume", *named(*self._loading_nodes)})
-        """The names in the code that loads the state."""
+        """The names in the code that loads the state, including the functions that it calls."""
         self._saved_names = source.program.reach(named(*loop_source.saving(source)))
         """The names in the code that saves the state."""
 
@@ -248,7 +274,8 @@ class _Scope:
         # 1. Collect the members. A stream's dictionary is not one: it is refilled in place, so
         # references to it stay valid.
         stream_dicts = [state] if self._is_stream else []
-        # `state` may be None, with a line such as `if saved: model = saved` after `resume`.
+        # The values that the loading code is about to replace count as state too. In `saved =
+        # resume(None)` followed by `if saved: model = saved`, the initial state is really `model`.
         replaced_values = [self._value(use.path) for use in uses(*self._loading_nodes) if use.binds]
         state_parts = walker.parts((state, *replaced_values), _is_container_or_record)
         members = [
@@ -274,6 +301,7 @@ class _Scope:
         ]
         reloaded_keys = keys_of(walker.parts(reloaded)) - rebound_keys
         members = [part for part in members if not is_among(part, reloaded_keys)]
+        # An optimiser refers to a model's parameters, not to the model, so they are members too.
         members += filter(_is_parameter, walker.parts(members))
         # 4. Search each variable for members, without descending into the state itself. A variable
         # that is itself a member counts only if the loop uses it.
@@ -284,6 +312,7 @@ class _Scope:
             value = variable.value(self.local)
             if place in loop_places or not is_among(value, member_keys):
                 parts = walker.parts(value, lambda part: not is_among(part, boundary_keys))
+                # A part matches by its own id, or as a view of a member's memory.
                 if shared_keys := member_keys & {
                     key for part in parts for key in (id(part), memory_of(part)[0])
                 }:
@@ -293,15 +322,18 @@ class _Scope:
         return referrers
 
     def watches(self, resumed: Any, unknown: Iterable[str]) -> list[tuple[_Variable, Watch]]:
-        """Start to watch the variables that the loop must not change, except those in `unknown`."""
+        """Start to watch the variables that the loop must not change, except those in `unknown`.
+
+        `resumed` is the result of `resume`. Each `Watch` ignores the parts that a restart restores.
+        In the module's example, the loop may change the model through `model`, which will lead to
+        the restored copy. It may not do so through another variable that keeps the first model.
+        """
         walker = self._walker
         self._skip(
             [*((name,) for name in unknown), *self._set_by_resume(), *self._in_save_conditions()]
         )
         self._add_carried(self._iteration_uses())
         reloaded = self._exempt_reloaded()
-        # The loop may change the parts that a restart restores. Which ones those are depends on the
-        # variable through which it reaches them.
         rebound_names = {".".join(path) for path in self._rebound}
         reloaded_in_place = [
             variable for variable in reloaded if variable.name not in rebound_names
@@ -348,7 +380,10 @@ class _Scope:
                     yield path
 
     def _in_save_conditions(self) -> Iterator[Path]:
-        """Yield the numbers that only decide when to save, such as the last saved step."""
+        """Yield the scalars that only decide when to save, and that no code after the loop reads.
+
+        An example is `last` in `if step - last > 100: grid.checkpoint(...)`.
+        """
         for node in ast.walk(self._source.loop):
             if isinstance(node, ast.If) and self._source.program.saves(node):
                 for path, *_ in uses(node.test):
@@ -424,7 +459,8 @@ class _Scope:
             ):
                 # It is always assigned, and neither it nor an object that owns it was read first.
                 self._skip([path])
-        # An assignment that only some iterations make lasts, as that of the best model so far does.
+        # A conditional assignment, as in `if loss < lowest: best = model`, outlasts its iteration.
+        # That matters for an attribute (`path[1:]`), and for a variable read after the loop.
         for path in conditionally_assigned:
             if path[1:] or path[0] in self._source.read_after:
                 self._add_candidate(self._variable(path[:1]))
@@ -445,6 +481,7 @@ class _Scope:
 
     def _variables_used_by(self, part: Any) -> Iterator[_Variable]:
         """Yield the variables of the script that a function, module, class or instance can use."""
+        # A function can use its globals, and the loop's variables in its closure.
         if is_own_function(part):
             code = part.__code__
             namespace = part.__globals__
@@ -457,6 +494,8 @@ class _Scope:
         elif type(part) is types.ModuleType and is_user_code(part.__name__):
             for name in sorted(self._reached_names.intersection(vars(part))):
                 yield _Variable(f"{part.__name__}.{name}", vars(part), name)
+        # A class or an instance leads to the methods and class attributes, except for data such as
+        # `__doc__`. A service, such as a logger, is not searched.
         elif is_own(kind := part if isinstance(part, type) else type(part)):
             for base in filter(is_own, kind.__mro__ if not is_service(kind) else ()):
                 for name, value in vars(base).items():
@@ -466,6 +505,7 @@ class _Scope:
     # ---- looking up ----
 
     def _variable(self, path: Path) -> _Variable:
+        """Return the attribute, local or global variable that a path means in the loop's frame."""
         code = self._code
         if path[1:]:
             owner = self._value(path[:-1])

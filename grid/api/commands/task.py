@@ -8,6 +8,12 @@ links, because programs such as gzip refuse links, and others change their input
 Afterwards, the task removes each copy that the command has left unchanged. The worker then sees
 only the command's outputs and changed inputs, and sends those with the result. A retry makes new
 copies, so every attempt sees the inputs as they were submitted.
+
+For example, `gzip -k data/a.txt` gets a folder `data` with a copy of a.txt. The unchanged copy is
+removed afterwards, so the result brings only data/a.txt.gz.
+
+The *plan* (`plan.py`) is the list of the job's commands. Each line has one command's words, its own
+input files and the folders that it needs.
 """
 
 from __future__ import annotations
@@ -19,7 +25,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from io import FileIO
-from os import unlink  # The patches would take longer than a small program does.
+from os import unlink  # This skips the grid's hooks on `os.unlink`, which are slow.
 from typing import Final, NamedTuple
 
 from grid.api.commands import plan, process
@@ -61,19 +67,23 @@ def run(settings: plan.Settings, line: str) -> Result:
     states_after_copy: dict[str, tuple[int, ...] | None] = {}
     removed_inputs = 0
     try:
+        # 1. Put the command's own files in place.
         for folder in (*call.folders, *map(os.path.dirname, call.files)):
             _create(folder, created_folders)
         for path, mode in call.files.items():
             _copy(path, mode)
             states_after_copy[path] = _state(path)
-        # A job's conda packages may include another Python than the one that runs this process.
+        # 2. Choose the program and its stdin, and run it. A job's conda packages may include
+        # another Python than the one that runs this process.
         python = os.environ.get("GRID_CONDA_PYTHON", sys.executable)
         program = python if call.argv[0] == plan.JOB_PYTHON else call.argv[0]
+        # The stdin was either sent with the job, or is a file in the working folder.
         stdin = large_files.readable(fetch(plan.STDIN)) if settings.has_stdin else os.devnull
         if path := current().setup.stdin_path:
             stdin = os.path.abspath(path)
         if os.path.basename(program).startswith("python"):
-            # With -c or -m, Python lists the working folder in order to import modules.
+            # With -c or -m, Python lists the working folder in order to import modules. That must
+            # not be recorded as a sign that the command depends on the folder's contents.
             observer.expect_listing(os.getcwd())
         execute: Callable[..., process.Ended] = process.execute
         if call.slurm:
@@ -81,17 +91,21 @@ def run(settings: plan.Settings, line: str) -> Result:
             from grid.api.commands import slurm
 
             execute = partial(slurm.execute, call)
+        # A word with the prefix `SCRIPTS` stands for the submitted copy of a Slurm script.
         words = [fetch(word) if word.startswith(plan.SCRIPTS) else word for word in call.argv[1:]]
         ended = execute([program, *words], stdin, settings.timeout_s)
     finally:
+        # 3. Remove the inputs that the command has left unchanged, and the unused folders.
         for path in call.files:
             state = _state(path)
             removed_inputs += state is None
-            # A file that is missing from `states_after_copy` was copied only in part.
+            # A file without an entry was copied only in part, and is removed too.
             if state is not None and state == states_after_copy.get(path, state):
                 with contextlib.suppress(PermissionError):
                     unlink(path)
             elif state is not None:
+                # The command has changed its input. The result must replace the whole file, even
+                # if the command only appended to it.
                 opens.note_overwritten(os.path.abspath(path))
         for folder in reversed(created_folders):
             with contextlib.suppress(OSError):  # The folder holds output.
@@ -107,7 +121,7 @@ def run(settings: plan.Settings, line: str) -> Result:
 
 
 def report_system() -> None:
-    """Mark the running task's result if it comes from a Mac."""
+    """Mark the task's result if it comes from a Mac, whose programs may differ from Linux's."""
     if is_macos():
         outside_writes.current.unsent().notices.append(outside_writes.ON_MACOS)
 

@@ -1,26 +1,37 @@
 """Creates a process's own copy of the job's folder, and finds out which files in it have changed.
 
-Each process of a submitted job copies the base snapshot, which holds the files that were submitted.
-A worker needs no copy if the peer has mounted an overlay for it (see `grid.platform.overlays`).
-`folder.py` asks this module for the changes after each task. `layers.py` asks before each call that
-submits tasks, such as `grid.map`. A name is a path relative to the root of the copy.
+The *base snapshot* is a folder with the files that were submitted. Each process of the job works in
+a copy of it. A worker's copy may instead be an overlayfs mount on top of the snapshot. A *name* is
+a path relative to the root of the copy.
 
-The copy may hold a million files. The time to find changes must therefore depend on the number of
-changes, not on the size of the folder. Only the names that the kernel has reported are examined. A
-new folder has no inotify watch yet, so it is scanned once and then watched. The whole copy is
-scanned only if events were missed, which the key `watcher.RESCAN_ALL` among the events indicates.
+The changes are needed at two moments, and each has its own table of pending inotify events:
 
-A large file may be a *stub*, a placeholder that is filled when it is first opened, or a *shared*
-file, a hard link to the machine's single copy. A process makes a shared file *private*, by copying
-it, before writing to it (see `large_files.py`). Neither filling nor copying counts as a change.
+- After a task, its worker sends the changes back with the result (`since_task`, `folder.py`).
+- Before a call such as `grid.map`, the caller sends its changes to the new tasks (`since_call`,
+  `layers.py`). A worker needs this table too, because its task may make such calls.
 
-Changes are found in three steps:
+The copy may hold a million files, so the time to find changes must depend on their number, and not
+on the size of the folder. There are three steps:
 
-1. `poll` adds the kernel's events to `since_task` and `since_call`. A worker needs both tables,
-   because its task may itself submit tasks.
-2. `changed` takes one of those tables, and compares each name's `State` (mode, size, mtime and
-   inode) with an earlier state that the caller has kept.
+1. `poll` adds the kernel's events to the tables.
+2. `changed` examines only the names in one table. It compares each one's `State` (mode, size, mtime
+   and inode) with an earlier state that the caller has kept.
 3. `settle` discards the events, and so starts the next period.
+
+For example, a task writes a.txt and creates out/b.txt in a new folder. The events name only "a.txt"
+and "out", because the new folder had no watch. `changed` scans "out", watches it from then on, and
+returns all three names.
+
+If events were missed, the table has the key `watcher.RESCAN_ALL`, and the whole copy is scanned. If
+inotify is unavailable or out of watches, that happens every time, and ctimes are compared too.
+
+The rest of this file deals with large inputs, which are not really copied (see `large_files.py`):
+
+- A *stub* is a placeholder that is *filled* with its contents when it is first opened.
+- A *shared* file is a hard link to the machine's single copy. Before writing to it, the process
+  replaces it with a *private* copy.
+
+Filling a stub and making a private copy both change a file's state, but must not count as changes.
 """
 
 from __future__ import annotations
@@ -78,11 +89,11 @@ class LocalCopy:
         self.may_have_opened: Callable[[], bool] = (
             (lambda: True) if worker else self.watch.may_have_opened
         )
-        """Returns False if no file was opened since the previous call. Workers don't watch for
-        this, because a user may have only 128 queues of events.
+        """Returns False if no file was opened since the previous call. In a worker it always
+        returns True, because this takes an inotify instance, and a user may have only 128.
         """
         self.watch.follow(["", *(name for name, state in self.first.items() if state.is_folder)])
-        # `follow` may have run out of watches. Only `first` would need ctimes so far.
+        # `follow` may have run out of watches. No caller has kept states yet, hence the `{}`.
         self.adapt({})
         self.settle()
 
@@ -100,7 +111,10 @@ class LocalCopy:
         return changes.scan(self.root)
 
     def _overlay_states(self) -> States:
-        """Return the states in a new overlay. One worker scans the snapshot for all others."""
+        """Return the states in a new overlay, which are those of the base snapshot.
+
+        The first worker scans the snapshot, and saves the result in a file for all others.
+        """
         cache_path = f"{os.path.dirname(self.root)}/.states-{changes.compares_ctime}"
         with large_files.locked(self.root):
             if not exists(cache_path):
@@ -112,7 +126,9 @@ class LocalCopy:
     def adapt(self, states: States) -> None:
         """Fall back on comparing ctimes, if inotify has run out of watches.
 
-        The ctimes are added to `states`, which must describe the folder as it is.
+        Without events, only the ctime reveals an edit that preserves a file's size and mtime. The
+        present ctimes are added to `first` and to `states`, the caller's table for its next
+        `changed`. That table must describe the folder as it is now.
         """
         if self.watch.active or changes.compares_ctime:
             return
@@ -125,13 +141,15 @@ class LocalCopy:
 
     def _inputs_to_share(self, submitted: States, room_bytes: int) -> set[str]:
         """Return the inputs to hard-link. The others, smallest first, fit into `room_bytes`."""
-        # Only inputs can be shared. In the snapshot, they are symbolic links or stubs. A stub needs
-        # no room, unless it is "unguarded": this process has no seccomp filter that would fill it.
+        # Only inputs can be shared. In the snapshot, they are symbolic links or stubs. A stub
+        # normally stays a stub and needs no room. It is "unguarded" if this process has no seccomp
+        # filter to fill it when it is opened, and then needs room like any other input.
         sizes = {}
         for name, state in submitted.items():
             source = os.path.join(self.base_snapshot, name)
             if state.is_link or large_files.is_unguarded_stub(source):
                 sizes[name] = os.stat(source).st_size
+        # Remove those that fit from `sizes`. The inner sort breaks ties by name.
         for name in sorted(sorted(sizes), key=sizes.__getitem__):
             if sizes[name] > room_bytes:
                 break
@@ -168,6 +186,7 @@ class LocalCopy:
             name for name in events.keys() - self._private if events[name] & (CREATE | MOVED)
         )
         created = {name: events[name] for name in sorted(new_names)}
+        # The mask 0 makes `_examine` look at a name that has had no event.
         created[os.path.relpath(large_files.placed_at(inode), self.root)] = 0
         states = self._scan("") if watcher.RESCAN_ALL in events else self._examine(created)
         names = [name for name, state in states.items() if state.inode == inode]
@@ -205,10 +224,11 @@ class LocalCopy:
         if self.is_worker:
             _add(self.since_task, events)
             return
-        # The peer must know whether an output file replaces an earlier version or adds to it. It
-        # reads that from this process's log of file uses (see `grid.platform.open_log`). A file
-        # that Python renames into place is a replacement, but only inotify sees the rename.
-        # If the script has run other programs, the rename may be theirs, so nothing is logged.
+        # The rest concerns only the script's process. It logs how it has written each file (see
+        # `grid.platform.open_log`), so that the peer knows whether an output file replaces an
+        # earlier version or adds to it. A rename into place replaces, but only inotify sees it, so
+        # it is logged here. If the script has run other programs, the rename may be theirs, so
+        # nothing is logged.
         renamed = [name for name, mask in events.items() if mask & MOVED]
         for name in renamed if renamed and not observer.has_run_programs() else ():
             opens.record(open_log.REPLACED, self.path(name))
@@ -242,7 +262,8 @@ class LocalCopy:
         else:
             current_states = self._examine(events)
             names = {*events, *current_states, *_in_moved_folders(events, before)}
-        # On a machine that uses stubs, a state can change without any write by the job.
+        # On a machine that uses stubs (`table` is set), a state can change without any write by the
+        # job. Bring such entries of `before` up to date, so that they show no difference below.
         if large_files.table is not None:
             for name, state in current_states.items():
                 if before.get(name, state) != state:
@@ -270,19 +291,19 @@ class LocalCopy:
         """
         path = self.path(name)
         first = self.first.get(name)
-        # If this is true, the old contents are still available in the base snapshot.
+        # A file in an overlay that was unchanged so far has its old contents in the base snapshot.
         is_old_in_snapshot = large_files.overlays is not None and old == first
+        # Ignore the inode's number if this is still the snapshot's file, perhaps copied up.
         if large_files.overlays and large_files.overlays.is_original(os.path.realpath(path)):
             old = old._replace(inode=state.inode)
         if old == state or not _looks_same(old, state):
             return old
         # Only the ctime or `content` differs. `content` is set for a stub, and locates its data.
-        # The file is either still a stub, or a stub that has been filled, or an ordinary file.
-        if state.content:
+        if state.content:  # It is still a stub.
             is_same = state.content == old.content
-        elif old.content:
+        elif old.content:  # It was a stub, and has been filled.
             is_same = large_files.has_content(path, self.root, old.content)
-        else:
+        else:  # It is an ordinary file, which may have been copied up.
             is_same = is_old_in_snapshot and large_files.are_equal(
                 path, f"{self.base_snapshot}/{name}"
             )
@@ -304,9 +325,10 @@ class LocalCopy:
         return is_replaced and stat.S_ISREG(state.mode)
 
     def _with_hard_links(self, found: Changed, before: States) -> Changed:
-        """Add the hard links of the changed files, and warn that other copies won't have links.
+        """Return the changes `found`, together with the other hard links of the changed files.
 
-        The kernel reports a write only under the name by which the file was opened.
+        The kernel reports a write only under the name by which the file was opened. The user is
+        warned, because the other processes get such names as separate files.
         """
         name_by_inode = {
             state.inode: name for name, state in found.items() if state and self._has_links(name)
@@ -326,7 +348,10 @@ class LocalCopy:
         return dict(sorted(found.items()))
 
     def _has_links(self, name: str) -> bool:
-        """Return True for a file with several names that is not shared with other processes."""
+        """Return True for a file with several names that is not shared with other processes.
+
+        A shared file always has several. The user is warned if the job has given it a further one.
+        """
         try:
             status = os.lstat(self.path(name))
         except OSError:
@@ -353,6 +378,7 @@ class LocalCopy:
             state = changes.state_of(self.path(name))
             if state is not None:
                 states[name] = state
+            # A folder that was created, moved, removed or given another mode is scanned in full.
             if events[name] & IS_FOLDER and events[name] & watcher.FINISHED:
                 scanned.add(name)
                 if state is not None and state.is_folder:

@@ -24,6 +24,10 @@ holds that file, and only A's result includes it. A C library in B writes /tmp/b
 holds. Both results may include b.bin, and the script sees from the version numbers that they
 describe the same file.
 
+This file has two parts. `Private` says which files can be returned at all. `Journal` says which of
+their bytes go into one result. A worker calls `Journal.skip` before a task, `hold` and `removed`
+during it, and `take` after it.
+
 Further rules:
 
 - The bytes that a sandbox sends are limited. A file over the limit is reported without its data, so
@@ -93,7 +97,7 @@ class Version(NamedTuple):
     """
     base: int
     """The number of the last version that rewrote the file. All later versions only appended to the
-    file.
+    file. Two versions with the same `base` therefore share the bytes of the shorter one.
     """
     size: int = -1
     """The file's size in bytes, or -1 if the file was removed."""
@@ -219,6 +223,14 @@ class Journal:
     the file's `Version`. The counts say how many new and how many repeated bytes were sent. A lock
     on byte 0 of the journal serializes access. A task holds a path by locking one byte of the
     journal. The path's hash determines that byte's offset.
+
+    Several sets of paths decide whether a changed file goes into this worker's result. A file that
+    another task holds is left out, unless this worker uses it too (`_held`, `_held_earlier` or
+    `_reported`). If the hold is on a folder, it also doesn't count when the running task has a hold
+    or an entry in `_used_folders` for that folder or one between it and the file.
+
+    `_watch.elsewhere` has the private paths with inotify events, from any process in the sandbox.
+    Its value is True if anything below the path may have changed too.
     """
 
     def __init__(self, private: Private, watch: Watch) -> None:
@@ -235,6 +247,7 @@ class Journal:
         self._used_folders: set[str] = set()
         """The folders in which the running task may write, whoever holds them."""
         self._removed: set[str] = set()
+        """The paths that the running task has removed with Python's functions."""
         self._pid = os.getpid()
         self._read_offset = 0
         """The number of bytes of the journal that this worker has read."""
@@ -300,15 +313,16 @@ class Journal:
 
     def take(self) -> list[Leftover]:
         """Return the changes to attach to the finished task's result, and release its holds."""
-        # These are the private paths with inotify events, from any process in the sandbox. A value
-        # of True means that anything below the path may have changed too.
+        # The pending events name the files that may belong in the result.
         touched = self._watch.elsewhere
         self._watch.elsewhere = {}
         if not touched and not self._held:
             return []
+        # Lock byte 0, so that no other worker writes to the journal until we are done.
         fcntl.lockf(self._fd, fcntl.LOCK_EX, 1)
         try:
             self._catch_up()
+            # `paths` is a dictionary only in order to be an ordered set.
             paths = {
                 file: None
                 for path in touched
@@ -337,6 +351,7 @@ class Journal:
             fcntl.lockf(self._fd, fcntl.LOCK_UN)
 
     def _removals(self, touched: dict[str, bool]) -> list[Leftover]:
+        """Return an entry for each path that the task has removed. `touched` has the events."""
         # `tmp_hooks.py` patches only Python's functions, and can't see a removal by a subprocess.
         # Every held path that had a file system event is therefore checked too.
         paths = self._removed | {held.rstrip("/") for held in self._held} & touched.keys()
@@ -387,18 +402,20 @@ class Journal:
     def _report(self, path: str) -> Iterator[Leftover]:
         """Yield the change for `path`, if there is one to report, and record it in the journal.
 
-        Three versions are involved: `reported` is the last that this worker sent, `recorded` is the
-        last that any worker recorded, and `current` is the current one. For a file that only grows:
+        Three versions are involved. `reported` is the last that this worker sent, `recorded` is the
+        last that any worker put into the journal, and `current` is on disk. For a file that only
+        grows:
 
-            0 ............. reported.size ................ old.size ............ new.size
-              not sent again                repeated_bytes            sent_bytes
+            0 ............. reported.size ............. recorded.size ......... current.size
+              not sent again              repeated_bytes                new_bytes
         """
         recorded = self._versions.get(path)
         reported = self._reported.get(path)
         current, data = self._compare(path, recorded)
-        # Skip a version that this worker has reported, unless the task has held the file since.
-        # Also skip the unchanged work of another worker's finished task, and a file that was gone
-        # (size -1) before any worker recorded it.
+        # There is nothing to report in three cases:
+        # - This worker has reported the version, and the task hasn't held the file since.
+        # - The file is the unchanged work of another worker's finished task.
+        # - The file was gone (size -1) before any worker recorded it.
         is_already_reported = (current == reported and path not in self._held) or (
             current is recorded and current.held and not self._is_used_here(path)
         )
@@ -422,6 +439,7 @@ class Journal:
                 content = file.read(current.size)
                 if zlib.crc32(content) == current.checksum:
                     data = content[start:]
+        # The journal's line charges (new, repeated) bytes to the limits. A small file is free.
         charged_bytes = (
             (0, 0) if current.size <= SMALL_BYTES else (new_bytes, len(data) - new_bytes)
         )
@@ -469,6 +487,7 @@ class Journal:
             and state.size > SMALL_BYTES
         ):
             return recorded, b""
+        # One file may take a quarter of the remaining allowance (see `SENT_BYTES_MAX`).
         bytes_max = max(SMALL_BYTES, self._new_bytes_left // 4)
         if state.size - start > bytes_max:
             return current, b""
@@ -478,6 +497,7 @@ class Journal:
         except OSError:
             return current, b""
         checksum = zlib.crc32(data)
+        # The file had an event, but has turned out to be unchanged.
         identity = checksum, state.changed_ns, state.mode
         if (
             recorded is not None
@@ -491,6 +511,7 @@ class Journal:
             and zlib.crc32(memoryview(data)[:start]) == recorded.checksum
         ):
             current = current._replace(base=recorded.base, start=start)
+        # Test the limit again, because a file that was not appended to counts in full.
         if len(data) - current.start > bytes_max:
             return current, b""
         return current._replace(size=len(data), checksum=checksum), data[current.start :]

@@ -1,33 +1,41 @@
 """`MapStage`, which sends the items of one `grid.map` to the peer and yields the results.
 
-Three threads may use a stage at once. The feeder thread (`feed.py`) adds items. The thread that
-reads the peer's messages stores results as they arrive. The caller iterates over `results()`, which
-unpickles them.
+Items and results take this path, on which three threads may be at work at once:
 
-Items are pickled into segments. A segment holds the arguments of consecutive tasks. Segments are
-sent in messages called pages. After a failure, the script may be run again, which is called a
-replay. A replay reuses recorded results, which are looked up by the bytes of their arguments'
-segment. It must therefore end its segments where the earlier run did. `stage.py` has the details.
+1. The feeder thread (`feed.py`) calls `add` for each item, and `closed` after the last. Items are
+   pickled into the open *segment*, which holds the arguments of consecutive tasks. A full segment
+   is *cut* (ended), and one or more cut segments are sent in a message called a *page*.
+2. The thread that reads the peer's messages calls `on_result` or `on_failure`. These queue batches
+   of results in `_ready`, still pickled.
+3. The caller iterates over `results()`, which unpickles each batch. If a result comes with files
+   that its task wrote, or text that it printed, these are written just before it is yielded.
 
-- Results stay pickled until the caller reads them.
-- If the caller drops the iterator without reading from it, all calls still run.
-- If the caller has begun to read and then closes the iterator, the remaining calls are cancelled.
-  The same happens when the garbage collector closes it.
+A background thread, the *flusher*, calls `flush` so that buffered items leave if the input pauses.
 
-Results wait in `_ready`. The peer sends only a limited number of bytes ahead, until the stage
-acknowledges them (`_give_credit`). A result may come with files that its task has written. There
-are three ways to consume results:
+Flow control. The peer sends only a limited number of result bytes until the stage acknowledges them
+(`_give_credit`). When that happens depends on how the map is consumed:
 
-- Normally `_batches` acknowledges them and writes their files as the caller reads.
+- Normally each batch is acknowledged when the caller reads it. If the caller begins to read, and
+  the iterator is then closed or garbage collected, the remaining calls are cancelled.
 - `absorb` lets a pool or an executor wait for all tasks before the results are read. It
   acknowledges results on arrival, and keeps them.
-- `finish` deals with a map that is unread when the script or task ends. It acknowledges results on
-  arrival, writes their files, and drops them.
+- `finish` deals with a map that is unread when the script or task ends. All calls still run. It
+  acknowledges results on arrival, writes their files, and drops them.
 
-The base class defines the state of sending. `sent` counts the added tasks, and `flushed` those that
-have really left. `total` is None until the input ends, `held` means that the peer has asked for a
-pause, and `over` that the stage has ended. In a replay, `_cuts` has the numbers of tasks in the
-earlier run's remaining segments.
+Replays. After a failure the script runs again, and recorded results are looked up by the bytes of
+their arguments' segment. A replay must therefore cut its segments where the earlier run did.
+`_cuts` has the numbers of tasks in that run's remaining segments, and is otherwise empty. With
+`_cuts == [1, 500]`, for example, the next segments are cut after 1 item and after 500 more.
+
+The base class (`stage.py`) defines the rest of the state:
+
+    _writer, _segments    the open segment, and the cut ones that wait for the next page
+    sent, flushed         the numbers of tasks that were added, and that have really left
+    total                 the final number of tasks, or None until the input ends
+    _settled              the number of tasks whose result or error has arrived
+    held                  the peer has asked for a pause in sending
+    over                  the stage has finished, failed or been cancelled
+    _lock, changed        the lock for sending, and the condition that guards arrived results
 """
 
 from __future__ import annotations
@@ -157,16 +165,20 @@ class MapStage(Stage):
         super().__init__(session, function, iterables, name, ordered, options, kind)
         session.stages.maps.add(self)
         self._cuts = session.stages.recorded_cuts.take(name, ordered)
-        # A replay can prefetch the results of a map that had a single segment (see `_send_page`),
-        # except under `--reuse`, which is when a session has a `judge`.
+        # A *preview* is a replay's prefetch of the recorded results of a map that had a single
+        # segment (see `_send_page`). There is none in a job with `--reuse`, which is the only kind
+        # of job that has a `session.judge`.
         self._is_previewable = ordered and len(self._cuts) == 1 and not session.judge
         if self._cuts:
-            # A replay ends a segment before it knows whether the input ends there too. Without
-            # this delay, each small map would need a second page to say so.
+            # Act as if a page had just left, so that the first one waits for `FLUSH_S`. A replay
+            # cuts a segment before it knows that the input ends there too. Without the wait, each
+            # small map would need a second page to report its end.
             self._flushed_at = time.monotonic()
         self._stall_s = STALL_S if session.judge else FIRST_STALL_S
+        """The time without new items after which a replay gives up on completing a segment."""
         self._last_growth = (-1, 0.0)
         """The number of tasks at the last flush of a replay, and when that number last changed."""
+        # After `grid.connect`, remember where the output of this map's tasks is to be shown.
         if session.callers is not None:
             session.callers.note(self.number)
         session.flusher.start()
@@ -189,6 +201,7 @@ class MapStage(Stage):
             except Exception as error:
                 unsendable.note_argument(error, {f"items[{self.sent}]": item})
                 raise
+            # Note the input files that the item names, so that its task can run near them.
             if self._inputs is not None:
                 self._input_reads += self._inputs.of(self.sent, item)
             self.sent += 1
@@ -271,6 +284,7 @@ class MapStage(Stage):
             shares_memory = len(last_buffers) > 1
             if self.held and not shares_memory:
                 return
+            # The third condition leaves room in the page for the input files of one more segment.
             if (
                 shares_memory
                 or self._segment_bytes >= PAGE_BYTES
@@ -288,6 +302,7 @@ class MapStage(Stage):
         """
         session = self.session
         previews = self.session.stages.previews
+        # Only the first page of a map in a replayed script can have been prefetched.
         if self.flushed or session.worker or not session.setup.replay:
             super()._send_page(final, cut)
             return
@@ -304,6 +319,7 @@ class MapStage(Stage):
             if (recorded_map := preview.take(session, self.number, self._lease, arguments)) is None:
                 super()._send_page(final, cut)
                 return
+        # The arguments match the recorded ones, so nothing is sent.
         self._segments, self.total = [], self.sent
         for lo, hi, skip, body in recorded_map.results:
             self.on_result(lo, hi, bytearray(body), "", skip)
@@ -311,6 +327,7 @@ class MapStage(Stage):
     # ---- what arrives ----
 
     def on_result(self, lo: int, hi: int, body: Body, path: str, skip: int = 0) -> None:
+        """Take the pickled results of the tasks [lo, hi). `Arrived` explains the arguments."""
         size = len(body)
         if path:
             with contextlib.suppress(OSError), open(path, "rb") as file:
@@ -328,6 +345,7 @@ class MapStage(Stage):
         )
 
     def _arrive(self, arrived: Arrived) -> None:
+        """Queue a batch for the caller, or drop it if nobody will read it."""
         with self.changed:
             if self._discarding or self.over:
                 self._drop(arrived)
@@ -380,6 +398,7 @@ class MapStage(Stage):
                 self._arrive(Arrived(lo, 1, error=Outcome(error=error)))
 
     def fail(self, error: BaseException) -> None:
+        """End the stage. The caller gets `error` after the results that have already arrived."""
         with self.changed:
             if not self.over:
                 self.over = True
@@ -455,6 +474,7 @@ class MapStage(Stage):
                     # doesn't include this generator.
                     yield map(exceptions.throw, (exceptions.adopt(error),))
                     return
+                # Each `del` below keeps this suspended generator from holding on to large results.
                 lo = arrived.lo
                 skip = arrived.skip
                 data = open_results(self.session.requests, arrived.body, arrived.path)
@@ -542,6 +562,7 @@ class MapStage(Stage):
     # ---- the end ----
 
     def flush(self) -> None:
+        """Send the buffered items, or cancel the map if the caller has closed its iterator."""
         if self._unwanted and not self.over:
             self.cancel("its results are not wanted any more")
             return
@@ -573,6 +594,7 @@ class MapStage(Stage):
                 self._send_page(cut=is_stalled)
 
     def cancel(self, reason: str) -> None:
+        """Drop the unread results and cancel the remaining tasks, unless the stage is over."""
         with self.changed:
             if self.over:
                 return
@@ -593,6 +615,11 @@ class MapStage(Stage):
         self._files_written = True
 
     def finish(self) -> None:
+        """Wind the map up, because the script or task that made it is ending.
+
+        A partly read map is cancelled. An unread one runs to its end, and its failures are reported
+        on stderr. Raises GridError if its tasks' files can't be written.
+        """
         if self.reading:
             self.cancel("the script ended before it read all results")
             return
@@ -608,6 +635,7 @@ class MapStage(Stage):
             first_error = (
                 self.input_error if self._first_failure is None else self._first_failure.load(0)[1]
             )
+            # If the grid itself caused this error, `refusals` would otherwise print it again.
             refusals.shown(first_error)
             report_unread(self._unread_failures, self.name, first_error)
             # `finish` may be called again, and must not report the errors twice.

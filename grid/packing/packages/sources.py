@@ -2,6 +2,10 @@
 
 Like `uv run`, this module obeys `uv.lock` while it is up to date. If `pyproject.toml` has changed
 since, the lock's versions are kept where they still fit. Unlike `uv run`, it never writes the lock.
+
+A project may declare packages in several places, and reading one means running uv, which is slow.
+`of_project` therefore yields lazy `Source` objects, and the caller reads only those that it needs.
+To *resolve* is to choose a version of every package, and to *export* is to read them from a lock.
 """
 
 from __future__ import annotations
@@ -72,16 +76,22 @@ def of_project(
         packages = resolve_file(file, versions, *uv_options)
         if not main_project.name or "build-system" not in main_project.pyproject:
             return packages
+        # The project is installed from its folder, in place of any published package of its name.
         project_package = Package(
             {"name": main_project.name, "directory": {"path": str(main_project.root)}}
         )
         return [*(each for each in packages if each.name != project_package.name), project_package]
 
     def export_lock(*options: str) -> Packages:
-        """Export `uv.lock`. If it is outdated, resolve again and prefer its versions."""
-        # uv writes paths relative to the workspace's root.
+        """Export `uv.lock`. If it is outdated, resolve again and prefer its versions.
+
+        `options` is empty, or is `--no-default-groups` to leave out the tools for development.
+        """
+        # Run uv in the workspace's root, where the lock is, because it writes paths relative to
+        # that. `--package` then selects this member of the workspace.
         member_options = ["--package", main_project.name] if main_project.name else []
         export = partial(resolver.export, lock.parent, *member_options, *options)
+        # uv leaves passwords out of its answer, so remember those in the project's URLs.
         resolver.logins += settings.logins_in([main_project.pyproject_path])
         with contextlib.suppress(PackError), without_build_artifacts([main_project.root]):
             return export(*group_options, "--locked")
@@ -90,7 +100,7 @@ def of_project(
         locked_versions = export("--frozen", "--no-config")
         if not main_project.name:
             return locked_versions
-        # The only possible option is --no-default-groups, which leaves out the group "dev".
+        # Unlike an export, a resolution includes the group "dev" only if it is named.
         selected = group_options if options else group_options + dev_options
         return resolve_pyproject(locked_versions, *selected)
 
@@ -118,6 +128,7 @@ def of_project(
             )
     elif PYPROJECT in project.files:
         yield Source(project.pyproject_path, check_pyproject)
+    # `outwards` lists the project and then those around it, so this takes the nearest file.
     for each in [each for each in project.outwards if REQUIREMENTS in each.files][:1]:
         file = each.root / REQUIREMENTS
         yield Source(file, partial(resolve_file, file, preferred))
@@ -132,7 +143,10 @@ def declaring(project: Project) -> Project:
 
 
 def _options_for(project: Project, names: Collection[str]) -> list[str]:
-    """Return uv's options for the first extra or group that lists each of these packages."""
+    """Return uv's options for the first extra or group that lists each of these packages.
+
+    If only the extra "plot" lists matplotlib, `{"matplotlib"}` gives `["--extra=plot"]`.
+    """
     table = project.table if project.name else {}
     # Each item is (option, name of the extra or group, its requirements). The main dependencies
     # come first, and need no option.
@@ -179,6 +193,7 @@ def python_of(project: Project, resolver: Resolver) -> tuple[str, str] | None:
     fits = allows(requires, platform.python_version(), where)
     if fits and not (project.root / ".python-version").is_file():
         return None
+    # Ask uv, which obeys both `requires-python` and `.python-version`.
     with contextlib.suppress(PackError):
         version = resolver.run(["python", "find", "--show-version"], project.root).strip()
         minor = ".".join(version.split(".")[:2])

@@ -3,6 +3,9 @@
 The command line sends these requests over the control socket, and the handlers return the structs
 of `grid.ipc.answers`. The commands can be run on any member of the grid. `JobQueries` forwards each
 question to the job's leader, or to a peer that stores the job.
+
+A handler's name is that of its request. It reads `call.params`, may stream events and notes to the
+command with `call.event` and `call.note`, and returns the reply.
 """
 
 from __future__ import annotations
@@ -74,6 +77,7 @@ if TYPE_CHECKING:
     from grid.worker.workspace import Services
 
 FILE_BYTES: Final = 1 << 20
+"""The size of the pieces in which `result_file` sends a file."""
 FILE_PARTS_MAX: Final = 64
 """The maximum number of parts in which another peer may send a job's list of output files. The list
 is sent as JSON, and takes up to 24 MiB in that form (4 MiB when stored). A part holds about 512 KiB
@@ -135,6 +139,8 @@ class Commands:
             await self._submit_detached(call)
             return
         with _submission_errors():
+            # `accept` stores the job's files, pinned under the name `pins`, and signs its
+            # description (the spec). `found` then creates the job's Raft group.
             pins = f"submit:{secrets.token_hex(8)}"
             spec, signed, blobs, key = await self.submissions.accept(
                 call.params["submission"], pins
@@ -146,7 +152,8 @@ class Commands:
         try:
             await self._follow(call, job, {})
         finally:
-            # If the job is still running, the user has stopped watching it.
+            # If the job is still running, the user has stopped watching it. Prepare it in the
+            # background for the loss of this machine, unless `--script-on here` was given.
             if script_on(call.params["submission"]) != "here":
                 self.detaching.later(job)
 
@@ -171,9 +178,9 @@ class Commands:
             spec, signed, blobs, key = await self.submissions.accept(
                 submission, pins, is_detached=True
             )
-        # Until the steps are done, the queue must neither move the job nor make it dormant. The id
-        # is computed from the spec, so that this holds from the moment that `found` creates the
-        # job.
+        # Until the steps are done, the queue of waiting jobs must neither move this one nor close
+        # its replica. The id is computed from the spec, so that this holds from the moment that
+        # `found` creates the job.
         with queue.detaching(job_id(signed.payload)):
             with _submission_errors():
                 job = await self.hosted.found(spec, signed, blobs, pins, key)
@@ -192,6 +199,7 @@ class Commands:
         notes = [*reasons, *self.submissions.notes(spec, submission)]
         if other_holders and script_machine == "here":
             notes.append("if you close this machine, the script starts again on another one")
+        # `--verify` and `--replicas 1` show that the user doesn't trust every machine.
         if spec.options.distrusts_leaders:
             notes += self._leader_warning(job, spec)
         accepted = Accepted(job.hex(), other_holders, notes, not warning)
@@ -208,6 +216,7 @@ class Commands:
 
     def _leader_warning(self, job: JobId, spec: JobSpec) -> list[str]:
         """Return a warning if the job has gone to another owner's machine, or may go there."""
+        # A placement lets a detached job move before it starts: to the machine `on`, or to any.
         if spec.placement and not spec.placement.on:
             return [
                 "warning: with --script-on any, another owner's machine may lead this job, and no "

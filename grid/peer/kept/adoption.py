@@ -14,6 +14,11 @@ has both sides of that request. The receiver takes these steps:
 3. It downloads the requested parts, but only blobs that the outcome names. With the record it gets
    a lineage of its own.
 4. It answers with the parts that it keeps.
+
+For example, A and B keep a job, and B leaves the grid. A asks C to adopt the record and one blob of
+output files. C fetches both from A, and can then answer `grid logs` and `grid result` for the job.
+
+A request names each part by its blob's hash. The record has none, so the job's id is its name.
 """
 
 from __future__ import annotations
@@ -61,7 +66,11 @@ log = logging.getLogger(__name__)
 
 @dataclass
 class Adoption:
-    """Sends and handles the request `Adopt`."""
+    """Sends and handles the request `Adopt`.
+
+    A job on this machine is first *hosted*, while its Raft replica is open. Some seconds after it
+    ends, it is *archived*: only its record and its files remain. Adoption concerns archived jobs.
+    """
 
     hosted: HostedJobs
     holdings: Holdings
@@ -93,7 +102,10 @@ class Adoption:
         return self._store.size(BlobId(name)) or 0
 
     async def ask(self, ended: ArchivedJob, order: Order) -> Collection[bytes] | None:
-        """Have a peer keep parts of a job. Return those that it keeps, or None if it takes none."""
+        """Ask `order.peer` to keep the parts `order.blobs` of a job.
+
+        Return the names of those that it keeps, or None if it refuses or the request fails.
+        """
         job = ended.job
         entry = self._jobs.archived.entries.get(ended.job)
         try:
@@ -104,10 +116,13 @@ class Adoption:
             return None
         if entry is None:
             return None
-        # A replica that has missed the end may one day find no other holder than this new one.
+        # Pass on the leader's signed announcement that the job has ended. A replica that was
+        # offline at the time must learn of the end, and the new holder may be the only one left to
+        # tell it.
         if (end_announcement := self._jobs.archived.end_of(job)) is not None:
             self.hosted.led.gossip.send(order.peer, end_announcement)
         identity = self.access.membership.identity
+        # Extend our chain of signatures to the receiver, so that it can prove itself in turn.
         receiver_lineage = (
             lineage.extend(own_lineage, job, order.peer, identity) if entry.has_record else ()
         )
@@ -131,6 +146,7 @@ class Adoption:
             if self._should_adopt(job, spec, request.age_s):
                 await self._archive(job, spec, peer, request)
             for name, size in request.parts:
+                # The job was not adopted, or has been removed during an earlier download.
                 if (ended := self._jobs.archived.get(job)) is None:
                     break
                 if name == job:
@@ -157,6 +173,7 @@ class Adoption:
         jobs = self._jobs
         if job in jobs.archived:
             return False
+        # The `board` has the latest announcement of each job in the grid.
         is_running = job in jobs.hosted or recently_live(jobs.board.get(job))
         is_removed_or_expired = jobs.archived.was_removed(job) or age_s >= jobs.archived.keep_s
         can_store = has_room(self._store) and not self.holdings.is_leaving
@@ -179,7 +196,7 @@ class Adoption:
     async def _take_record(
         self, ended: ArchivedJob, sender: PeerId, proof: lineage.Lineage
     ) -> None:
-        """Store this machine's proof, and fetch the script's output. Raises OSError."""
+        """Store this machine's lineage, and fetch the script's printed output. Raises OSError."""
         job = ended.job
         output = ended.output
         if proof := lineage.prove(proof, job, ended.spec, self._jobs.me):

@@ -1,15 +1,20 @@
 """Submits an ended job again, for `grid retry`.
 
-The new job is a copy of the old job's spec with `--reuse`. It has the files that were sent with the
-old job, so it needs none on this machine. `requests.py` decides which results are kept.
+A job's *spec* is its signed description, which names its code and input files as blobs. The retry
+is a copy of the old spec with `--reuse`, so calls that have finished don't run again. It fetches
+the old job's blobs from the grid, and needs no files on this machine. The command takes two steps:
 
-A job with `--in-place` has no copies of its files. Their times show which have changed since the
-job ended. The commands that name such a file run again. Any command might have read a file that
-none names, so the user must then confirm with `--keep-finished` that the finished commands are
-still valid.
+1. `retryable` checks that the blobs still exist, and says what the user must know first.
+2. `make` builds the new spec. `requests.py` adds the *book*, a blob that lists the results which
+   the retry may take over.
 
-`pins` is the name under which a request pins its blobs, so that the store doesn't evict them. A
-`Book` describes the earlier job's results, and how the new job differs from it.
+A job with `--in-place` works in the user's own folder, so its files may have been edited since it
+ended. Suppose that its commands were `gzip -k a.txt` and `gzip -k b.txt`. If a.txt has a later
+modification time, the first command runs again. If config.ini has, which no command names, any of
+them might have read it. The user must then confirm with `--keep-finished` that they are still good.
+
+In this file, `old` describes the ended job, and `old.earlier` its stages and results. `pins` is the
+name under which a request pins its blobs, so that the store doesn't evict them.
 """
 
 from __future__ import annotations
@@ -90,6 +95,8 @@ class Retries:
             text = f"job {short_id(old.job)} had --env variables, whose values are not kept"
             raise ControlError("not-reusable", text, "add each as --env NAME=VALUE")
         paths = await self._fetch(old, pins)
+        # A job's id is the hash of its spec, so the new nonce makes this another job. `needs` lists
+        # the features that a peer's release must have in order to run it.
         spec = replace(
             old.spec,
             nonce=secrets.token_bytes(16),
@@ -103,13 +110,14 @@ class Retries:
             reuses=old.job,
         )
         blobs = [BlobRef(blob, path.stat().st_size) for blob, path in paths.items()]
-        # In place, only batches of commands can keep results. Any other job runs again in full.
+        # With `--in-place`, only a batch of commands can keep results. Any other such job runs
+        # again in full, and needs no book.
         if in_place.always_starts_afresh(spec):
             return spec, blobs
         request = {**submission, "reuse": submission["retry"]}
         if spec.in_place:
             spec = replace(spec, needs=tuple(sorted({*spec.needs, features.LATE_INPUTS})))
-            # "kept" is set by `--keep-finished`.
+            # `--keep-finished` sets "kept", and so skips the search for edits.
             if not submission["kept"]:
                 request["edited"] = await self._edited_in_place(old, paths, pins)
         # `prepare` stores the book as a blob, and points `spec.reuse` at it.
@@ -202,8 +210,9 @@ def _edited_since_submission(spec: JobSpec, paths: Mapping[bytes, Path], folder:
         member.name: member.mtime for _, member in members(paths[spec.code.id]) if member.isreg()
     }
     for name, file in Manifest.read(paths[spec.inputs.id]).files.items() if spec.inputs else ():
-        # Names with these two prefixes are relative to the working folder, and plain names to the
-        # script's folder. Other names that start with "@/" are not files in `folder`.
+        # An input's name says where it lies. With the prefix for a command's files or for Slurm
+        # scripts, it is relative to the working folder. A plain name is relative to the script's
+        # folder. Any other name that starts with "@/", such as "@/stdin", is no file in `folder`.
         bare_name = name.removeprefix(patterns.COMMAND_FILES).removeprefix(patterns.SLURM_SCRIPTS)
         if not bare_name.startswith("@/"):
             base = posixpath.dirname(spec.script) if bare_name == name else spec.cwd

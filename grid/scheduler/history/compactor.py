@@ -7,8 +7,20 @@ grown enough, the leader
 2. waits until a majority of the replicas has the blob;
 3. logs the event `Sealed`, on which each replica drops those tasks from memory.
 
-A new volume may absorb the latest small ones, so that the list of volumes stays short. If the
-script saves a checkpoint before step 3, the new volume is abandoned.
+For example, a map of a million tasks has finished its first 300,000. Their records move into a
+volume, and the state keeps only the volume's hash and the records of the other tasks. If the script
+has to run again (a *replay*), the leader can read the old results back from the volume.
+
+A new volume may absorb the latest small ones, so that the list of volumes stays short.
+
+A checkpoint of the script also shortens the state, and deletes the blobs that it no longer names.
+If one is saved before step 3, the new volume is therefore abandoned. `recorder.retirements` counts
+the checkpoints, so a change of that number reveals one.
+
+The leader has two views of the job. The *ledger* is the scheduler's own, and knows at once which
+tasks are *settled* (finished, failed or cancelled). The replica's `job_state` is built from the
+committed events, which the *recorder* appends to the log, and so lags behind. The ledger decides
+which tasks are compacted, and the state supplies their records.
 """
 
 from __future__ import annotations
@@ -60,6 +72,7 @@ class Compactor(Extension):
         """`delete` deletes blobs once the events so far are committed."""
         assert run.replica is not None, "only a job with a log compacts its work"
         self.tasks = (self._watch,)
+        """The background tasks that the leader runs for this extension."""
         self._run = run
         self._replica = run.replica
         self._copies = run.copies
@@ -67,27 +80,36 @@ class Compactor(Extension):
         self._ledger = ledger
         self._store = store
         self._delete = delete
+        # Keep enough copies of earlier leaders' volumes. `vital` marks what can't be recomputed.
         for volume in self._replica.job_state.compacted_history.volumes:
             self._copies.add(volume.blob, volume.size, vital=True)
 
     @property
     def _progress(self) -> int:
-        """A number that grows with each event, and with each stage that a replay passes."""
+        """The events that this leader has recorded, plus the stages that its script has opened.
+
+        Stages count because a replay opens them without recording any event.
+        """
         return self._recorder.appended + self._ledger.opened.count
 
     async def _watch(self) -> None:
-        """Compact the history whenever the state has grown enough, until the leadership ends."""
+        """Compact the history whenever the state has grown enough, until the leadership ends.
+
+        Growth since the last compaction is measured in two ways: in events, and in *inline* bytes,
+        which are small arguments and results that are stored in the state itself. A compaction is
+        due after `COMPACT_EVENTS`, or after half of the job's budget for inline bytes.
+        """
         recorder = self._recorder
         state = self._replica.job_state
-        checkpoints_seen = -1  # `recorder.retirements` changes with each checkpoint.
-        progress_at_compaction = inline_bytes_at_compaction = (
-            0  # These are the values at the latest compaction.
-        )
+        checkpoints_seen = -1  # This makes the first round act as after a checkpoint.
+        progress_at_compaction = inline_bytes_at_compaction = 0
         with contextlib.suppress(NotLeadingError):
             while True:
                 await next_tick(POLL_S)
                 if recorder.retirements != checkpoints_seen:
                     # What a checkpoint or an earlier leader has left in the state counts as new.
+                    # A stage's `rows` is about the number of events that built its record, so the
+                    # baseline is moved back by that many.
                     checkpoints_seen = recorder.retirements
                     inline_bytes_at_compaction = 0
                     await recorder.flushed()
@@ -114,25 +136,30 @@ class Compactor(Extension):
         recorder = self._recorder
         ledger = self._ledger
         store = self._store
-        # The state lags behind the ledger. Once the events up to this moment are applied, nothing
-        # changes the record of the tasks that are settled at this moment.
+        # Note what the ledger has settled, and then wait until the state has caught up with it.
+        # From then on, nothing changes the state's records of those tasks. `ledger.live` has only
+        # the incomplete stages, so an opened stage without an entry here is settled in full.
         settled_tasks = {stage.index: stage.settled.copy() for stage in ledger.live}
         opened_stages = ledger.opened.copy()
         checkpoints_before = recorder.retirements
         await recorder.flushed()
         if minority.may_repeat_failures(self._replica):
             self._leave_failures_out(opened_stages, settled_tasks)
+        # Step 1. The draft selects the records for one volume, each range of tasks as a fragment.
         draft = fragments.Draft(self._replica.job_state, opened_stages, settled_tasks)
         if not draft.fragments:
             return False
         volumes_to_merge = await self._mergeable()
         volume = await store.disk.run(fragments.encode, draft.fragments, volumes_to_merge.values())
         blob = bytes(await store.put(volume, durable=True, owner=recorder.owner))
+        # Step 2. `keep` copies the blob to the replicas.
         if recorder.retirements == checkpoints_before and recorder.keep is not None:
             await recorder.keep({blob: len(volume)})
         # A checkpoint deletes the blobs that the state doesn't name, which includes the new one.
         if recorder.retirements != checkpoints_before:
             return False
+        # Step 3. The event names the ranges of tasks (`parts`) and the whole stages (`finished`)
+        # that leave the state. `shorten` logs it, and waits until it is committed.
         event = Sealed(
             blob, len(volume), tuple(draft.parts), tuple(draft.finished), bool(volumes_to_merge)
         )
@@ -142,18 +169,25 @@ class Compactor(Extension):
         return draft.is_full
 
     def _leave_failures_out(self, opened_stages: RangeSet, settled_tasks: StageTasks) -> None:
-        """Remove the failed tasks from `settled_tasks`, because a compacted task can't be
-        reopened."""
+        """Remove the latest failed tasks from `settled_tasks`, so that they stay in the state.
+
+        They may have to run again (see `OPEN_FAILURES_MAX`), which a compacted task can't.
+        """
         failures_left = OPEN_FAILURES_MAX
         for index, stage in sorted(self._replica.job_state.stages.items(), reverse=True):
             if 0 < len(stage.failures) <= failures_left and opened_stages.contains(index):
                 failures_left -= len(stage.failures)
+                # A complete stage has no entry, so it starts with all tasks.
                 tasks = settled_tasks.setdefault(index, RangeSet([(0, TASKS_MAX)]))
                 for lo, hi in stage.failed:
                     tasks.remove(lo, hi)
 
     async def _mergeable(self) -> dict[bytes, bytes]:
-        """Return the volumes that the next one should replace, oldest first, by their hashes."""
+        """Return the contents of the volumes that the next should absorb, by hash and oldest first.
+
+        Return {} unless `MERGED_VOLUMES` have been added since the last chance to merge, and all of
+        them are readable and fit into `MERGED_BYTES_MAX` together.
+        """
         compacted = self._replica.job_state.compacted_history
         latest = (
             compacted.volumes[-compacted.unmerged :] if compacted.unmerged >= MERGED_VOLUMES else []

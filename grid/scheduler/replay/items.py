@@ -94,6 +94,7 @@ def _read(data: bytes) -> tuple[list[_Item], int, bytes]:
         raise NotItemsError(f"the segment's {buffer_count} buffers overlap")
     items: list[_Item] = []
     next_buffer = 0
+    # Each chunk is one pickle. A nonzero `count` means that it packs several scalars together.
     for length, count, item_buffer_count in CHUNK.iter_unpack(view[HEAD.size : buffer_table_start]):
         if (
             count

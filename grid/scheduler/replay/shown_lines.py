@@ -9,6 +9,9 @@ repeated. Each new line is looked up in the window. As in a patience diff, a lin
 once there identifies itself, and becomes the *anchor*. A line that occurs several times, such as
 "ok", is identified only by its place, so it must come after the anchor.
 
+For example, the earlier run printed "epoch 1", "ok", "epoch 2", "ok". The new run's "epoch 2" is
+unique, and becomes the anchor. Its next "ok" matches the second "ok", and a further one is new.
+
 The invariant. Each earlier line accounts for at most one new line, and the two are equal except for
 a reading of the clock. The user thus sees every line at least as often as any one run printed it.
 The window and the anchor only affect how many lines are shown twice.
@@ -82,6 +85,10 @@ class ShownLines:
 
     `read(at, size)` returns that output, and less than `size` bytes at its end. A line's *place* is
     the total size of the lines that entered the window before it, each with `ENTRY_BYTES` added.
+    The window covers the places from `BEHIND_BYTES` before `_centre` to `AHEAD_BYTES` after it.
+
+    A line is looked up by its *keys*. One is its text. If it has a timestamp, a second is the text
+    with `MASK` in place of that. A line is *used* once a new line has repeated it.
     """
 
     def __init__(self, read: Callable[[int, int], bytes], at: int) -> None:
@@ -89,6 +96,7 @@ class ShownLines:
         """True once the script has evidently got further than the earlier run."""
         self._read = read
         self._read_at = self._search_at = at
+        """The offsets in the output at which the window, and the search beyond it, read next."""
         self._has_read_all = False
         self._unfinished: bytes | None = b""
         """The start of the line that is being read, or None if that line is skipped."""
@@ -103,6 +111,7 @@ class ShownLines:
         self._anchor = self._previous_anchor = -2 * NEAR_BYTES
         """The places of the last two anchors. At first they are no line's neighbours."""
         self._new_lines = 0
+        """The number of lines in a row that were no repetitions."""
 
     @property
     def is_at_end(self) -> bool:
@@ -124,6 +133,7 @@ class ShownLines:
         if self._unfinished is not None:
             fits = len(self._unfinished) + len(rest) <= LINE_BYTES_MAX
             self._unfinished = self._unfinished + rest if fits else None
+        # Drop the lines that have fallen out of the back of the window.
         while self._lines and self._lines[0][0] < self._centre - BEHIND_BYTES:
             place, keys = self._lines.popleft()
             self._use(place, keys)
@@ -138,12 +148,14 @@ class ShownLines:
 
         `readings` is the result of `clock_readings`. Call `advance` first, until it returns False.
         """
+        # Try the exact text first. Otherwise mask the timestamp, if it gives the present time.
         key = line
         if line not in self._counts and (stamp := STAMP.search(line, 0, STAMP_BYTES_MAX)):
             reading = stamp["unix"] or (stamp["day"] or b"") + stamp["minute"]
             key = _masked(line, stamp) if reading in readings else line
         unused = self._unused.get(key, [])
         is_unique = self._counts[key] == 1
+        # A unique line may lie anywhere. Any other must be the first unused one after the anchor.
         index = 0 if is_unique else bisect_left(unused, (self._anchor,))
         if index == len(unused):
             self._note_new(key)
@@ -194,6 +206,7 @@ class ShownLines:
             prefix, mask, suffix = key[:-1].partition(MASK)
             needle = max(b"\n" + prefix, suffix + b"\n", key=len) if mask else b"\n" + key
             if (match_offset := block.find(needle)) >= 0:
+                # Move the window on to the match, and skip the partial line at which it starts.
                 self._read_at = self._search_at = search_start + match_offset
                 self._centre = self._end
                 self._unfinished = None

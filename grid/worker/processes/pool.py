@@ -5,6 +5,12 @@ peer has one `WorkerPool`, which has a `JobProcesses` for each job. A job's chil
 its fork server, a process that has already imported what they need. Cancelling
 `WorkerPool.run` kills them all.
 
+A *spare* is a fork server that was started before any job needed it, so that a job starts sooner.
+
+Memory is limited in two places. `WorkerPool._watch_memory` kills single children that exceed their
+own limit or endanger the machine. A sandbox with limits also has a `Watch`, which enforces them on
+the job as a whole, and kills all of its children if one is exceeded.
+
 A sandbox's devices can't change after it starts. If a job's tasks ask for a GPU later, the job
 therefore gets a second fork server, in a second sandbox with the same folder. The two sandboxes
 share one set of resource limits.
@@ -90,13 +96,16 @@ class WorkerPool:
         """The memory that all workers together may use. A peer with `--memory` assigns it."""
         self.spares = Spares(self.start_server, keeps_spares)
         self._compiled = False
+        """True once the first sandbox has made us compile missing bytecode in the background."""
         self._recounted_s = 0.0
+        """The time at which the children's exact measurements were last discarded."""
         self._in_thread = functools.partial(
             trio.to_thread.run_sync, abandon_on_cancel=True, limiter=trio.CapacityLimiter(4)
         )
         self._jobs: set[JobProcesses] = set()
         self._nursery: trio.Nursery | None = None
         self._parts: Supervisor
+        """Runs the pool's background tasks. `run` creates it."""
 
     async def run(
         self,
@@ -142,6 +151,7 @@ class WorkerPool:
         if self._nursery is None:
             raise WorkerStartError("the worker pool is not running")
         environment = environment or Environment.bare()
+        # Without a sandbox, the pool's own spare will do, but only for a job without packages.
         if sandbox_spec is None:
             spare = self.spares.take(None) if environment == Environment.bare() else None
         elif (
@@ -255,7 +265,11 @@ class WorkerPool:
                 await trio.sleep(max(0.0, min(20 * (now - began_s), RELIEF_S) - POLL_S))
 
     async def _recount(self, children: list[Child], total_bytes: int) -> None:
-        """Measure those children exactly that seem to be over a limit, alone or together."""
+        """Measure those children exactly that seem to be over a limit, alone or together.
+
+        The exact measurement is slow. It finds `overcount_bytes`, the shared pages that the cheap
+        one counts too often. That correction is kept for up to `RECOUNT_S_MAX`.
+        """
         if trio.current_time() - self._recounted_s > RECOUNT_S_MAX:
             self._recounted_s = trio.current_time()
             for child in children:
@@ -310,6 +324,7 @@ class JobProcesses:
         """
         self._pending_fills = 0
         self._expiry: orders.Expire | None = None
+        """The latest deadline from `expire_after`. A new fork server must be told of it too."""
         self._exceeded = ""
         """The message about the limit that the job has exceeded, or ""."""
         self._watch = (
@@ -320,6 +335,7 @@ class JobProcesses:
         self._watch_scope = trio.CancelScope()
         self._started_children = 0
         self._removals = trio.CapacityLimiter(1)
+        """Lets one thread at a time delete the folders of workers that have exited."""
         self._memory_bytes_max = memory_bytes_max
         self._servers: dict[bool, ForkServer] = {}
         """The job's normal fork server (key False), and its GPU server (key True) if it has one."""
@@ -530,6 +546,7 @@ class JobProcesses:
                     f"the limit of {descriptors.limit()} open files allows no further {role}: "
                     f"{descriptors.ADVICE}"
                 )
+            # Where possible, a worker's folder is an overlay on the job's files, and not a copy.
             if role == "worker":
                 await overlay.mount(server.pid, setup)
             child.stack_file = StackFile(setup, self._setup.code)
@@ -547,6 +564,7 @@ class JobProcesses:
             child.machine = setup.name
             child.share_bytes = memory_bytes_max
             child.on_fork(pid, functools.partial(server.kill, number))
+            # Drop the closed ones, so that the list doesn't grow with every worker that ever ran.
             self._children_to_close = [
                 other for other in self._children_to_close if not other.closed
             ] + [child]

@@ -1,22 +1,33 @@
 """Decides which kind of change a task has made to a file, and thereby how the file is merged.
 
-For example, `open(path, "a")` normally gives `APPENDED`, "w" gives `WHOLE`, and "r+" gives `EDIT`.
-`grid.api.folders.changes` defines these kinds, and the `Basis` that qualifies them. A worker calls
-`classify` first. After restoring the file's old contents, it calls `compared` for each `EDIT`.
+The problem. Parallel tasks work in separate copies of the job's folder, but the merged files should
+look as if the tasks had run one after another in a plain loop. If two tasks each leave a `log.txt`,
+the contents don't show whether to keep both versions or only the later one. That depends on how the
+tasks opened the file. The result is a *kind* (see `grid.api.folders.changes`):
 
-The flags with which the task opened the file determine the kind (see `opens.py`). Without them, the
-kind is inferred from the inode, the old contents and the file's format. Where that would be a guess
-on which other tasks' data depends, the change is marked as `UNSURE`, and no version is dropped.
+    open(path, "w")     WHOLE       the file replaces any earlier version
+    open(path, "a")     APPENDED    the new bytes are added to the earlier version
+    open(path, "r+")    EDIT        the file builds on its old contents, so tasks can conflict
 
-It also matters whether the task has looked for a file before creating it. That is known only for
-Python's own calls, so another program is assumed to have looked.
+A change also has a *basis*, which says what the task might have done differently if it had seen an
+earlier task's file. With `HEADER`, for example, it wrote a header only because there was no file,
+so the merge keeps one header. With `UNSURE` we can't tell, so the merge saves the version that it
+replaces.
 
-The evidence comes from two tables. `opens.opened[path]` holds the flags of the task's first open
-for writing, and the union of the flags of all such opens. `opens.seen[kind, path]` holds a number
-for each kind of event in `grid.platform.open_log`. For `APPENDED` and `KEPT` (any other open that
-keeps the contents), that is the file's size at the first such open. A task has *looked* for a file
-if its own code found the file missing, as with `os.path.exists`, or if an attempt to read it
-failed.
+The approach. After a task, the worker calls `classify` for each changed file. It then restores the
+old contents, and calls `compared` for each `EDIT`, which may prove to be an append or an overwrite.
+Both use what `opens.py` has recorded during the task:
+
+- `opens.opened[path]` has the flags of the first open for writing, and the union of the flags of
+  all such opens. Without flags, the kind is inferred from the inode, the contents and the format.
+- `opens.seen[event, path]` exists if the event has happened. For `APPENDED` (an open to append) and
+  `KEPT` (another open for writing that doesn't truncate), it is the file's size at the first such
+  open, or `ABSENT`. `SOUGHT`, `UNREAD` and `REMOVED` mean that the task tried to test, read or
+  remove the file, and found it missing.
+
+A task has *looked* for a file if its own code found it missing, as with `os.path.exists`, or failed
+to read it. A *program* is a subprocess or C code. We can't see whether a program looks, so we
+assume that it does. `opens.sees_programs` is true if the kernel at least reports its opens.
 """
 
 from __future__ import annotations
@@ -31,6 +42,7 @@ from grid.api.folders.changes import APPENDED, EDIT, WHOLE, Basis, FileChange, S
 from grid.platform import open_log
 
 COMPARED_BYTES: Final = 1 << 20
+"""The size of the pieces in which two versions of a file are compared."""
 LINE_BYTES_MAX: Final = 64 << 10
 """The length of the longest line that is recognized as a table's header."""
 _SQLITE: Final = b"SQLite format 3\0", *sqlite_wal.LOG_STARTS
@@ -41,14 +53,16 @@ _DATABASES: Final = *_SQLITE, b"\x89HDF\r\n\x1a\n", b"\xce\x9a\x57\x13", b"\xcf\
 def classify(
     change: FileChange, path: str, state: State, old: State | None, is_read: bool, is_moved: bool
 ) -> FileChange:
-    """Return `change`, which is `WHOLE`, with the kind and basis of a task's change to a file.
+    """Return a copy of `change` with the kind and basis of a task's change to the file at `path`.
 
-    `state` and `old` are the file's states after and before the task. `is_read` means that the task
-    read the file before writing it, so the new contents may depend on the old contents. `is_moved`
-    means that a file was renamed to this path.
+    `change` arrives as `WHOLE`, so returning it as it is means an overwrite. `state` and `old` are
+    the file's metadata after and before the task, and `old` is None for a new file. `is_read` means
+    that the task read the file before writing it, so the new contents may depend on the old
+    contents. `is_moved` means that a file was renamed to this path.
     """
     if old is None:
-        # A worker that can't observe programs uses what earlier workers saw for this name.
+        # If we couldn't observe the open, fill the tables with what earlier workers saw for this
+        # name.
         opens.recall_appends(path)
         # The task tried to remove the file first, so it would not have built on another version.
         if (open_log.REMOVED, path) in opens.seen:
@@ -74,7 +88,8 @@ def classify(
 
 def _has_looked(path: str) -> bool:
     """Return True if what the task did may depend on a file having been absent."""
-    # 0 means that the job's own code looked, and not a library. `UNREAD` is a failed read.
+    # The value of `SOUGHT` is 0 if the job's own code looked. A library's look doesn't count,
+    # because libraries routinely test a path before they write to it.
     return opens.seen.get((open_log.SOUGHT, path)) == 0 or (open_log.UNREAD, path) in opens.seen
 
 
@@ -86,17 +101,21 @@ def _was_created_by_touch(path: str) -> bool:
 def _kind_from_open_flags(path: str, state: State, old: State | None, is_read: bool) -> int:
     """Return the kind of change that the flags of the task's `open` calls imply.
 
-    If no flags were recorded, a database is an `EDIT`, and so is an existing file that was read
-    first or has kept its inode. The arguments are those of `classify`.
+    The arguments are those of `classify`.
     """
     first_flags, all_flags = opens.opened.get(path, (0, 0))
     if not first_flags:
+        # No flags were recorded. A file that was read first or has kept its inode was probably
+        # changed in place, and so was a database.
         is_in_place = old is not None and (is_read or old.inode == state.inode)
         return EDIT if is_in_place or is_database(changes.read(path)) else WHOLE
     if first_flags & os.O_APPEND:
         # An unrecorded call may have emptied or replaced the file before the append, as in
-        # `: > log; echo x >> log`. That counts as O_TRUNC. For a new file, the sign is that the
-        # append found size 0 instead of `ABSENT`, although nothing like `touch` had created it.
+        # `: > log; echo x >> log`. That counts as O_TRUNC. There are three signs of it:
+        # - The file is new, but the append found it empty instead of absent, and nothing like
+        #   `touch` had created it.
+        # - The file had contents before the task, but the append found none (`WAS_EMPTY`).
+        # - The file has another inode than before the task.
         if old is None:
             is_emptied = opens.seen.get(
                 (open_log.APPENDED, path)
@@ -117,7 +136,10 @@ def _kind_from_open_flags(path: str, state: State, old: State | None, is_read: b
 
 
 def _header(path: str, state: State, old: State | None) -> tuple[Basis, int]:
-    """Return the basis and size of what a task may have written only because it found no file.
+    """Return the basis and the size of the header in a file that was absent or empty before.
+
+    A header is what the task wrote only because it found no earlier contents. The result is
+    `(Basis.NONE, 0)` if there is none. A basis is `ASSUMED_...` if a program wrote the file.
 
     A header is recognized by how it was written. It is what the file held when the task first
     appended to it, as after
@@ -149,6 +171,7 @@ def _header(path: str, state: State, old: State | None) -> tuple[Basis, int]:
         return Basis.FIRST_LINE, size
     if not opens.is_by_program(path):
         return Basis.NONE, 0
+    # A program that appended more than once was writing a log, so no line may be dropped.
     return Basis.ASSUMED_FIRST_LINE, 0 if (opens.APPENDED_AGAIN, path) in opens.seen else size
 
 
@@ -187,9 +210,11 @@ def compared(change: FileChange, path: str, is_sure: bool) -> FileChange:
     data = memoryview(change.data)
     first_flags, _ = opens.opened.get(path, (0, 0))
     was_opened_to_append = bool(first_flags & os.O_APPEND)
-    # A program that keeps the old contents must have opened the file while it had the old size.
+    # A program's append counts only if the file still had its old size when it was opened.
     was_opened_to_append |= opens.seen.get((open_log.APPENDED, path)) == old_data.nbytes
-    # Every file begins with the contents of an empty one, so that alone proves no append.
+    # A program can also append without O_APPEND, by seeking to the end. We assume so if it may have
+    # opened the file intact, and the file has grown and still begins with its old contents. An
+    # empty old file proves nothing, because every file begins with those contents.
     was_opened_intact = 0 < old_data.nbytes == opens.seen.get((open_log.KEPT, path))
     may_be_appended = not is_sure and (was_opened_intact or not opens.sees_programs)
     has_grown = data.nbytes > old_data.nbytes
