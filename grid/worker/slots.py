@@ -156,8 +156,7 @@ class Slots:
         self.on_free: list[Callable[[], object]] = []
         """Callbacks that run after each `fill`, when slots may have become free."""
         self.timed = trio.Event()
-        """Wakes `_enforce_limits`. It is set when a worker gets time-limited tasks or a bid
-        wins."""
+        """Wakes `_enforce_limits`. It is set when a worker gets timed tasks or a bid wins."""
         self.batched = trio.Event()
         """Wakes `_recall_tasks`. It is set when a worker gets a task that waits behind another."""
         self.draining = False
