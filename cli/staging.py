@@ -48,6 +48,7 @@ class Staging:
         existing_folders = [each for each in (into, *into.parents) if os.path.isdir(each)]
         candidates = [each / f"{STAGING_PREFIX}{job[:16]}{suffix}" for each in existing_folders]
         device = existing_folders[0].stat().st_dev
+        # Continue an earlier attempt's folder if there is one, or else use the nearest place.
         self.folder = next((each for each in candidates if is_ours(each, device)), candidates[0])
 
     def begin(self, client: Client) -> None:

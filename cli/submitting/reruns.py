@@ -64,6 +64,7 @@ def remember(
     has_script = not (command and command.lines_file)
     options_start = typed.index("submit") + 1
     options_end = len(typed) - argument_count - has_script
+    # A batch job's finished items are kept even if the user edits its program.
     keep_option = ["--keep-results-of", command.program_name] if command and command.items else []
     options, hidden = _other_options(typed[options_start:options_end])
     after = [*keep_option, *options, *typed[options_end:]]

@@ -4,6 +4,9 @@ Each machine regularly records the memory of its largest busy worker. That serie
 falls, and each piece is searched for a *rise*. Using much memory is healthy, and so is loading data
 and then working on it. A rise therefore counts only if it passes through many levels, and lasts for
 a good share of the task, or of the piece if it spans many tasks.
+
+For example, a task whose memory climbs steadily from 100 MB to 2 GB is reported. One that jumps to
+2 GB in a single allocation and stays there is not.
 """
 
 from __future__ import annotations
@@ -24,7 +27,9 @@ RISE_MIN_S: Final = 3.0
 FALL_RATIO: Final = 0.75
 """A piece ends when the memory falls below this share of its last value."""
 LEVELS_MIN: Final = 6
-"""A rise must be seen in this many tenths of its height. A few large allocations are not."""
+"""A rise's height is divided into ten levels, of which this many must have a sample. A few large
+allocations skip most levels.
+"""
 
 
 class Growth(NamedTuple):
@@ -85,6 +90,7 @@ def _rise(lane: PlacedLane, piece: list[Span], share_min: float) -> Growth | Non
     if len(set(tenths[start : end + 1])) < LEVELS_MIN:
         return None
     top_sample = piece[end]
+    # In a memory sample, `stage` and `first` name the task that the worker was running.
     task_samples = [
         span for span in piece if (span.stage, span.first) == (top_sample.stage, top_sample.first)
     ]

@@ -2,7 +2,11 @@
 
 The catalogue is replicated on a few peers, one of which is its leader. Every peer has a
 `CatalogueClient`, which finds that leader by asking all reachable peers for their status. This is
-called a survey.
+called a survey. A replica's status includes its *standing*: the leader that it follows, its
+group's members, and where its log ends.
+
+The catalogue is created only when it is first needed (`ensure`), so a grid may have none. The hard
+part is to tell that case from one in which the catalogue's machines are merely out of reach.
 
 - A change goes to the leader. If the leader fails, the change is sent again, to the next leader.
   Each change has an id that stays the same in every attempt, so the change is not applied twice.
@@ -89,6 +93,7 @@ class CatalogueClient:
         Raises OSError if no leader answers in time. The operation may have taken effect even so.
         """
         outcome: Outcome | None = await self.ask(Commit(self._group.event(operation), job), Outcome)
+        # Without a catalogue, no path exists.
         return outcome or Outcome(Errno.ENOENT)
 
     async def holders(self, blob: bytes) -> list[PeerId]:
@@ -106,8 +111,9 @@ class CatalogueClient:
     async def ensure(self, anyway: bool = False, *, few: bool = False) -> None:
         """Have the catalogue created if this grid has none. Raises OSError.
 
-        With `anyway`, a new catalogue is also created if all replicas of the existing catalogue are
-        unreachable. With `anyway` or `few`, it doesn't matter how few members answer.
+        Two options force the creation, so that it doesn't matter how few members answer. `few` does
+        only that. With `anyway`, a new catalogue is created even if one exists, provided that all
+        of its replicas are unreachable.
 
         Otherwise, if no peer has heard of a catalogue:
 
@@ -167,6 +173,7 @@ class CatalogueClient:
             for peer, neighbours in members.beyond().items()
             if any(each in statuses for each in neighbours)
         }
+        # This is the number of covered members minus the number of the others.
         margin = len(covered) - sum(peer not in covered for peer in members.all())
         return (
             margin > 0 or (margin == 0 and members.creator() in covered) or len(statuses) >= VOTERS
@@ -191,6 +198,7 @@ class CatalogueClient:
             async with self._group.lock:
                 replica = self._group.replica
             leader = (replica.standing.leader if replica is not None else None) or self.leader
+            # Only a `Commit` can be too new, so the caller expects an `Outcome`.
             if leader is not None and self._is_too_old(leader, request):
                 return Outcome(Errno.ENOTSUP, self._peers.names([leader]))
             try:
@@ -256,6 +264,7 @@ class CatalogueClient:
             each for each in leader_claims.believed(statuses, self._peers.may_submit) if each.end[1]
         ]
         if best := leader_claims.best_leader(credible_standings):
+            # This is the normal case: a replica follows a leader that has enough support.
             self.leader = best.leader
         elif leader_claims.best_leader(all_standings):
             # A peer claims to lead, but too few other peers confirm the claim. That peer might have
@@ -282,6 +291,7 @@ class CatalogueClient:
         elif not any(status.knows_files for status in statuses.values()):
             # No replica has answered, and nobody remembers a catalogue.
             self.is_conclusive = self._is_conclusive(statuses)
+            # Report that there is no catalogue. `is_conclusive` tells callers how certain that is.
             if self.is_conclusive or len(statuses) > 1 or self._peers.members.creator() in statuses:
                 return False
             # Only this machine has answered, and it is not the grid's creator. So other members

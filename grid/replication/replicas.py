@@ -7,8 +7,9 @@ replicas after a restart, and routes messages to them.
 
 - A replica is written to disk before this peer acknowledges it, so that it is found again after a
   restart. Its files are called its journal.
-- A job can have several histories, called branches, after its group has lost its majority. At most
-  one of them continues on this peer (see `branch_choice.py`).
+- If a group loses its majority, the survivors copy their log into a new group, called a *branch*.
+  After a partition, a job can thus have several rival branches, and this peer may briefly hold a
+  replica of more than one. At most one continues here (see `branch_choice.py`).
 - While a job is far back in a queue, its replicas are closed, or *dormant* (see `dormant.py`).
 - A replica that has been removed never resumes. The peer can only rejoin with an empty replica and
   a new incarnation. An incarnation is the random number that identifies a replica within its group.
@@ -16,8 +17,21 @@ replicas after a restart, and routes messages to them.
 - The sender of a request is identified by its authenticated connection. `BranchChoice.may_end`
   decides which peers are allowed to stop a replica.
 
+For example, a job is submitted on peer A, and should have replicas on A, B and C:
+
+1. A *founds* the group (`found`). It *enlists* B and C, which means that it asks each to create an
+   empty replica (`_answer_enlist`). It then starts its own replica as the leader.
+2. The replicas exchange Raft messages, which arrive as `Mail` (`handle`).
+3. A is switched off, and B wins the election. B has the voters *endorse* it (`_endorse`). Their
+   signatures prove to peers outside the group that B leads the job.
+4. If C is lost too, B *surveys* the other members: it asks where their logs end, and whether they
+   hear a leader (`_answer_survey`). Without a majority, B opens a branch (`_open_branch`).
+
+A leader *dismisses* a replica that is not a member any more, which tells it to stop for good.
+
 A replica begins in `_found` (a new job or branch), `_answer_enlist` (another peer's request) or
-`_load` (a restart or a waking). It then passes through `_start`, `_run` and `_leave`.
+`_load` (a restart or a waking). It then passes through `_start`, `_run` and `_leave`. It is *empty*
+until it has received some of the log.
 """
 
 from __future__ import annotations
@@ -167,6 +181,7 @@ class ReplicaManager:
         """Tasks that park here are woken whenever a replica is added or removed."""
         self._store = ReplicaStore(folder, environment.disk, environment.at)
         self._former = FormerReplicas(folder.with_name(f"{folder.name}.former"))
+        """How far the logs of deleted replicas had come, for jobs that may still be running."""
         self._identity = identity
         self._client = ReplicaClient(
             identity, links, environment.clock, environment.wall, admission.has_left, admission.runs
@@ -175,22 +190,30 @@ class ReplicaManager:
         self._admission = admission
         self._environment = environment
         self._hooks = hooks
+        """The callbacks through which the rest of the peer observes the replicas."""
         self._knowledge = knowledge
+        """What this peer knows of jobs from other sources, such as their leaders' announcements."""
         self._clock = environment.clock
         self._held: dict[JobId, dict[bytes, Replica]] = {}
         """The open replicas, by job and then by the name of their branch."""
         self._dormant: dict[JobId, dormant.Dormant] = {}
+        """The record that stands in for each closed replica. Waking moves a job back to `_held`."""
         self.absences = Absences(self._clock, lambda: (*self._held, *self._dormant))
+        """Tracks the jobs whose other replicas have been silent since this machine was last off."""
         self._started_s = self._clock()
         self._branches = BranchChoice(self.me, self._client, knowledge, self._clock)
+        """The rules that decide between rival branches of a job."""
         self.name = name
         """A function that returns a machine's name for a message to the user."""
         self._recoveries: dict[Replica, QuorumRecovery] = {}
+        """For each running replica, the watcher that opens a branch if the majority is lost."""
         self._job_locks = WeakValueDictionary[JobId, trio.Lock]()
         # Each item is the job, the branch and this peer's incarnation in an abandoned group.
         self._abandoned_groups: deque[tuple[bytes, bytes, int]] = deque(maxlen=GIVEN_UP_MAX)
         self._loaded = trio.Event()
+        """An event that is set once `run` has gone through the replicas on disk."""
         self._nursery: Supervisor | None = None
+        """The owner of the background tasks, or None unless `run` is running."""
 
     # ---- starting and stopping replicas ----
 
@@ -245,6 +268,7 @@ class ReplicaManager:
         return self._store.place(info.job, info.branch.name)
 
     def _set_aside(self, journal_folder: Path, reason: str) -> None:
+        """Move an unreadable journal out of the way without deleting it, and warn the user."""
         try:
             new_path = self._store.set_aside(journal_folder, reason)
         except OSError as error:
@@ -267,6 +291,7 @@ class ReplicaManager:
             )
 
     async def _load_later(self, journal_folder: Path) -> None:
+        """Try `_load` again after a pause, unless the journal has been opened in the meantime."""
         await trio.sleep(LOAD_RETRY_S)
         if not any(
             self._store.place(job, branch) == journal_folder
@@ -314,6 +339,7 @@ class ReplicaManager:
                 self._client.mail,
                 self._clock,
                 random.Random(self._environment.rng.getrandbits(64)),
+                # The replica calls this whenever it needs the voters' endorsements as leader.
                 collect=partial(self._supervisor.start_soon, self._begin_leading),
                 settled=lambda replica: self._branches.settle(
                     replica, self._replicas_of(replica.job)
@@ -341,6 +367,7 @@ class ReplicaManager:
 
     async def _run(self, replica: Replica, loaded: bool) -> None:
         """Run a replica and its maintenance tasks until it ends, and then clean up."""
+        # `repair` replaces lost members, and `recovery` opens a branch if too many are lost.
         repair = GroupRepair(replica, self._clock, self._client)
         recovery = QuorumRecovery(
             replica,
@@ -404,6 +431,7 @@ class ReplicaManager:
                 short_id(replica.job),
                 replica.stop_reason,
             )
+            # A successor is a replica of the same job, here, that has data and is still running.
             has_successor = any(
                 not (other_replica.empty or other_replica.stop_reason)
                 for other_replica in self._replicas_of(replica.job)
@@ -472,11 +500,13 @@ class ReplicaManager:
         raft = replica.raft
         if self.needs_repair(replica.spec, replica.members):
             return
+        # `raft.progress` has each follower. `features_of` returns None unless it is connected.
         for node, progress in raft.progress.items():
             is_current = node in raft.log.config.voters and progress.match == raft.log.last_index
             peer_features = self._client.features_of(PeerId(node.peer))
             if peer_features is not None and not (is_current and feature in peer_features):
                 return
+        # The list of members must be committed too.
         is_settled = replica.leads() and membership.is_settled(raft)
         if is_settled and self._may_sleep(replica) and len(self._dormant) < DORMANT_MAX:
             self._make_dormant(replica)
@@ -484,7 +514,10 @@ class ReplicaManager:
                 replica.loop.post_data(node, dormant.NOTICE)
 
     def _may_sleep(self, replica: Replica) -> bool:
-        """Return True if the job has not begun, and `replica` has its only history here."""
+        """Return True if the job has not begun, and `replica` is its only replica on this peer.
+
+        A replica of a branch that is not confirmed yet (`provisional`) must stay awake.
+        """
         state = replica.job_state
         has_begun = state.next_stage or state.outcome is not None
         return (
@@ -494,7 +527,7 @@ class ReplicaManager:
         )
 
     def _make_dormant(self, replica: Replica) -> None:
-        """Stop a replica that still runs. `_leave` makes its record once the journal is closed."""
+        """Stop a running replica. `_leave` writes its dormant record once the journal is closed."""
         if not replica.stop_reason:
             self._hooks.closing(replica)
             replica.stop(StopReason.DORMANT)
@@ -509,6 +542,7 @@ class ReplicaManager:
             return
         with trio.CancelScope(shield=True):
             async with self._lock(job):
+                # Another caller may have woken the job while we waited for the lock.
                 if self._dormant.get(job) is not record:
                     return
                 journal_folder = self._journal_folder(record.info)
@@ -561,7 +595,11 @@ class ReplicaManager:
         return recovery.waiting if recovery is not None else ""
 
     def awaits_other_replicas(self, job: JobId) -> bool:
-        """Return True if the job must not go on here alone (see `returning.py`)."""
+        """Return True if this peer must hear from another replica before it continues the job.
+
+        While this machine was off, others may have run or cancelled a job that it had queued.
+        Continuing alone would run that job again (see `returning.py`).
+        """
         group = self.get(job) or self._dormant.get(job)
         if group is None or not self.absences.is_unheard(job):
             return False
@@ -656,7 +694,11 @@ class ReplicaManager:
         state: bytes = b"",
         payloads: tuple[bytes, ...] = (),
     ) -> Replica:
-        """Ask `candidates` to create empty replicas, and start the leader's replica here."""
+        """Ask `candidates` to create empty replicas, and start the leader's replica here.
+
+        Those that agree become the group's members. A branch begins with `state`, a snapshot of the
+        old group's job state, and `payloads`, the log entries after it. A new job has neither.
+        """
         enlist = Enlist(info.signed, info.branch, info.blobs, self._key(info), info.lineage)
         members = await self._client.gather(candidates, enlist)
         config = config_of(
@@ -666,6 +708,7 @@ class ReplicaManager:
         return await self._start(journal, Founding(config, state, payloads))
 
     def _key(self, info: ReplicaInfo) -> bytes:
+        """Return the key to the job's environment variables, which is stored encrypted."""
         return env_encryption.unwrap(info.wrapped_key, info.job, self._identity)
 
     def _new_node(self) -> NodeId:
@@ -745,6 +788,7 @@ class ReplicaManager:
         Raises CodecError or RefusedError.
         """
         match message:
+            # Only some Raft messages wake a dormant replica. The others are dropped.
             case Mail() | Dismissed() if message.job in self._dormant:
                 if isinstance(message, Dismissed) or dormant.wakes(message.data):
                     self._supervisor.start_soon(self._wake_and_handle, peer, message)
@@ -777,11 +821,13 @@ class ReplicaManager:
         sender = NodeId(peer, mail.sender)
         replica = self._replica_of_branch(mail.job, mail.branch)
         if replica is None or replica.node.incarnation != mail.to:
+            # The addressee is gone. If we abandoned its group, the sender has missed that.
             if (mail.job, mail.branch, mail.to) in self._abandoned_groups:
                 self._client.dismiss(mail.job, mail.branch, sender)
             return
         self.absences.heard(replica.job)
         is_member = sender in replica.raft.log.config.members
+        # This notice is not a Raft message. With it, the leader puts the group to sleep.
         if mail.data == dormant.NOTICE:
             if sender == replica.raft.leader and self._may_sleep(replica):
                 self._make_dormant(replica)
@@ -815,9 +861,11 @@ class ReplicaManager:
         )
 
     async def _answer_survey(self, survey: Survey) -> Surveyed:
+        """Report on this peer's replicas of a job, and on whether the job has ended."""
         job = JobId(survey.job)
         await self.wake(job, to_lead=False)
         replica = self._replica_of_branch(job, survey.branch)
+        # A steady replica has had a leader throughout the recent past.
         steady = replica in self._recoveries and self._recoveries[replica].steady
         is_final = self._knowledge.is_final(job, (survey.branch, survey.term, survey.index))
         return surveyed(self._replicas_of(job), survey, is_final, steady)
@@ -845,9 +893,11 @@ class ReplicaManager:
                 raise RefusedError("the job is over")
             if len(self.all()) >= REPLICAS_HELD_MAX:
                 raise RefusedError("this peer holds as many replicas as it can")
-            # Both checks raise RefusedError if this peer must not join the branch. Otherwise a
-            # replica of the same branch, or an empty one, makes way at once. One with another
-            # branch's data stays until the new one has data too (`BranchChoice.settle`).
+            # `check_first_enlist` and `check_enlist` raise RefusedError if this peer must not join
+            # the branch. Otherwise each existing replica of the job is dealt with:
+            # - One of the same branch, or an empty one, is stopped and deleted at once.
+            # - One with another branch's data stays until the new one has data too
+            #   (`BranchChoice.settle`).
             if all(replica.empty for replica in self._replicas_of(job)):
                 self._branches.check_first_enlist(peer, job, enlist.branch, self._former.get(job))
             for replica in self._replicas_of(job):
@@ -916,6 +966,7 @@ class ReplicaManager:
         """Return whether the group had a leader lately, and no other peer has taken over yet."""
         if replica.closed.is_set() or replica.job_state.outcome is not None:
             return False
+        # Another peer leads, and an entry of its term has been applied here.
         has_successor = (
             replica.leader not in (None, self.me)
             and replica.raft.log.term_at(replica.applied_index) == replica.term

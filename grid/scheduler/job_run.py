@@ -15,8 +15,18 @@ that log. If the log already has events, an earlier leader has died or resigned.
 - This peer reads the script's output from pipes and stores it. The user sees only output that is
   stored.
 
-To follow a job, read `run`, `_run` (setup), `_drive` (the script's life) and `_write_outcome`. A
-*helper* is another peer that runs the job's tasks. Variables named `place` hold the workspace.
+The methods nest like this:
+
+    run                      turns any error into a failed outcome
+      _run                   builds the scheduler, and opens the workspace
+        _start               connects the log (`_attach_log`), the extensions and the helpers
+        _drive_and_record
+          _drive             runs the script, and stores its files (`_keep_files`)
+          _write_outcome     waits for copies of those files, and logs the outcome
+
+A *helper* is another peer that runs the job's tasks. Variables named `place` hold the workspace.
+Output files are copied to other machines in one of two ways. A small amount goes to all replicas of
+the log. The rest is *spread*: each blob goes to only two machines.
 
 A run ends in one of four ways:
 
@@ -102,8 +112,7 @@ OUTCOME_COPIES_S = 120.0
 """The replicas get this long to copy the script's files, plus a time that grows with their size."""
 REPLICATED_BYTES_MAX = 64 << 20
 """If the files that the script's own machine stores at the end total at most this much, they go to
-all replicas. Otherwise they are *spread* like the tasks' large files: each blob goes to only two
-machines.
+all replicas. Otherwise they are spread, like the tasks' large files.
 """
 RECOUNT_S = 1.0
 """The interval at which `_copy_files` checks which replicas can still get a copy."""
@@ -160,7 +169,9 @@ class _Ending(NamedTuple):
     state: str
     exit_code: int | None
     why: str
+    """The error message for the user."""
     code: str
+    """The kind of error for programs, such as "timeout" or "disk"."""
 
 
 @dataclass(slots=True)
@@ -177,9 +188,12 @@ class Execution:
     """The recorder of the script's stdout and stderr."""
     extensions: Sequence[Extension] = ()
     lost_blobs: LostBlobs | None = None
+    """The component that has tasks run again if no machine has a blob that they stored."""
     helpers: Helpers | None = None
     tenancy: Tenancy | None = None
-    """The owner of the workspace `place`, which can keep it open after this leader's term."""
+    """The object that holds the workspace open. It can outlive this run, so that running processes
+    survive a change of leader.
+    """
     script: Script | None = None
     kept: KeptOutput | None = None
     """The script's output files, once they are stored."""
@@ -193,7 +207,11 @@ class Execution:
 
 
 class JobRun:
-    """A job that this peer leads. Subclasses in `grid.peer` adapt it to each kind of job."""
+    """A job that this peer leads.
+
+    There are two subclasses in `grid.peer`: `ReplicatedRun` for a submitted job, and `AttachedJob`
+    for one from `grid.connect`. The methods that do nothing here are hooks for `ReplicatedRun`.
+    """
 
     def __init__(
         self,
@@ -236,17 +254,20 @@ class JobRun:
         self.began_s = spec.created_s
         """The time from which `--timeout` counts. It leaves out the wait for other jobs."""
         self.inherited: Inherited | None = None
-        """The files of a job with dependencies, once those have ended."""
+        """The files that the job gets from those named in `--after`, once they have ended."""
         self._services = services
         self.folder.mkdir(parents=True, exist_ok=True)
         self.output = output or JobOutput(self.folder, clear=True)
         self._execution = Execution()
         self._connect = connect
         self._scope = trio.CancelScope()
+        """The scope around `_run`. Both `end` and `abandon` cancel it."""
         self._ending: _Ending | None = None
+        """The reason why the job was ended early, if it was."""
         self._last_progress: Description | None = None
-        """The stages and tallies as the log's last event has them. The scheduler may still remove
-        obsolete stages afterwards, but all machines must describe an ended job alike.
+        """The stages and each peer's task count, frozen when the outcome is logged. The scheduler
+        may still remove obsolete stages afterwards, but all machines must describe an ended job
+        alike.
         """
         self._final_scope = trio.CancelScope()
         """The shielded scope for storing the files and the outcome. Only `abandon` cancels it."""
@@ -292,10 +313,12 @@ class JobRun:
 
     @property
     def _output_owner(self) -> str:
+        """The name under which the blob store pins the job's output files against deletion."""
         return f"outcome:{self.job.hex()}"
 
     @property
     def _recorder(self) -> EventRecorder | None:
+        """The writer of the job's log, or None if there is no log or it is not attached yet."""
         recorder = self.scheduler.recorder if self.scheduler is not None else None
         return recorder if isinstance(recorder, EventRecorder) else None
 
@@ -314,6 +337,7 @@ class JobRun:
         # An error must end only this job, and not the whole peer.
         except Exception as error:
             outcome = Outcome(FAILED, None, reason_for(self.job, error))
+        # The peer is stopping. No other peer can take over a job that has no log.
         except BaseException:
             if self.replica is None:
                 self._write_unreplicated_outcome(outcome)
@@ -325,6 +349,7 @@ class JobRun:
         """Stop at once without writing an outcome, because another peer leads the job."""
         self.abandoned = True
         if self._recorder is not None:
+            # Tell the recorder that the leadership is lost.
             self._recorder.lose()
         self._scope.cancel()
         self._final_scope.cancel()
@@ -359,11 +384,13 @@ class JobRun:
         # files that the script has written so far are stored before the workspace is removed.
         except BaseException:
             ending = self._ending if self._scope.cancel_called and not self.abandoned else None
-            # A job that ran out of disk or hit a limit keeps no files. Its outcome is written after
-            # the workspace has been removed.
+            # If `end` was not the cause, there is nothing to store. A job that ran out of disk or
+            # hit a limit keeps no files either, and `run` writes its outcome after the workspace
+            # has been removed.
             if ending is None or ending.code in ("disk", "limit"):
                 raise
             place.runner.closed = True
+            # These two values stay only if the deadline interrupts `_keep_files`.
             files: tuple[OutputFile, ...] = ()
             loss_message = (
                 f"the script's output files are lost: storing them stalled for {LEFT_S:g} s. "
@@ -375,6 +402,7 @@ class JobRun:
                 files, loss_message, *_ = await self._keep_files(place)
             if loss_message and self._recorder is not None:
                 self._recorder.tell("output-lost", loss_message)
+            # Only the files matter here, because `_finalize` takes the rest from `_ending`.
             outcome = Outcome(FAILED, None, files=files)
             await self._write_outcome_or_failure(outcome)
             raise
@@ -410,8 +438,9 @@ class JobRun:
 
         With a log, the steps are:
 
-        1. If the job fails, note whether it does so in a minority partition. The first call of
-           `_finalize` only finds out the state, which `_ending` may override.
+        1. If the job fails, note whether this machine is cut off from most replicas. Such a failure
+           must not end the job on the other side of the partition. The first call of `_finalize`
+           only finds out the state, which `_ending` may override.
         2. Wait for copies of the output files, so that they outlive this machine as the outcome
            does.
         3. Wait briefly for copies that a later job can reuse: the inputs after a success, and
@@ -462,6 +491,7 @@ class JobRun:
         """Wait until the outcome's files are on the disks of enough machines."""
         kept = self._execution.kept or KeptOutput()
         spread = self._execution.spread
+        # First wait for the blobs that go to all replicas, and then for the spread ones.
         refs = (*(file.blob for file in files), *kept.contents)
         blobs = {ref.id: ref.size for ref in refs if ref.id not in spread}
         await _copy_files(blobs, copies, replica)
@@ -529,6 +559,7 @@ class JobRun:
             stdout_bytes=length[1],
             stderr_bytes=length[2],
             removed=(self._execution.kept or KeptOutput()).removed,
+            # A log has a named branch if it was continued after losing its majority.
             recovered=self.replica is not None and bool(self.replica.branch.name),
             code=outcome.code or ("failed" if outcome.error else ""),
         )
@@ -603,7 +634,10 @@ class JobRun:
         )
 
     def _bequeath(self, tenancy: Tenancy) -> None:
-        """Pass the workspace of an abandoned run on, if any of its processes should survive."""
+        """Keep the workspace of an abandoned run open, if any of its processes should survive.
+
+        This machine may go on to help with the job, or lead it again. This hook does nothing.
+        """
 
     async def _before_start(self) -> None:
         """Wait for what must precede this run's first event and task. The workspace is open."""
@@ -626,9 +660,11 @@ class JobRun:
         if execution.lost_blobs is not None:
             nursery.start_soon(execution.lost_blobs.run)
         helpers = execution.helpers = self._connect(self, place, nursery)
+        # This extension pauses the job if its machines run out of room for output files.
         pauses = Pauses(self, helpers, place, partial(self._root, place))
         execution.extensions = [*execution.extensions, pauses]
         place.data.discarded = partial(self._discard, helpers)
+        # Each extension brings handlers for other peers' messages, and background trio tasks.
         for extension in execution.extensions:
             helpers.handlers |= extension.messages
             for task in extension.tasks:
@@ -641,6 +677,7 @@ class JobRun:
         """Note in the log that the job uses a feature, ahead of all events that depend on it."""
         if feature not in self.needs and self.scheduler is not None:
             self.needs = *self.needs, feature
+            # Despite its name, `again` logs any event that the caller has built.
             self.scheduler.recorder.again(Needed((feature,)))
 
     def _replicas_have(self, feature: str) -> bool:
@@ -665,7 +702,11 @@ class JobRun:
         place: Workspace,
         nursery: trio.Nursery,
     ) -> None:
-        """Start writing events to the log, and replaying those of any earlier leaders."""
+        """Connect everything that needs the job's log.
+
+        That is, in order: the recorder that writes events, the replay of what earlier leaders have
+        `recorded`, the logging of the script's output, and the recovery of lost blobs.
+        """
         copies = self.copies
         recorder = EventRecorder(
             self.job,
@@ -685,9 +726,10 @@ class JobRun:
         scheduler.exposure = lambda: place.data.exposure
         scheduler.record_to(recorder, replica.job_state, leaders)
         if recorded is not None:
-            # If the script writes other files than before, the replay can still use the results
-            # that don't depend on them. It must then call `require`, which keeps earlier releases
-            # from leading the job. None forbids such use (see `replay/changed_files.py`).
+            # The replayed script may write other files than its first run did. Results that don't
+            # depend on those files are still valid, but earlier releases can't tell which they are.
+            # Before it uses one, the replay calls `require`, which keeps such releases from leading
+            # the job. With None, it uses no such result (see `replay/changed_files.py`).
             require = (
                 partial(self.record_need, features.FILE_FINGERPRINTS)
                 if self._replicas_have(features.FILE_FINGERPRINTS)
@@ -696,11 +738,13 @@ class JobRun:
             scheduler.start_replay(
                 Replayer(recorded, scheduler, recorder, copies, nursery, place.data.counts, require)
             )
-            # This file will tell the script how the earlier run cut its tasks into segments.
+            # The arguments of consecutive tasks are pickled in batches. This file will tell the
+            # script where the earlier run's batches ended, so that it can form the same ones.
             place.setup = msgspec.structs.replace(place.setup, replay=place.spool.path("cuts"))
         self._execution.written = DriverOutput(
             recorder, replica.job_state, self.output, self.disk_failed
         )
+        # `start_again` resigns the leadership, so that the next leader replays the script.
         restart = partial(start_again, replica, recorder, why="", times_max=LOST_MAX)
         lost_blobs = self._execution.lost_blobs = LostBlobs(
             replica.job_state,
@@ -724,6 +768,7 @@ class JobRun:
         """
         holders = self.copies.discard(freed)
         helpers.discard(holders)
+        # Each item is (stage, task index, blob).
         if stored := tuple((*task, blob) for blob in holders for task in freed[blob]):
             helpers.scheduler.recorder.again(Discarded(stored))
         return list(holders)
@@ -800,6 +845,7 @@ class JobRun:
         """Start the script, serve it until it exits, store its files, and return its outcome."""
         spec = self.spec
         if spec.options.timeout_s:
+            # The time under earlier leaders counts too.
             elapsed_s = max(0.0, time.time() - self.began_s) if self.epoch > 1 else 0.0
             nursery.start_soon(self._time_out, spec.options.timeout_s, elapsed_s)
         slots = self._services.slots
@@ -824,6 +870,7 @@ class JobRun:
         assert driver_output is not None
         script.write_to(driver_output)
         nursery.start_soon(warn_of_limits, place, self._root(place), driver.exited, recorder.tell)
+        # Copy stdout and stderr into the log, and answer the script's calls until it exits.
         async with trio.open_nursery() as output_nursery:
             for fd in (1, 2):
                 output_nursery.start_soon(driver_output.copy, fd)
@@ -837,6 +884,7 @@ class JobRun:
             if scheduler.replayer is not None and not driver_error:
                 scheduler.replayer.end()
             output_nursery.cancel_scope.deadline = trio.current_time() + OUTPUT_LINGER_S
+        # If SIGKILL has ended the script, `how` says where, and how much memory it was using.
         if how := killed(driver, self._services.name):
             return await self._restart_killed_script(how)
         # An extension can fail a job whose script has succeeded, by returning a reason.
@@ -897,13 +945,14 @@ class JobRun:
         root = self._root(place)
 
         def postpone() -> None:
+            """Extend the deadline for storing the files, because there was progress."""
             self._final_scope.deadline = trio.current_time() + LEFT_S
 
         kept = execution.kept = await script.store_once(
             partial(keep_output, place, root, self._services, self._output_owner, postpone)
         )
-        # The script's own blobs go to all replicas if they are small in total. All other blobs are
-        # spread, which means copied to only two machines.
+        # The script's own blobs go to all replicas if they are small in total. All other blobs,
+        # including those that tasks have written, are spread.
         task_blobs = {file.blob for file in recorder.files}
         script_blob_sizes = {
             ref.id: ref.size

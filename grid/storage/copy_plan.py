@@ -5,8 +5,18 @@ therefore asks other peers to keep copies. `CopyPlan` tracks where the copies ar
 next requests, and `copies.py` sends them. This module does no I/O and takes the time as an
 argument, so it is deterministic.
 
-A *vital* blob, such as the job's code or a checkpoint, cannot be computed again. Every other blob
-is a *result*. Vital blobs are copied first.
+There are three kinds of blob, which are copied in this order:
+
+    vital    cannot be computed again, such as the job's code or a checkpoint
+    spread   vital too, but holds input or output files, which may be too large for any one disk
+    result   any other blob, which a task can compute again
+
+For example, a result should have two copies and is on the leader L and on the peer H that computed
+it. The plan asks L and H to keep it, and no data is transferred. If H disconnects, the plan asks
+another peer to download the blob from L.
+
+The caller reports what happens (`add`, `up`, `down`, `kept`, `refused`), and then calls `plan` for
+the requests to send. `_request_copies` makes the choice for one blob, by these rules:
 
 - A copy counts only if the peer was asked to keep the blob, has confirmed that the blob is on its
   disk, is still connected, and is not about to leave the grid.
@@ -22,15 +32,11 @@ is a *result*. Vital blobs are copied first.
   results that the script is waiting for. One large copy, or a few small ones, is still under way at
   any time.
 
-The vital blobs that hold input or output files may be larger than any one disk, so they are
-*spread*. Each gets `FILE_COPIES` copies on peers that may run the job. The submitter's copy does
-not count, because that machine may be switched off. The peers are ranked for each blob by
-rendezvous hashing, and a busy peer is waited for. A blob's holders are therefore known before it is
-copied, and a later leader or job chooses the same ones without any record.
-
-For example, a result should have two copies and is on the leader L and on the peer H that computed
-it. The plan asks L and H to keep it, and no data is transferred. If H disconnects, the plan asks a
-replica to download the blob from L.
+A spread blob doesn't favour the replicas. It gets `FILE_COPIES` copies on any peers that may run
+the job. The submitter's copy does not count, because that machine may be switched off. The peers
+are ranked for each blob by rendezvous hashing, and a busy peer is waited for. A blob's holders are
+therefore known before it is copied, and a later leader or job chooses the same ones without any
+record.
 
 A *source* of a blob is a connected peer that has its bytes or may have them, whether or not it has
 confirmed a copy. Each tracked blob is in one of three states:
@@ -142,6 +148,7 @@ class _Peer:
 
     asks: int = 0
     asked_bytes: int = 0
+    """These two are the number and the total size of the peer's unanswered requests."""
     backoff: Backoff = field(default_factory=lambda: Backoff(PEER_PAUSE_S, PEER_PAUSE_S_MAX))
     paused_until_s: float = 0.0
     """The end of the general pause, whether a refusal or a timeout has caused it."""
@@ -166,6 +173,10 @@ class _Asked(NamedTuple):
 class _Blob:
     """The state of one tracked blob, which should have `copies` copies. Dictionaries with the value
     None serve as ordered sets.
+
+    Three of them track a peer's copy. A request puts the peer into `asked`, and its confirmation
+    moves it to `holders`. A timeout or a disconnection moves it to `unconfirmed`, as it may still
+    have the bytes. A peer can be in `unconfirmed` and `asked` at once.
     """
 
     size: int
@@ -216,6 +227,7 @@ class _Blob:
     @property
     def missing(self) -> int:
         """The number of copies that are neither confirmed nor requested. It may be negative."""
+        # The copies of `uncounted` peers are subtracted with all others, and so are added back.
         uncounted = sum(peer in self.holders or peer in self.asked for peer in self.uncounted)
         return self.copies - len(self.holders) - len(self.asked) + uncounted
 
@@ -248,15 +260,21 @@ class CopyPlan:
         """The size of the results that peers are downloading. It is valid only during `plan`."""
         self._may_run = may_run
         self._rankings: dict[int, list[PeerId]] = {}
+        """A cache for `ranked`, by group of blobs. It is cleared when a peer comes or goes."""
         self._peers: dict[PeerId, _Peer] = {}
+        """The connected peers, including the leader itself."""
         self.replicas: tuple[PeerId, ...] = ()
         self._departing: dict[PeerId, None] = {}
+        """The peers that are about to leave the grid. Their copies don't count."""
         self._departing_or_submitter = dict.fromkeys([submitter] if submitter else [])
+        """The peers whose copies of a spread blob don't count."""
         self._blobs: dict[bytes, _Blob] = {}
         self._result_count = 0
         """The number of tracked blobs that are not vital, which `BLOBS_MAX` limits."""
         # For each peer, these are the blobs that it was asked to keep or is reported to have.
         self._blobs_by_peer: dict[PeerId, dict[bytes, None]] = {}
+        # These are all unanswered requests, by (peer, blob). `_Blob.asked` lists the same requests
+        # for one blob, and `_Peer.asks` counts them for one peer. `_end_request` updates all three.
         self._asked: dict[tuple[PeerId, bytes], _Asked] = {}
         # This is a moving average of the measured copy speed. It is infinite until the first
         # measurement.
@@ -267,6 +285,7 @@ class CopyPlan:
         self._blocked: dict[bytes, None] = {}
         # At this time a peer's pause ends, and the blocked blobs are examined again.
         self._retry_s = math.inf
+        # This is True if the last `plan` may have left out blobs that it could have requested.
         self._scan_incomplete = False
         self.up(me)
 
@@ -549,6 +568,7 @@ class CopyPlan:
 
         In a grid of two, a spread blob never gets a second copy, so it does not wait for one.
         """
+        # A blocked spread blob is left out if it has at least one copy that counts.
         blocked = (n for n in self._blocked if not (self._blobs[n].spread and self.counted(n)))
         requested_blobs = {name for peer, name in self._asked if peer != self.me}
         return sum(self._blobs[name].size for name in requested_blobs.union(*self._queues, blocked))
@@ -665,11 +685,14 @@ class CopyPlan:
                 continue
             pause_end_s = blob.paused.get(peer, 0.0)
             # A spread blob ignores the peer's general pause if a refusal has caused it, because a
-            # full peer may already have this blob.
+            # full peer may already have this blob. If `paused_until_s` is later than
+            # `refuses_until_s`, the cause was a timeout.
             if not blob.spread or peer_state.paused_until_s > peer_state.refuses_until_s:
                 pause_end_s = max(pause_end_s, peer_state.paused_until_s)
+            # Case 1: the peer is paused.
             if pause_end_s > now_s:
                 self._retry_s = min(self._retry_s, pause_end_s)
+            # Case 2: the copy gives way to other traffic.
             elif (
                 self.is_congested
                 and blob.is_throttled_on(peer)
@@ -677,7 +700,7 @@ class CopyPlan:
             ):
                 hit_limit = True
                 break
-            # A peer without unanswered requests may be asked for a blob of any size.
+            # Case 3: the peer has room. One without unanswered requests has room for any size.
             elif peer_state.asks < ASKS_PER_PEER_MAX and (
                 not peer_state.asks
                 or peer_state.asked_bytes + blob.size
@@ -695,6 +718,7 @@ class CopyPlan:
                 self._blobs_by_peer.setdefault(peer, {})[name] = None
                 names_by_peer.setdefault(peer, []).append(name)
                 missing_copies -= copy_counts
+            # Case 4: the peer is busy.
             else:
                 hit_limit = True
                 # If this busy peer already has the bytes, waiting for it is cheaper than copying
@@ -725,6 +749,7 @@ class CopyPlan:
             yield from self.others(name)
 
     def _order(self, peer: PeerId, names: Sequence[bytes]) -> Order:
+        """Build the request for these blobs. The leader is an implied source, and is not listed."""
         sources = dict.fromkeys(
             source for name in names for source in self._sources(self._blobs[name])
         )
@@ -734,6 +759,7 @@ class CopyPlan:
         return Order(peer, tuple((name, self._blobs[name].size) for name in names), other_sources)
 
     def _sources(self, blob: _Blob) -> list[PeerId]:
+        """Return the connected peers that have the blob or may have it, confirmed ones first."""
         return [*blob.holders, *(peer for peer in blob.unconfirmed if peer in self._peers)]
 
     # ---- bookkeeping ----
@@ -783,6 +809,7 @@ class CopyPlan:
             table.pop(name, None)
 
     def _unblock(self) -> None:
+        """Queue all blocked blobs again, because there may now be a peer to ask."""
         self._retry_s = math.inf
         for name in list(self._blocked):
             self._requeue(name)

@@ -1,17 +1,30 @@
-"""Compares a variable of a loop with its first value, for `loop_state.py`.
+"""Detects whether a variable has changed since a loop began, for `loop_state.py`.
 
-A loop that restarts from a checkpoint loses every change that was not in the saved state, such as
-the items that it has appended to a list `losses`. This module detects such changes. The *parts* of
-a value are the objects that it leads to through items, attributes and closures.
+The problem. A long loop saves its state with `grid.checkpoint`. If it restarts from there, it loses
+every change that was not in the saved state, such as the items that it has appended to a list
+`losses`. Each checkpoint must therefore check the loop's other variables for changes. A deep copy
+won't do for that. A variable may lead to a huge data set, to objects that the restart does restore,
+or to objects that don't matter, such as a logger.
 
-A variable may lead to objects that a restart restores, or that don't matter, such as a logger.
-`Walker` therefore splits its value into parts. `Watch` gives the remaining parts to the detectors
-that also check tasks: `snapshots.snapshot` for plain data and the script's own objects, and
-`visible_changes.Original` for the objects of libraries.
+The approach. `Walker` splits a value into its *parts*: the value itself, and the objects that it
+leads to through items, attributes and closures. `Watch` summarizes each part when the loop begins,
+and compares the summaries at each checkpoint. The summary depends on the part's type:
 
-A loop often reads a data set that is far larger than its state. Each checkpoint compares only a
-sample of a large array or container. The first checkpoint also compares all of it, and later ones
-do so within a time budget.
+    plain data (`is_plain`)          a checksum of its direct contents. This covers containers,
+                                     and the script's own objects and functions.
+    arrays, tensors, pandas' data    a checksum of the items
+    random generators                the generator's state
+    library objects (`is_library`)   only the identity, since they may change inside when they are
+                                     merely read. `Original` compares what a user could see.
+    services, such as loggers        nothing, except for the position in an input file
+
+For example, suppose that `run` is `{"losses": [], "model": model, "log": logger}`, and the restart
+restores `model`. The watched parts are the dictionary, the list and the logger. Training the model
+changes none of their summaries, but `run["losses"].append(0.3)` changes that of the list.
+
+A loop often reads a data set that is far larger than its state. The summary of a large array or
+container therefore covers only a sample. The first checkpoint also compares all of it, and later
+ones do so within a time budget.
 """
 
 from __future__ import annotations
@@ -52,6 +65,7 @@ CHUNK_ITEMS: Final = 1 << 20
 """The number of an array's items that are compared at a time, because that copies them."""
 CONTAINERS: Final = (dict, list, tuple, set, frozenset, deque)
 _CONSTANTS: Final = (type, types.ModuleType, types.CodeType, types.FrameType, str, bytes)
+"""The types into which a walk never looks."""
 
 _Walked: TypeAlias = list[tuple[Any, list[Any] | None]]
 """The parts of a value, each with its contents, or with None if the walk didn't enter it."""
@@ -64,14 +78,20 @@ def is_array(kind: type) -> bool:
 
 @functools.lru_cache(1024)
 def is_library(kind: Any) -> bool:
-    """Return True if the instances of `kind` are compared by what their users can see."""
+    """Return True for a library's class that keeps state, such as a PyTorch model or an optimizer.
+
+    Classes that have a summary of their own don't count (see the table above).
+    """
     is_special = is_array(kind) or _is_random_generator(kind) or kind in (io.StringIO, io.BytesIO)
     return kinds.is_from_library(kind) and not (is_special or kinds.is_service(kind))
 
 
 @functools.lru_cache(1024)
 def is_plain(kind: Any) -> bool:
-    """Return True if the instances of `kind` are compared by everything that they hold."""
+    """Return True for a class of plain data, such as `list` or one of the script's own classes.
+
+    Its instances are compared by everything that they hold.
+    """
     is_special = (
         is_array(kind) or _is_random_generator(kind) or is_library(kind) or kinds.is_service(kind)
     )
@@ -86,6 +106,7 @@ def _is_random_generator(kind: type) -> bool:
 
 
 def is_own_function(part: Any) -> bool:
+    """Return True if `part` is a function that is defined in the user's own code."""
     # A library's decorator copies `__module__` to its wrapper, so we ask the globals instead.
     return type(part) is types.FunctionType and is_user_code(part.__globals__.get("__name__"))
 
@@ -93,16 +114,21 @@ def is_own_function(part: Any) -> bool:
 class Walker:
     """Finds the parts of objects. It leaves out caches and the attributes in `skipped`.
 
-    `code` contains the loop. Its variables don't count as parts of the closures that share them.
+    `code` is that of the function which contains the loop. If a closure shares a variable of that
+    function, the variable doesn't count as a part of the closure.
     """
 
     def __init__(self, code: types.CodeType) -> None:
         self.skipped: set[tuple[int, str]] = set()
-        """Variables and attributes, each with the `id` of its owner."""
+        """The variables and attributes to leave out, as (`id` of the owner, name)."""
         self._code = code
 
     def walk(self, value: Any, enters: Callable[[Any], bool]) -> _Walked:
-        """Return `value` and its parts, each with its contents, or with None if not entered."""
+        """Return the parts of `value`, breadth first, each with its `_contents`.
+
+        The walk looks into a part only if `enters` accepts it, and `PARTS_MAX` is not reached. Any
+        other part is listed with None. Numbers and short strings are contents, but not parts.
+        """
         parts: _Walked = []
         pending = [value]
         seen_ids = {id(value)}
@@ -116,6 +142,7 @@ class Walker:
         return parts
 
     def parts(self, value: Any, enters: Callable[[Any], bool] = lambda _: True) -> list[Any]:
+        """Return the parts that `walk` finds, without their contents."""
         return [part for part, _ in self.walk(value, enters)]
 
     def _contents(self, part: Any) -> list[Any]:
@@ -140,6 +167,7 @@ class Walker:
     def _function_members(self, function: types.FunctionType) -> dict[str, Any]:
         """Return a function's closure variables, defaults and attributes, but not its globals."""
         if not is_own_function(function):
+            # A library's function matters only as a decorator's wrapper around the user's own.
             return {"__wrapped__": vars(function).get("__wrapped__")}
         code = function.__code__
         # The defaults belong to the last parameters, so they are paired from the end.
@@ -191,7 +219,11 @@ def _is_small_scalar(value: Any) -> bool:
 
 
 def memory_of(part: Any) -> tuple[int, bool]:
-    """Return a number that all views of an array share, and whether `part` shows all of it."""
+    """Return a number that identifies an array's memory, and whether `part` covers all of it.
+
+    An array `a` gives `(id(a), True)`, and its view `a[:2]` gives `(id(a), False)`. Any object that
+    is not an array gives its own `id` and True.
+    """
     if is_array(type(part)):
         # A sparse tensor has no storage, and an empty one has no address.
         with contextlib.suppress(Exception):
@@ -221,18 +253,22 @@ def keys_of(parts: Iterable[Any]) -> set[int]:
 
 
 def is_among(part: Any, keys: set[int]) -> bool:
+    """Return True if `part` is one of the objects given to `keys_of`, or is a view of one."""
     return id(part) in keys or memory_of(part)[0] in keys
 
 
 class Watch:
-    """Remembers a variable's value, apart from the parts whose `keys_of` are in `restored`.
+    """Remembers a variable's value at the start of a loop, and tells whether it has changed.
+
+    `restored` has the `keys_of` the objects that a restart restores. Their changes are not lost, so
+    they are not compared.
 
     `changed` makes up to three comparisons, each with a time budget of its own:
 
     1. `_sample_summaries` summarizes each part, but reads only a sample of a large one.
     2. `Original` compares each library object through its public interface.
-    3. `_full_checksums` checksums the large parts, and those that the walk left closed at
-       `PARTS_MAX`.
+    3. `_full_checksums` reads the large parts whole, and those that the walk didn't look into
+       because it had reached `PARTS_MAX`.
 
     It keeps no `grid.Ref` or `grid.File` of plain data alive, because their stored data could then
     never be freed during the loop.
@@ -244,6 +280,7 @@ class Watch:
         self._walker = walker
         parts = walker.parts(value, lambda part: not is_among(part, restored))
         self._restored = {id(part): part for part in parts if is_among(part, restored)}
+        """The parts that a restart restores, by `id`. Holding them keeps those ids valid."""
         # Comparisons walk the value again and match its parts by their order. That fails inside a
         # library's object, which may replace its caches at any time, so they walk only the *outer*
         # parts, up to and including such objects. The generators and arrays further in are found
@@ -259,6 +296,7 @@ class Watch:
         # `Original` ignores an object whose pickle is too large. With `_inner_parts` left out, a
         # model's weights don't count towards that limit.
         opaque = [*self._restored.values(), *self._inner_parts]
+        # The `View` selects the object's items and public attributes, including any new ones.
         originals = [
             Original(part, View(values=True, additions=True), opaque)
             for part in libraries[:LIBRARY_OBJECTS_MAX]
@@ -280,6 +318,7 @@ class Watch:
         return any(comparison.differs(value) for comparison in self._comparisons)
 
     def _may_enter(self, part: Any) -> bool:
+        """Return False where the outer parts end: at restored objects and library objects."""
         return id(part) not in self._restored and not is_library(type(part))  # type: ignore[arg-type]
 
     def _walk(self, value: Any) -> _Walked:
@@ -326,6 +365,7 @@ def _is_compared_inside_library(part: Any) -> bool:
 
 
 def _is_pandas_data(kind: type) -> bool:
+    """Return True for the classes of pandas' data frames and series."""
     return kinds.is_from_pandas(kind) and hasattr(kind, "iloc")
 
 
@@ -352,15 +392,18 @@ def _summary(part: Any, contents: list[Any]) -> Any:
                 kind,
                 _checksum(contents, children),
                 hidden_state,
+                # The text of a counter shows its next number.
                 kind is itertools.count and repr(part),
             )
         if is_library(kind):
-            # An iterator, such as that of a `DataLoader`, keeps its position to itself.
+            # A library's iterator, such as that of a `DataLoader`, has its position in private
+            # attributes, which `Original` doesn't compare. We include all integer attributes.
             position = attributes_of(part).values() if hasattr(kind, "__next__") else ()
             return id(part), [each for each in position if type(each) is int]
         if is_array(kind):
             return _array_checksum(part, whole=False)
         if _is_pandas_data(kind):
+            # The items of a large one are left to `Watch._full_checksums`.
             return part.shape if _is_large(part) else _checksum(part)
         if _is_random_generator(kind):
             is_of_torch = hasattr(kind, "initial_seed")
@@ -398,5 +441,5 @@ def _array_checksum(part: Any, whole: bool) -> Any:
         flat = flat.reshape(-1) if flat.flags.c_contiguous else flat.flat
         return part.shape, [_checksum(flat[at]) for at in pieces]
     except Exception:
-        # The memory of some tensors can't be read, but all count their changes in place.
+        # The memory of some tensors can't be read. PyTorch counts changes in place in `_version`.
         return getattr(part, "_version", None)

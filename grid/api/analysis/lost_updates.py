@@ -10,12 +10,29 @@ The report is an error only if the loss is certain: a variable of plain data has
 script goes straight on to print it, or to count or iterate over items that were added. Every other
 finding can be mistaken, so it is a warning and the job goes on.
 
-The check has two halves:
+For example, this script would print an empty list, so its call of `grid.map` ends with an error:
+
+    results = []
+    def work(x):
+        results.append(x)
+    list(grid.map(work, range(10)))
+    print(results)
+
+The check has two halves, and this module is the first:
 
 1. In the script's process, `watched` finds the values that the function can change (see `uses.py`),
    and the parts of them that the script may read after the call (see `liveness.py`). Reads inside
    the task's own functions don't count. Usually nothing qualifies, and nothing more is done.
 2. In the worker, `guard.py` takes snapshots of those parts and compares them after tasks.
+
+A read is described by a *path*: the steps into a value, followed by the way in which the end is
+used (see `ways.py`). `print(results)` reads `results` by the path `(TEXT,)`, and
+`len(data["rows"])` reads `data` by `("[rows", LENGTH)`. The path decides which changes matter: a
+length reveals a new row, but not an edited one. A read is *sure* if the script goes straight on to
+make it, and only a sure read can lead to an error.
+
+Two analyses supply the facts. A `Uses` lists the variables that the task's function can reach. A
+`Later` lists the reads that the script may make after the call. We watch what is in both.
 
 Many objects of libraries update internal state when they are only read, so their contents can't be
 compared. `library_updates.py` watches those, and the state that `hidden_state.py` finds.
@@ -82,34 +99,37 @@ if TYPE_CHECKING:
     from grid.api.analysis.liveness import Later
 
 NAME: Final = "watched"
-"""The key of the entry that `watched` adds to the process state. The process state holds the
-caller's settings, and is sent to workers with each function.
+"""The key of the main entry that `watched` adds to the process state, a dictionary of the caller's
+settings that is sent to workers with each function. The entry is a pair: the names of the watched
+variables, and those of the random generators to reseed.
 """
 DOUBTFUL: Final = "watched for a warning"
-"""The key of the entry with the names whose change is only a warning, and with the marks of
-`hidden_state.py`. Earlier releases ignore it, and it is not part of the keys of `--reuse`.
+"""The key of another pair: the watched names whose change is only a warning, and the marks that
+identify objects with hidden state (see `hidden_state.py`).
+
+This entry and the next three don't affect which results `--reuse` takes from an earlier job.
+Workers of earlier releases ignore this entry and `PATHS`.
 """
 PATHS: Final = "watched parts"
 """The key of the entry with the access paths to watch (see `access_paths.py`). It has four parts:
 
 1. The paths that the script may read, by variable.
 2. The paths that it is sure to read, by variable.
-3. The paths that it may read of the tasks' arguments, by their `sort_of`.
+3. The paths that it may read of the tasks' arguments, by the name of their type (`sort_of`).
 4. The names of the attributes that it reads of any object (see `snapshots.View`).
-
-Earlier releases ignore the entry, and it is not part of the keys of `--reuse`.
 """
 LOADED: Final = "watched modules"
 """The key of the entry with the job's own modules that the script has imported. A worker must
-follow lazy imports into these to find the same variables. It is not part of the keys of `--reuse`.
+follow lazy imports into these to find the same variables.
 """
 LAZY_READS: Final = "watched once imported"
 """The key of the entry for a function that may load a module which the script hasn't loaded yet.
 
 We can't inspect such a module here, so the entry has the name and the path of each read that the
-script may make of any attribute or lazy import. It is not part of the keys of `--reuse`.
+script may make of any attribute or lazy import.
 """
 SETTING: Final = "GRID_CHECK_CHANGES"
+"""The environment variable that turns the checks off if it is "0"."""
 DEPTH_MAX: Final = 3
 """If the script reads a collection as a whole, it is searched for watched objects to this depth."""
 SOURCES_MAX: Final = 100
@@ -121,6 +141,7 @@ _CONSTANT: Final[tuple[type, ...]] = (
     partial,
     *DEFINED,
 )
+"""The types whose values are never watched for changes in place."""
 
 _Reads: TypeAlias = dict[str, list[Path]]
 """The access paths by which the script reads each variable, or each sort of argument."""
@@ -133,13 +154,12 @@ def watched(
     expects_copies: bool = False,
     uses: Uses | None = None,
 ) -> dict[str, Any]:
-    """Return the names that a worker must watch during calls of `function`.
+    """Return the instructions that tell a worker what to watch during calls of `function`.
 
-    The result is an entry for the process state that is sent with the function (see
-    `grid.api.session.process_state`), or an empty dictionary if there is nothing to watch. The
-    entry holds two tuples of names. The first lists the variables that tasks must not change. The
-    second lists the random number generators to reseed. A notice about the reseeding is printed
-    once for each function name. Further entries list what is watched only for a warning.
+    The result holds entries for the process state that is sent with the function (see
+    `grid.api.session.process_state`). The constants from `NAME` to `LAZY_READS` are their keys. It
+    is empty if there is nothing to watch. If generators will be reseeded, a notice is printed once
+    for each function name.
 
     `given` holds the iterables from which the function's arguments will come. Unless `may_refuse`
     is true, no change is an error. If `expects_copies` is true, tasks may change their arguments.
@@ -170,6 +190,7 @@ def _plan_checks(
     3. Plan the checks that only warn: those of hidden state and of library objects.
     4. Find the plain data that the script may read later, and the reads that are sure.
     """
+    # Step 1. `uses.values` maps each name to a function that returns its present value.
     values = {
         name: value
         for name, get in uses.values.items()
@@ -187,6 +208,7 @@ def _plan_checks(
     has_variables = may_import or uses.bound or not uses.scalars.issuperset(values)
     if not has_variables and container_ids.issuperset(map(id, argument_parts)):
         return {}
+    # Step 2. `plain` turns a key of `uses.variables` into the name that the user wrote.
     reseeded_names = _generator_names(uses)
     name = getattr(function, "__qualname__", "")
     if reseeded_names and name not in _notified:
@@ -202,8 +224,9 @@ def _plan_checks(
     # Finding the script's later reads means parsing its source, so that is done only on demand.
     later_reads = functools.cache(partial(_find_later_reads, uses))
     reseeded_ids = {id(uses.variables[name]()) for name in reseeded_names}
-    # Marks identify objects with hidden state to the worker: tensors with gradients, arrays that
-    # write through to a file, and generators that are not reseeded.
+    # Step 3. Marks identify objects with hidden state to the worker: tensors with gradients, arrays
+    # that write through to a file, and generators that are not reseeded. The lambda supplies the
+    # function's own name and all names in its code.
     marks = hidden_state.marks(
         values.values(),
         given,
@@ -215,6 +238,7 @@ def _plan_checks(
     entries = library_updates.plan(values, argument_parts, later_reads)
     if may_import:
         entries[LAZY_READS] = _lazy_reads(later_reads())
+    # Step 4.
     variable_reads, argument_reads = _paths_read_later(
         uses, () if expects_copies else given, later_reads
     )
@@ -259,12 +283,14 @@ def _may_import(uses: Uses) -> bool:
 
 
 def _lazy_reads(later: Later) -> tuple[tuple[str, Path], ...]:
-    """Return the entry `LAZY_READS`."""
+    """Return the entry `LAZY_READS`, as (name, path) pairs."""
+    # A name with a leading dot is an attribute, which might belong to a module not yet loaded.
     reads = {
         (name, path) for name, paths in later.paths.items() if name[0] == "." for path in paths
     }
     for value, paths in later.roots:
         if type(value) is LazyImport:
+            # For a lazy import of `package.table`, the name is "table".
             name = describe(value)[0].rpartition(".")[2]
             reads.update((name, path) for path in paths)
     return tuple(sorted(reads, key=repr))
@@ -273,8 +299,10 @@ def _lazy_reads(later: Later) -> tuple[tuple[str, Path], ...]:
 def _paths_read_later(
     uses: Uses, given: Iterable[Any], later: Callable[[], Later]
 ) -> tuple[_Reads, _Reads]:
-    """Return the paths that the script may read of the variables that tasks can change, and those
-    of the tasks' arguments, by their `sort_of`.
+    """Return the script's later reads of everything that tasks can change.
+
+    The first dictionary has the paths by variable, as in `{"results": [(TEXT,)]}`. The second has
+    those of the tasks' arguments, by the name of their type (`sort_of`).
     """
     # 1. Collect what tasks can change: variables that they assign or that are mutable, and their
     # arguments. The first item of each input stands for all of its items.
@@ -293,7 +321,8 @@ def _paths_read_later(
     # Changing a numpy view also changes the array that it is based on.
     bases = {id(item): item.base for item in sample_arguments if type(item).__module__ == "numpy"}
     changeable = [*values.values(), *sample_arguments, *bases.values()]
-    # 2. Find the script's reads of those objects by identity, since it may use other names.
+    # 2. Find the script's reads of those objects by identity, since it may use other names. `roots`
+    # has the present value of each variable that the script reads, with the paths of those reads.
     paths_by_id: dict[int, set[Path]] = {
         id(each): set() for each in changeable if _is_mutable(each)
     }
@@ -306,7 +335,8 @@ def _paths_read_later(
     variable_reads = {}
     argument_reads = _Reads()
     for name, value in sorted(values.items()):
-        # `uses.py` appends ' to tell equal names apart, and `liveness.py` appends @ to locals.
+        # The two analyses spell names differently. `Uses` calls a second variable of the same name
+        # "x'", and `Later` calls a function's local "x@". A task reaches a local by a closure.
         paths = paths_by_name.get(name.rstrip("'"), set()) | paths_by_id.get(id(value), set())
         paths |= paths_by_name.get(f"{name}@", set()) if name in closure_names else set()
         # Two kinds of value count only if they are read as a whole. One is a cache, where a lookup
@@ -344,6 +374,7 @@ def _follow_path(value: Any, path: Path, paths_by_id: dict[int, set[Path]], dept
     """
     if id(value) in paths_by_id:
         paths_by_id[id(value)].add(path)
+    # Take the first step. `parts_at` returns the objects that it leads to, or None if it can't.
     parts = parts_at(value, path[0]) if len(path) > 1 else None
     rest = path[1:]
     # The path ends here or can't be followed, so any item may be read, as in `print(data)`.
@@ -359,6 +390,8 @@ def _follow_path(value: Any, path: Path, paths_by_id: dict[int, set[Path]], dept
 
 def distinct(value: Any, paths: set[Path]) -> list[Path]:
     """Return the paths that read something of `value`, sorted and without duplicates.
+
+    Paths that only replace something, or that call `value`, read nothing and are left out.
 
     A path whose first step can't be followed becomes `(VALUE,)`, a read of the value itself.
     """
@@ -378,6 +411,7 @@ def _sure_reads(uses: Uses, variables: Iterable[str], later: Later) -> _Reads:
     """
     sure_paths: _Reads = {}
     for name, value, paths in later.sure:
+        # The script's variable must hold the very object that the task reaches under this name.
         if name in variables and uses.values[name]() is value and not is_cache(name, value):
             if paths & {(TEXT,), (WHOLE,)} and not is_iterator(value):
                 sure_paths[name] = [(TEXT,)]
@@ -408,6 +442,7 @@ def _input_collections(given: Iterable[Any]) -> Iterator[Any]:
             and not isinstance(candidate, DEFINED)
             and len(queue) < SOURCES_MAX
         ):
+            # The garbage collector lists the objects that a wrapper holds without running it.
             queue += gc.get_referents(candidate)[:SOURCES_MAX]
 
 
@@ -423,6 +458,7 @@ def _is_mutable(value: Any) -> bool:
     if type(value) is tuple:
         return any(map(_is_mutable, value))
     kind = type(value)
+    # NumPy's scalars have the shape ().
     # The class is asked first, because a proxy's `__getattr__` may raise anything.
     is_scalar = hasattr(kind, "shape") and getattr(value, "shape", None) == ()
     if is_scalar or isinstance(value, _CONSTANT):

@@ -50,7 +50,9 @@ class TaskSlot:
         self._idle = False
         # True if the last report to the peer said that the slot is free.
         self._reported_free = False
+        # True if the latest outermost `free` block has asked to keep the task's memory reserved.
         self._keeps_memory = False
+        # True if the task has asked whether a future is done, since the last call of `look`.
         self._polled = False
         # The monotonic time and the CPU time at the last call of `look` during this task.
         self._last_sample = (0.0, 0.0)
@@ -60,7 +62,10 @@ class TaskSlot:
 
     @contextlib.contextmanager
     def free(self, keeps_memory: bool = False) -> Iterator[None]:
-        """Free the slot for the duration of the block. Raises GridError if the peer is gone."""
+        """Free the slot for the duration of the block. Raises GridError if the peer is gone.
+
+        With `keeps_memory`, the memory that the task has asked for stays reserved, as for an actor.
+        """
         if not self._waits:
             self._keeps_memory = keeps_memory
         self._waits += 1
@@ -108,5 +113,6 @@ class TaskSlot:
             free = self._waits > 0 or self._idle
             if free != self._reported_free:
                 self._reported_free = free
+                # If the peer is gone, a wait must not begin. The end of a wait need not fail.
                 with contextlib.nullcontext() if free else contextlib.suppress(GridError):
                     self._send(wire.Waiting(free, self._keeps_memory))

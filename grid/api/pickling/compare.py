@@ -142,6 +142,7 @@ def _in_words(key: int | str, stage: Any) -> str:
 
 
 States = dict[type, list[Any]]
+"""The attributes that one pickle stores for each of the script's classes."""
 
 
 def _load(data: memoryview) -> tuple[serialize.Segment, States]:

@@ -168,6 +168,7 @@ class _Tracer(pickle._Unpickler):
 
 
 def _sets_state(function: Any) -> bool:
+    """Return True if our pickler or cloudpickle calls this to fill in a function or class."""
     names = ("settle_function", "_function_setstate", "settle_class")
     return isinstance(function, types.FunctionType) and function.__name__ in names
 

@@ -22,6 +22,7 @@ from grid.ipc.errors import PackError
 ITEMS_MAX: Final = 1_000_000
 """The maximum number of items. The machine that runs the job keeps all commands in memory."""
 RANGE: Final = re.compile(r"([0-9]{1,18})(?:-([0-9]{1,18})(?::([0-9]{1,18}))?)?")
+"""Matches FIRST, FIRST-LAST or FIRST-LAST:STEP, with these three numbers as its groups."""
 Row = tuple[str, ...]
 
 

@@ -64,6 +64,7 @@ class Hub:
         return Path(self._ask(["download", model, commit, name], progress)).resolve()
 
     def _ask(self, request: list[str], progress: Callable[[int, int], None]) -> Any:
+        """Send a request as a line of JSON, and read the program's lines until it has ended."""
         stdin = self._process.stdin
         stdout = self._process.stdout
         assert stdin is not None
@@ -104,6 +105,7 @@ def connect() -> Iterator[Hub]:
         ):
             try:
                 assert process.stdout is not None
+                # This reads lines until the program says that it is ready, or until it exits.
                 if '["ready"]\n' in process.stdout:
                     yield Hub(process, stderr)
                     return

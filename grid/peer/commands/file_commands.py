@@ -150,4 +150,5 @@ class FileCommands:
         wiring.on_down.append(node.group.down)
 
     async def _command(self, call: Call) -> str:
+        # An empty job id means that the request comes from this machine's user.
         return await self.files.answer(b"", self.staging, call.params["request"])

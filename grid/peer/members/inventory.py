@@ -1,7 +1,15 @@
-"""Tells other machines this one's occupancy (its resources and their users), and asks for theirs.
+"""Finds out which resources each machine of the grid has, and which jobs are using them.
 
-`grid status`, `grid explain` and `grid.slots()` use the answers. A job's leader can't learn them
-from requests for tasks, because a busy machine sends none until it is that job's turn.
+A machine describes itself in an `Occupancy`: its slots, memory, GPUs and tags, and a `Holder` for
+each job that uses or awaits some of them. This module builds that answer for this machine, and asks
+the other machines for theirs. `grid status`, `grid explain` and `grid.slots()` use the answers.
+
+For example, `grid status` calls `survey`. That connects to each member and sends it the request
+`Describe`. An answer may say that the member has 8 slots, of which job X holds 6. Each answer is
+remembered for a time, in case another command follows.
+
+A job's leader needs to ask too. It can't learn a machine's state from that machine's requests for
+tasks, because a busy machine sends none until it is that job's turn.
 
 - Machines are asked only while somebody wants to know, and answers are remembered (`polling.py`).
   The larger the grid, the longer an answer is used, so that the rate of requests stays the same.
@@ -88,11 +96,13 @@ class Inventory:
     alone: Callable[[], str]
     """A function that returns the reason why this peer reaches none of the other members, or ""."""
     load: Callable[[], Load | None]
+    """A function that returns this machine's current load, if that is measured."""
     name: NameOf
     """A function that returns a member's name, even if it has never been connected."""
 
     def __post_init__(self) -> None:
         self._devices: tuple[Device, ...] = ()
+        """This machine's GPUs. They are looked up again only if the offered ids change."""
         self._beyond_routing_table: dict[PeerId, Contact] = {}
         """The members that the last crawl found, but that are not in the routing table."""
         self._crawls: Poll[bool] = Poll(self._crawl, self.nursery)
@@ -133,6 +143,7 @@ class Inventory:
         holders = [each for each in holders if each.slots or each.gpus or each.queued]
         # The largest come first, because only `HOLDERS_MAX` are sent.
         holders.sort(key=lambda each: (-each.gpus, -each.slots, -each.awaited_slots))
+        # A machine *rests* while it starts no tasks, as after `grid pause`.
         rests_because = "leaving" if self.profile.leaving else slots.rests_because
         return Occupancy(
             slots.total,
@@ -142,7 +153,9 @@ class Inventory:
             tuple(tags),
             tuple(holders[:HOLDERS_MAX]),
             rests_because[:TEXT_CHARS_MAX],
+            # With the setting "own", the machine runs only its own jobs.
             is_shared=self.profile.runs() != "own",
+            # The answer is incomplete if the limits above have cut off any tags.
             is_whole=len(tags) == len(slots.tags),
             until_s=self.profile.options.until_s,
             load=self.load(),
@@ -173,7 +186,12 @@ class Inventory:
     async def machines(
         self, run: JobRun | HostedJob, for_progress: bool, runs: Callable[[PeerId, JobSpec], bool]
     ) -> Machines:
-        """Survey the machines for a job that this peer keeps. `runs` says which accept the job."""
+        """Survey the machines, in order to explain why a job's tasks are waiting.
+
+        `run` is the job, which this peer either leads (`JobRun`) or only holds (`HostedJob`).
+        `runs` says whether a machine accepts a job. `for_progress` selects the lower rate of
+        requests for a progress line.
+        """
         occupancies = await self.survey(PROGRESS_REQUESTS_PER_S if for_progress else REQUESTS_PER_S)
         helpers = None if isinstance(run, HostedJob) else run.helpers
         # These machines have told the leader why they can't run the job's tasks.
@@ -198,6 +216,7 @@ class Inventory:
         """
         members_at_start = self._members()
         await self._refresh(self._slot_answers, REQUESTS_PER_S, COUNT_S)
+        # Begin with this machine's slots. `silent` collects the members that have never answered.
         total = self.profile.slots.working
         silent = []
         members = self._members()
@@ -213,6 +232,7 @@ class Inventory:
                 and not occupancy.rests_because
             ):
                 total += occupancy.slots
+        # Find a reason why machines may be missing from the count. It is "" if there is none.
         if silent:
             why = (
                 f"{names_or_count(silent, lambda few: series(map(self.name, few)))} did not answer"
@@ -245,7 +265,8 @@ class Inventory:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._crawls.refresh, [self.mesh.id], CRAWL_AGE_S, first_wait_s)
             await poll.refresh(members, age_max_s, first_wait_s)
-        # Also ask the members that were discovered in the meantime.
+        # Also ask the members that were discovered in the meantime. The larger age keeps the
+        # others from being asked a second time.
         if any(peer not in members for peer in self._members()):
             await poll.refresh(
                 members | self._members(), max(age_max_s, first_wait_s), first_wait_s
@@ -306,6 +327,7 @@ class Inventory:
             contact := self._beyond_routing_table.get(peer) or await self.node.locate(peer)
         ) is None:
             raise Unanswered(f"peer {short_id(peer)} was not found in the DHT")
+        # The DHT's answer is the machine's row of `grid status`, which tells only its slots.
         row = read_any_info(await self.node.ask_info(contact))
         return Occupancy(
             row.slots.total, row.slots.busy, is_shared=row.runs != "own", is_whole=False
@@ -348,6 +370,7 @@ def _devices(ids: Iterable[str]) -> tuple[Device, ...]:
 def _holder(runner: Runner, slots: Slots) -> Holder:
     """Return what one job holds and waits for on this machine."""
     used = runner.in_use
+    # A demand is a number of queued tasks, with the resources that each of them needs.
     demands = runner.demands()
     largest_task_slots = min(max((each.needs.cpus for each in demands), default=0), slots.total)
     # Free slots are being saved up for the job's largest waiting task if there are some, but too

@@ -1,24 +1,34 @@
 """The calls that a job's actors have received, and their answers, as the job's log records them.
 
-An actor is an object in a worker of its own (see docs/design/actors.md). The table has two views of
-its calls:
+An actor is an object in a worker of its own (see docs/design/actors.md). A *caller* is whoever
+calls its methods: the script, a task, or one call of an actor's method. Either side may be lost and
+run again, so `ActorTable` records each call twice:
 
-- Each actor has the list of its calls since its last snapshot, from which it can be rebuilt.
-- Each caller has the answers that it got, which it gets again if it runs again. A caller is the
-  script, a task, or one call of an actor's method. Long runs of answers are kept compressed.
-
-The table holds only the recent part of both. The leader moves the rest into immutable blobs, called
-volumes, of which the table keeps a short summary (see `grid.scheduler.actors.volume_store`).
+- The `Actor` has the calls that it has `Received` since its last snapshot. If its worker is lost,
+  the actor is *rebuilt*: it starts from the snapshot, and repeats those calls.
+- The `Caller` has the calls that it has `Made`, with their answers. If the caller runs again, it
+  gets the same answers, and the actor doesn't execute the calls a second time.
 
 A call thus has two indexes. Its *number* counts the calls that its actor has received, and its
-*position* counts the calls that its caller has made to all actors. If the only caller calls A, B
-and A, the two calls to A have consecutive numbers, but their positions are two apart. Arguments,
-answers and snapshots are stored as *parcels*: pickled values with a list of the blobs that they
-need.
+*position* counts the calls that its caller has made to all actors. If the only caller calls the
+actors A, B and A:
 
-An actor whose worker is lost is *rebuilt*: it starts from its snapshot, and repeats the later
-calls. Each answer to the script also has a *turn*, its place in the order in which the script
-received results, so that a restarted script gets them in the same order.
+    call      position   number
+    A.add()   0          0 of A
+    B.add()   1          0 of B
+    A.get()   2          1 of A
+
+An answer to the script also has a *turn*, its place in the order in which the script received all
+its results. A restarted script gets them in the same order. Arguments, answers and snapshots are
+stored as *parcels*: pickled values with a list of the blobs that they need.
+
+A job may make millions of calls, and most of this module keeps the table small:
+
+1. A caller's answered calls are compressed in batches (`Run`).
+2. A snapshot of an actor replaces the calls that the actor has received so far.
+3. The leader moves old calls into immutable blobs called *volumes*. The table keeps only a summary
+   of each (`Volume`; see `grid.scheduler.actors.volume_store`).
+4. Answers are dropped once their caller will never ask for them again (see `Caller`).
 
 Every replica applies the committed events to an `ActorTable`. The leader also keeps a copy, to
 which it applies each event at once. Invalid events are ignored. This module does no I/O.
@@ -53,8 +63,9 @@ from grid.replication.state.events import (
 )
 
 SCRIPT: Final = Origin(b"")
+"""The script as a caller. An `Origin` says who a caller is, and the script's identity is empty."""
 RECORD_BYTES: Final = 40
-"""The size of a record in a snapshot, at most, apart from the parcels in it."""
+"""The most bytes that one call takes in the encoded table, apart from its parcels."""
 RUN_CALLS: Final = 1024
 """A caller's answered calls are compressed in runs of this many, at about 10 bytes a small call."""
 TASK_BYTES: Final = 6
@@ -72,7 +83,7 @@ class Made(msgspec.Struct, array_like=True, gc=False):
     digest: bytes
     answer: Parcel | None = None
     turn: int = -1
-    """The answer's position among all results that the script received, or -1 for a task."""
+    """The answer's turn, or -1 if there is no answer yet or the caller is not the script."""
 
 
 class Run(msgspec.Struct, array_like=True, gc=False):
@@ -84,6 +95,7 @@ class Run(msgspec.Struct, array_like=True, gc=False):
     blobs: list[SizedBlob]
     """The blobs that the answers refer to, which can thus be listed without decompressing."""
     stored_bytes: int
+    """The total size of the blobs that hold large answers (see `own_blobs`)."""
 
     @staticmethod
     def of(calls: dict[int, Made]) -> Run:
@@ -103,7 +115,8 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
 
     `origin` says who the caller is, and so for how long its answers are needed:
 
-    - The script has an empty `identity`. A checkpoint drops the calls that it replaces.
+    - The script has an empty `identity`. After `grid.checkpoint`, a restarted script skips the
+      finished part of its loop, so the calls of that part are dropped.
     - A task that descends from one of the script's stages has that stage as its `root`. It is
       dropped when a checkpoint drops the stage.
     - A method of an actor, or a task that descends from it, has that actor as its `owner` and the
@@ -133,6 +146,7 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
 
     def turns(self) -> Iterator[tuple[int, int, int]]:
         """Yield (lo, hi, turn) for each range of calls whose answers have consecutive turns."""
+        # The range so far is [lo, hi). A call extends it if both its position and turn come next.
         lo = hi = first_turn = 0
         for position, call in self.items():
             if call.turn < 0:
@@ -160,7 +174,7 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
             yield from call.answer.blobs if call.answer is not None and lo <= position < hi else ()
 
     def compress(self) -> int:
-        """Move the first calls into runs, if enough are answered. Return the bytes saved."""
+        """Move the oldest calls into runs, if enough are answered. Return the bytes saved."""
         saved_bytes = 0
         # A run needs answers to all of the first `RUN_CALLS` calls. Calls are mostly answered in
         # order, so testing only the last of them usually shows that it is too early.
@@ -200,7 +214,10 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
 
 
 class Received(msgspec.Struct, array_like=True, gc=False):
-    """A call, as its actor sees it. `owner` is the actor whose method has caused it, or b""."""
+    """A call, as its actor sees it. `caller` and `position` locate it in the caller's view.
+
+    `owner` is the actor whose method has caused the call, or b"" if none has.
+    """
 
     caller: bytes
     position: int
@@ -255,29 +272,35 @@ class Actor(msgspec.Struct, array_like=True):
 
 
 class Volume(msgspec.Struct, array_like=True, gc=False):
-    """The summary of one volume. See `ActorsArchived` for the first fields."""
+    """The summary of one volume: which calls it holds, and for how long they are needed.
+
+    `size` is that of the volume's blob. The volume is obsolete once nobody needs the calls that
+    `script`, `roots` and `owners` describe.
+    """
 
     size: int
     spans: tuple[tuple[VolumeKey, VolumeKey], ...]
+    """Ranges of (caller's path, position) that together contain the callers' calls in it."""
     first_turn: tuple[int, int] | None
+    """The lowest turn among the script's answers in it, and the position of that call."""
     blobs: BlobSizes = {}
     """The sizes of the blobs that the volume's calls refer to."""
     stored_bytes: int = 0
     """This field is unused, and only keeps the positions of the others."""
     script: Range | None = None
+    """A range that contains the positions of the script's calls in the volume."""
     roots: Range | None = None
+    """A range that contains the script's stages from which the calling tasks descend."""
     owners: dict[bytes, int] = {}
-    """These three fields show when the volume is obsolete. `script` spans the positions of the
-    script's calls in it, and `roots` spans the `Origin.root` of its tasks. `owners` maps each actor
-    whose rebuild needs the volume to the last call for which it does.
-    """
+    """For each actor whose rebuild needs the volume, the number of the last call that needs it."""
     arguments: tuple[bytes, ...] = ()
-    """The blobs that hold the arguments in the volume's lists. Nothing else refers to them."""
+    """The blobs that hold large arguments of its `Received` calls. Nothing else refers to them."""
 
     def take(self, caller: Caller, lo: int, hi: int) -> None:
         """Add a caller's calls [lo, hi) to the summary."""
         origin = caller.origin
         self.blobs.update(caller.blobs(lo, hi))
+        # The caller belongs to an actor's method, or else is a task, or else is the script.
         if origin.owner:
             self.owners[origin.owner] = max(origin.call, self.owners.get(origin.owner, -1))
         elif origin.identity:
@@ -292,11 +315,12 @@ class ActorTable(msgspec.Struct, array_like=True):
     actors: dict[bytes, Actor] = {}
     callers: dict[bytes, Caller] = {}
     trimmed: dict[bytes, tuple[int, list[Range]]] = {}
-    """Maps a stage's identity to its `Origin.root`, and to the ranges of its tasks whose answers
-    a leader of an earlier release has dropped.
+    """The tasks whose answers were dropped for lack of room, as stage identity -> (`Origin.root`,
+    ranges of task numbers). Only leaders of earlier releases drop such answers, so this is empty
+    unless one of them has led the job.
     """
     size: int = 0
-    """An estimate of the table's size in a snapshot, in bytes, without `volumes`."""
+    """An estimate of the encoded table's bytes, without `volumes`. Each change adjusts it."""
     volumes: dict[bytes, Volume] = {}
     """The volumes by their blobs' hashes, oldest first."""
 
@@ -334,7 +358,7 @@ class ActorTable(msgspec.Struct, array_like=True):
                 self.actors[event.actor] = Actor(event, [])
                 self.size += len(codec.encode(event))
         elif actor is None:
-            pass
+            pass  # The event names an unknown actor, and is ignored.
         elif isinstance(event, ActorCalled):
             answers = self._called(actor, event)
         elif isinstance(event, ActorAnswered):
@@ -370,6 +394,7 @@ class ActorTable(msgspec.Struct, array_like=True):
             # An earlier release may have logged the caller without the path that a volume needs.
             caller.origin = event.origin
         caller.end = max(caller.end, event.first + len(event.calls))
+        # A refused call never reaches the actor. Its answer is the reason, or the actor's failure.
         refusal = event.refusal or actor.failure
         refused = []
         for position, (digest, arguments) in enumerate(event.calls, event.first):
@@ -383,6 +408,8 @@ class ActorTable(msgspec.Struct, array_like=True):
         return refused
 
     def _answered(self, actor: Actor, event: ActorAnswered) -> list[Answer]:
+        """Store the answers to the actor's oldest unanswered calls, and return them."""
+        # An actor answers in order, so an event that starts elsewhere is outdated or invalid.
         if event.first != actor.answered:
             return []
         offset = actor.answered - actor.base
@@ -399,6 +426,7 @@ class ActorTable(msgspec.Struct, array_like=True):
         return answers
 
     def _died(self, actor: Actor, event: ActorDied) -> list[Answer]:
+        """Answer the open calls with the failure, and drop all that a rebuild would have needed."""
         answers = [(call.caller, call.position, event.failure) for call in actor.unanswered]
         actor.failure, actor.answered = event.failure, actor.end
         self._replace_with_snapshot(actor, actor.end, None)
@@ -419,7 +447,7 @@ class ActorTable(msgspec.Struct, array_like=True):
         """Drop the calls that a new volume holds, and keep a summary of them.
 
         The event lists three things: callers that leave the table whole (`finished`), ranges of
-        other callers' calls (`calls`), and the oldest calls in the actors' own lists (`lists`).
+        other callers' calls (`calls`), and the oldest entries of each `Actor.calls` (`lists`).
         """
         volume = self.volumes.setdefault(
             event.blob, Volume(event.size, event.spans, event.first_turn)
@@ -455,6 +483,7 @@ class ActorTable(msgspec.Struct, array_like=True):
             # If no call follows the dropped range, a rerun must repeat only the calls before it.
             if script.end <= calls[1]:
                 script.end = min(script.end, calls[0])
+        # Drop the tasks of the other stages. A `root` of -1 means that the caller has no stage.
         self._drop_obsolete_callers(lambda origin: origin.root >= 0 and origin.root not in stages)
         for stage, (root, tasks) in list(self.trimmed.items()):
             if root >= 0 and root not in stages:
@@ -507,7 +536,9 @@ class ActorTable(msgspec.Struct, array_like=True):
         return index < len(task_ranges) and task_ranges[index][0] <= task
 
     def _drop_obsolete_callers(self, is_obsolete: Callable[[Origin], bool]) -> None:
-        """Remove the callers that are over, and those of methods that no rebuild will repeat."""
+        """Drop the callers that `is_obsolete` selects, and those that belong to a call of an
+        actor's method which no rebuild will repeat.
+        """
         for caller in list(self.callers.values()):
             origin = caller.origin
             if is_obsolete(origin) or not self._rebuild_repeats(origin.owner, origin.call):

@@ -8,6 +8,15 @@ A stage's tasks are numbered from 0, and events refer to ranges of these numbers
 small. A segment holds the pickled arguments or results of consecutive tasks. Large data is not in
 the log itself, but in a blob.
 
+A `map` typically logs `StageOpened`, then `SegmentsCut` to *declare* its tasks by their arguments,
+then `StageClosed`, and a `RangeDone` for each batch of results. Further events record the script's
+output and the job's end. Two kinds of event shrink the state again. A checkpoint drops the stages
+that a replay will skip, and compaction (`Sealed`) moves finished work into a blob, a *volume*.
+
+The events from `ActorCreated` on record the calls to actors (see `actors.py`). Such a call has a
+*number* among those that its actor has received, and a *position* among those that its caller has
+made. Its arguments and its answer are each a `Parcel`: a pickle with the blobs that it needs.
+
 Events are stored on disk and exchanged between releases. Their fields are encoded by position, so a
 new field must go at the end and have a default.
 """
@@ -128,6 +137,7 @@ class TaskFailed(Event, tag=5, frozen=True):
     exception: bytes
     peer: bytes = b""
     turn: int = -1
+    """The failure's place in the order of delivery, as in `RangeDone.turn`."""
     files: tuple[Stored, ...] = ()
     """The large files that the task has written, to which `exception` refers."""
 
@@ -246,6 +256,7 @@ class FilesAnswered(Event, tag=26, frozen=True):
     """The hash of the request."""
     paths: tuple[str, ...]
     change: bool
+    """True if the request changed the paths, and False if it only listed them."""
     answer: bytes
     """The answer, compressed with zlib."""
 
@@ -281,11 +292,13 @@ class Sealed(Event, tag=42, frozen=True):
     blob: bytes
     size: int
     parts: tuple[StageRange, ...]
-    """The ranges of whole segments that leave stages which stay, each as (stage, lo, hi)."""
+    """The tasks that move out of stages which stay in the state, as (stage, lo, hi). Each range
+    consists of whole segments.
+    """
     finished: tuple[int, ...]
     """The stages that leave the state altogether."""
     is_merged: bool = False
-    """True if the volume also contains and replaces the latest `SealedWork.unmerged` volumes."""
+    """True if the volume also contains and replaces the latest few (`SealedWork.unmerged`)."""
 
 
 class Unsealed(Event, tag=43, frozen=True):
@@ -297,12 +310,16 @@ class Unsealed(Event, tag=43, frozen=True):
 
 
 class Origin(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Says who calls an actor: the script, a task, or one call of an actor's method."""
+    """Says who calls an actor: the script, a task, or one call of an actor's method.
+
+    This is not an event, but a part of `ActorCalled`. `root`, `owner` and `call` tell for how long
+    the caller may run again, and so for how long its answers must be kept.
+    """
 
     identity: bytes
     """A name that is the same in every run of the caller. The script's is empty."""
     root: int = -1
-    """The script's stage from which the caller descends, or -1."""
+    """The script's stage whose task is the caller, or has led to it by nested calls. Or else -1."""
     owner: bytes = b""
     call: int = -1
     """If the caller is a method or descends from one, `owner` is that method's actor, and `call` is
@@ -317,7 +334,7 @@ class Origin(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class ActorCreated(Event, tag=36, frozen=True):
-    """An actor was made. Its task is the only one of `stage`.
+    """An actor was made. It runs as one long task, which is the only task of `stage`.
 
     The event has all that a later leader needs to start the task, whether or not the code that made
     the actor runs again. See `wire.ActorCreate` for the other fields.
@@ -335,9 +352,11 @@ class ActorCreated(Event, tag=36, frozen=True):
 
 
 class ActorCalled(Event, tag=37, frozen=True):
-    """A caller has made the calls from its position `first` on, each with its digest.
+    """A caller has made further calls to an actor, whose positions begin at `first`.
 
-    They join the end of the actor's list, unless `refusal` is set, which is then their answer.
+    Each item of `calls` is (digest, arguments). The digest is a hash of the actor, the method and
+    the arguments. The calls are queued for the actor in this order, unless `refusal` is set. In
+    that case the actor never gets them, and `refusal` is their answer.
     """
 
     actor: bytes
@@ -348,7 +367,7 @@ class ActorCalled(Event, tag=37, frozen=True):
 
 
 class ActorAnswered(Event, tag=38, frozen=True):
-    """An actor has answered the calls of its list from number `first` on."""
+    """An actor has answered consecutive calls, whose numbers begin at `first`."""
 
     actor: bytes
     first: int
@@ -391,7 +410,7 @@ class ActorsArchived(Event, tag=44, frozen=True):
     blob: bytes
     size: int
     spans: tuple[tuple[VolumeKey, VolumeKey], ...]
-    """Ranges [lo, hi) that together contain all keys in the volume."""
+    """Ranges [lo, hi) that together contain the `VolumeKey` of each call in the volume."""
     first_turn: tuple[int, int] | None
     """The lowest turn among the script's answers in the volume, and the position of that call."""
     finished: tuple[bytes, ...]
@@ -399,7 +418,7 @@ class ActorsArchived(Event, tag=44, frozen=True):
     calls: tuple[tuple[bytes, int, int], ...]
     """The identities of other callers, each with a range [lo, hi) of its positions."""
     lists: tuple[tuple[bytes, int], ...]
-    """Actors, each with the number of the first call that stays in its list."""
+    """Pairs of an actor and a call's number. The actor's earlier calls move to the volume."""
 
 
 ActorEvent: TypeAlias = (

@@ -2,8 +2,22 @@
 
 Every machine that holds a copy of the job's log keeps a `JobState`. If the job's leader dies, its
 successor runs the script again and answers the script's calls from this state. That is called a
-replay. `records.py` holds the state of each stage. A task is declared when the log records its
-arguments. This module does no I/O.
+replay. This module does no I/O.
+
+Most of the state consists of one `StageRecord` for each stage (see `records.py`). Events name a
+stage's tasks by ranges [lo, hi) of their numbers. A task is *declared* when the log records its
+arguments, which are pickled with those of neighbouring tasks in a *segment*. A `map` over 100 items
+might log these events:
+
+    StageOpened   stage 0 exists
+    SegmentsCut   the tasks [0, 100) are declared, in two segments of 50
+    StageClosed   there will be no further tasks
+    RangeDone     the tasks [0, 60) are done, and here are their results
+    TaskFailed    task 60 has failed
+
+A new leader then answers the first 61 tasks from the state, and runs only [61, 100).
+
+`JobState._apply` names the method for each type of event. All of them keep these rules:
 
 - All copies must agree. The same events therefore always give the same state, even if the state was
   saved to a snapshot and restored in between.
@@ -39,6 +53,7 @@ from grid.replication.state.range_table import Row
 from grid.replication.state.records import NUMBER_MAX, Names, Results, Segments, StageRecord, among
 
 FDS: Final = (1, 2)
+"""The file descriptors of stdout and stderr."""
 OUTPUT_KEPT_BYTES: Final = 4 << 20
 """The amount of the script's output that is kept in the state. Most jobs write less. A machine that
 starts from a snapshot fetches any further output from another machine.
@@ -121,22 +136,28 @@ class JobState:
     def __init__(self) -> None:
         self.stages: dict[int, StageRecord] = {}
         self.next_stage = 0
+        """The index for the next new stage. It also counts the stages that have left `stages`."""
         self.output_length: dict[int, int] = dict.fromkeys(FDS, 0)
         self.output: dict[int, bytearray] = {fd: bytearray() for fd in FDS}
         """The start of stdout and stderr, up to `OUTPUT_KEPT_BYTES` in total. A machine that starts
         from a snapshot gets the output from here.
         """
         self.provisional: Provisional | None = None
+        """The start of this log's branch while that is unconfirmed, and otherwise None."""
         self.outcome: bytes | None = None
+        """The encoded `Outcome`, once the job has ended."""
         self.told: dict[str, Range] = {}
         """The byte range in stderr of each notice that the grid has inserted, by its key."""
         self.tallies: dict[bytes, int] = {}
-        """The number of tasks that each peer has completed."""
+        """The number of tasks that each peer has completed, including those in `dropped`."""
         self.inline_bytes = 0
-        """The size of the arguments and results that are stored in this state itself."""
+        """The size of the arguments and results that are stored in this state itself, and not in
+        blobs. It is the sum of each stage's `weight`.
+        """
         self.next_turn = 0
         """The first turn that no result has yet. All stages and actors share one sequence."""
         self.names = Names()
+        """The small numbers by which the stages' tables refer to blobs and peers."""
         self.checkpoints: dict[int, events.Checkpointed] = {}
         """The latest checkpoint of each `grid.resume` loop in the script."""
         self.dropped = Dropped()
@@ -148,6 +169,7 @@ class JobState:
         """The protocol features that a peer must support to work on the job."""
         self.actors = ActorTable()
         self.compacted_history = SealedWork()
+        """The list of the volumes, and the few facts about their work that stay in memory."""
         self._apply: dict[type, Callable[[Any], None]] = {
             events.StageOpened: self._opened,
             events.SegmentsCut: self._declare_segments,
@@ -199,10 +221,12 @@ class JobState:
     def _blob_numbers(self) -> dict[int, None]:
         """Return the numbers in `names.blobs` that some stage's table uses, as an ordered set."""
         used: dict[int, None] = {}
+        # The `left_` tables hold what a replay has set aside (see `_invalidate`).
         for stage in self.stages.values():
             for table in (stage.segments, stage.results, stage.left_segments, stage.left_results):
                 if table is not None:
                     used |= dict.fromkeys(row.columns[table.BLOB] for row in table)
+        # This number stands for data that is in no blob.
         used.pop(records.NOWHERE, None)
         return used
 
@@ -270,6 +294,7 @@ class JobState:
         )
         if isinstance(all_arguments, bytes):
             self.inline_bytes += total_bytes
+        # Give each segment its own slice of the arguments.
         task = event.first
         offset = 0
         for count, size, digest in event.pieces:
@@ -278,10 +303,12 @@ class JobState:
             task += count
             offset += size
         stage.declared.add(event.first, end)
+        # If the stage was cancelled as a whole, that includes the tasks that are declared later.
         if stage.cancelled:
             stage.cancelled_ranges.add(event.first, end)
 
     def _closed(self, event: events.StageClosed) -> None:
+        """Record the stage's final number of tasks."""
         stage = self.stages.get(event.stage)
         if stage is None or not 0 <= event.total <= limits.TASKS_MAX:
             return
@@ -294,6 +321,7 @@ class JobState:
 
         `stage.weight` is the stage's share of `inline_bytes`, which shrinks accordingly.
         """
+        # Outside a replay, no segment overlaps the range, and there is nothing to remove.
         if stage.blobs or stage.left_segments or not stage.segments.is_free(lo, hi):
             old_bytes = stage.weight
             self._invalidate(stage, lo, hi)
@@ -309,7 +337,8 @@ class JobState:
         For example, an old segment has the tasks [0, 10), and a replay declares [0, 4). All ten
         stop being declared or done. The records of [0, 4) are deleted, and those of [4, 10) move.
         """
-        # 1. Delete what earlier calls have set aside for [lo, hi), and forget these tasks' blobs.
+        # 1. Delete what was set aside for [lo, hi) before, and forget these tasks' blobs. `cut`
+        # removes a range from a table, and `among` lists a dictionary's keys within a range.
         for table in (stage.left_segments, stage.left_results):
             if table is not None:
                 table.cut(lo, hi)
@@ -329,8 +358,8 @@ class JobState:
             for index in range(lo_failed, hi_failed):
                 del stage.failures[index]
         self._subtract_from_tallies(stage.results.between(first, last), stage)
-        # 3. Set aside the parts before `lo` and after `hi`, and delete the rest. `cut` removes a
-        # range from a table, and returns the removed rows.
+        # 3. Set aside the parts before `lo` and after `hi`, and delete the rest. `cut` returns
+        # the rows that it has removed.
         for side_lo, side_hi in ((first, lo), (hi, last)):
             if side_lo < side_hi:
                 if stage.left_segments is None or stage.left_results is None:
@@ -361,6 +390,7 @@ class JobState:
         lo = event.lo
         hi = event.hi
         result = event.result
+        # `result` holds the values of consecutive tasks, beginning with that of `event.first`.
         if (
             stage is None
             or not 0 <= lo < hi <= limits.TASKS_MAX
@@ -389,14 +419,19 @@ class JobState:
                 )
                 self.inline_bytes += size
             self.tallies[event.peer] = self.tallies.get(event.peer, 0) + part_hi - part_lo
+        # These are the blobs that the tasks themselves have stored, by offset from `lo`.
         for offset, blobs in event.blobs:
             if 0 <= offset < hi - lo:
                 stage.blobs[lo + offset] = blobs
 
     def _discarded(self, event: events.Discarded) -> None:
-        """Set the `size` of each discarded blob to 0, also in stages that were compacted."""
+        """Mark the blobs that the script has discarded, also in stages that were compacted.
+
+        A blob's entry stays, but gets the `size` 0 to show that its bytes are not needed.
+        """
         for index, task, blob in event.blobs:
             stage = self.stages.get(index)
+            # A compacted stage's entry in `task_blobs` is (root stage, blobs by task).
             blobs = (
                 stage.blobs if stage else self.compacted_history.task_blobs.get(index, (0, {}))[1]
             )
@@ -422,6 +457,7 @@ class JobState:
         if stage.failed:
             parts = [gap for a, b in parts for gap in stage.failed.gaps(a, b)]
         if stage.cancelled_ranges:
+            # This is the exception above. `queues` means that the stage's results get turns.
             if turn >= 0 and stage.queues:
                 for a, b in parts:
                     stage.cancelled_ranges.remove(a, b)
@@ -437,10 +473,14 @@ class JobState:
         The tasks belong to an event whose range starts at `event_lo`. If `event_turn` is not
         negative, it is the turn of that task. Otherwise, tasks whose results were lost get their
         old turns, and the others get new ones.
+
+        For example, if only task 5 was lost and had turn 2, and the next free turn is 9, the tasks
+        [4, 8) get [(4, 5, 9), (5, 6, 2), (6, 8, 10)].
         """
         # Only the script's own unordered stages have turns. -1 means "no turn".
         if stage.ordered or stage.parent is not None:
             return [(start, end, -1)]
+        # In the usual case no result was lost, and all the tasks get new turns.
         if stage.lost is None and event_turn < 0:
             return [(start, end, self._reserve_turns(end - start))]
         # A replay dictates the turn. The bound leaves room to add task numbers within 64 bits.
@@ -463,11 +503,13 @@ class JobState:
         return turn_ranges
 
     def _reserve_turns(self, count: int) -> int:
+        """Reserve `count` consecutive turns, and return the first."""
         turn = self.next_turn
         self.next_turn += count
         return turn
 
     def _failed(self, event: events.TaskFailed) -> None:
+        """Record a failure, unless the task has an outcome. It gets a turn as a result would."""
         stage = self.stages.get(event.stage)
         if stage is None or event.index not in stage.declared:
             return
@@ -504,7 +546,11 @@ class JobState:
                 stage.cancelled_ranges.add(a, b)
 
     def _redo(self, event: events.Redo) -> None:
-        """Reopen tasks so that they run again. `stage.lost` keeps the turns of their results."""
+        """Reopen tasks whose results were lost, so that they run again.
+
+        The script may already have received those results. `stage.lost` therefore keeps their
+        turns, and `_assign_turns` gives the same turns to the new results.
+        """
         stage = self.stages.get(event.stage)
         if stage is None or not 0 <= event.lo < event.hi <= limits.TASKS_MAX:
             return
@@ -555,6 +601,7 @@ class JobState:
                 dropped_parts.append((self.stages.pop(index), 0, limits.TASKS_MAX))
         self.actors.checkpointed(kept_roots, event.calls)
         self.compacted_history.keep_only(kept_roots)
+        # The list is changed in place, because `_apply` holds its `append` method.
         self.answers[:] = [answer for answer in self.answers if answer.loop < event.loop]
         self._drop_tasks(dropped_parts)
 
@@ -601,6 +648,7 @@ class JobState:
             for task in among(stage.failures, lo, hi):
                 del stage.failures[task]
                 dropped.failed += 1
+            # A stage that stays in the state loses only this range. Any other is already removed.
             if stage.index in self.stages:
                 stage.segments.cut(lo, hi)
                 for tasks in (stage.declared, stage.failed, stage.cancelled_ranges):
@@ -613,7 +661,10 @@ class JobState:
         self.inline_bytes = sum(stage.weight for stage in self.stages.values())
 
     def _uncount_compacted(self, event: events.Unsealed) -> None:
-        """Stop counting the outcomes of compacted tasks that a replay is about to declare again."""
+        """Stop counting the outcomes of compacted tasks that a replay is about to declare again.
+
+        The replay records those outcomes anew, so they would otherwise be counted twice.
+        """
         dropped = Counter(dict(self.dropped.tallies))
         # `&` takes the minimum for each peer, so no more is subtracted than was counted.
         restored_tallies = dropped & Counter(dict(event.tallies))
@@ -678,6 +729,7 @@ class JobState:
         self.needs = tuple(dict.fromkeys((*self.needs, *event.needs)))[: features.NEEDS_MAX]
 
     def _told(self, event: events.Told) -> None:
+        """Append one of the grid's own notices to stderr, and remember where it is."""
         if self._write(2, event.at, event.data) and len(self.told) < TOLD_MAX:
             self.told[event.key] = event.at, event.at + len(event.data)
 
@@ -693,10 +745,12 @@ def _is_in_bounds(where: Where) -> bool:
 
 
 def _length(where: Where) -> int:
+    """Return the size of some data, whether it is inline or a part of a blob."""
     return where.size if isinstance(where, Stored) else len(where or b"")
 
 
 def _part(where: Where, offset: int, size: int) -> Where:
+    """Return a slice of some data, whether it is inline or a part of a blob."""
     if isinstance(where, Stored):
         return Stored(where.blob, where.blob_size, where.offset + offset, size, where.peers)
     return None if where is None else where[offset : offset + size]

@@ -1,21 +1,32 @@
 """Indexes a job's compacted history, so that a replay finds any stage with little memory.
 
-A new leader builds the index before it restarts the script. The history is stored in blobs called
-*volumes*, whose *fragments* each hold consecutive tasks of one stage.
+In a replay, a new leader runs the job's script again, and answers its calls with the results that
+earlier leaders have recorded. In a long job, most of that record has been *compacted*: moved from
+memory into blobs called *volumes*. A volume consists of *fragments*, which each hold the arguments
+and results of consecutive tasks of one stage. The part that is still in memory is called `live`.
 
 A script usually repeats its calls in order, but it need not: it may skip stages, make them from
 several threads, or diverge. The fragments are therefore copied into a temporary SQLite database,
 which serves one replay. The database is filled in a thread. Afterwards each lookup is a read of a
 few pages, and happens on the peer's thread.
 
-`JobRecord` documents the queries. The database has three tables:
+For example, the replayed script calls `grid.map(f, rows)`. `take` pairs that new stage with the
+earliest recorded stage of `f` that began with the same arguments. `view` then assembles a few of
+its tasks at a time from their fragments, so that the replay can compare and answer them.
+
+The database has three tables:
 
 - `fragments` has each fragment, without the tasks that were recorded again later.
-- `stages` has a row for each stage. A stage is *free* until it is paired with a stage of the new
-  run, and *spent* once none of its results may be used any more. Stages are paired by
-  `kind`, a hash of (function, ordered, parent), and by `first`, the number of tasks and the digest
-  of the first segment. `usable` counts the stored results and failures of the script's own stages.
-- `turns` has the positions of unordered results in the order of delivery (see `order.py`).
+- `turns` has the ranges of *turns* that compacted results have. A turn is a result's place in the
+  order in which the script received unordered results (see `order.py`).
+- `stages` has a row for each stage, whether live or compacted:
+
+      kind      a hash of (function, ordered, parent task). Only stages of one kind are paired.
+      first     the number of tasks and the digest of its first *segment* (batch of arguments)
+      total     its number of tasks, or NULL if more could have been added
+      usable    its number of stored results and failures, or 0 if a task has opened the stage
+      is_free   true until `take` has paired it with a stage of the new run
+      is_spent  true once none of its results may be used any more
 """
 
 from __future__ import annotations
@@ -48,7 +59,7 @@ from grid.scheduler.replay.record import First, JobRecord, Kind, kept_count, sto
 from grid.storage.copy_plan import BLOBS_MAX
 
 VIEWS_MAX: Final = 16
-"""The number of stages of which the latest view stays in memory."""
+"""The number of stages for which the latest result of `CompactedRecord.view` is cached."""
 ROWS_AT_ONCE: Final = 256
 """The number of rows that a long query fetches at a time."""
 
@@ -133,6 +144,7 @@ class CompactedRecord(JobRecord):
 
     def add(self, volume: Volume, data: bytes) -> None:
         """Index a volume that is older than all those so far. Raises ValueError if it's damaged."""
+        # Also count the compacted tasks that each peer has completed, and those that have failed.
         tallies = Counter(dict(self.compacted_counts.tallies))
         failed = self.compacted_counts.failed
         for full_fragment in newest_first(volume, data):
@@ -160,6 +172,7 @@ class CompactedRecord(JobRecord):
         self._fragment_tasks_max = max(self._fragment_tasks_max, fragment.hi - fragment.lo)
         usable = kept_count(results) + len(fragment.failures) if opened.parent is None else 0
         self.usable_total += usable
+        # The fragment tells the stage's `first` only if it has the whole segment from task 0 on.
         first = None
         if segments and (segments[0].lo, segments[0].hi) == (0, segments[0].count):
             first = segments[0].count, segments[0].digest
@@ -167,6 +180,8 @@ class CompactedRecord(JobRecord):
         for where in (*(piece.arguments for piece in segments), *(done.result for done in results)):
             if isinstance(where, Stored) and len(self.blobs) < BLOBS_MAX:
                 self.blobs[where.blob] = where
+        # Only unordered stages have turns. They include those of `grid.submit`, whose calls are
+        # matched one by one, so the replay also needs their arguments.
         if not opened.ordered:
             self.arguments += stored_arguments(segments)
             turns = [(done.turn, done.turn + done.hi - done.lo) for done in results]
@@ -175,6 +190,8 @@ class CompactedRecord(JobRecord):
                 self._query("INSERT OR IGNORE INTO turns VALUES (?, ?)", lo, hi)
 
     def _add_stage(self, opened: StageOpened, first: First, total: int | None, usable: int) -> None:
+        """Insert a stage's row, or add an older part of the stage to its existing row."""
+        # The base class also indexes the stage's function, for scripts that write other files.
         self._read_key(opened)
         kind = _kind_key((opened.function, opened.ordered, opened.parent))
         self._query(_ADD_STAGE, opened.stage, kind, _first_key(first), total, usable)
@@ -194,9 +211,15 @@ class CompactedRecord(JobRecord):
         )
 
     def fragments(self, stage: int, lo: int, hi: int) -> list[Fragment]:
+        """Return the stage's fragments that overlap the tasks [lo, hi)."""
         return [decoder.decode(data) for (data,) in self._overlapping("data", stage, lo, hi)]
 
     def take(self, kind: Kind, first: First) -> int | None:
+        """Mark a free stage of this kind as paired, and return its index, or None if there is none.
+
+        The earliest stage that starts with `first` is preferred, and otherwise the earliest of all
+        is taken. If `first` is None, the new stage is empty, and only an empty one will do.
+        """
         query = "SELECT stage FROM stages WHERE is_free AND kind = ? {} ORDER BY stage LIMIT 1"
         rows = self._query(query.format("AND first IS ?"), _kind_key(kind), _first_key(first))
         if not rows and first is not None:
@@ -207,6 +230,10 @@ class CompactedRecord(JobRecord):
         return None
 
     def upcoming(self, kind: Kind, count: int) -> Iterator[Fragment]:
+        """Yield the fragment of each of the next `count` free stages of this kind, in order.
+
+        Stop at the first stage that is live, or that is not wholly in a single fragment.
+        """
         query = "SELECT stage, total FROM stages WHERE is_free AND kind = ? ORDER BY stage LIMIT ?"
         for stage, total in self._query(query, _kind_key(kind), count):
             fragments = self.fragments(stage, 0, total or 0) if stage not in self.live else []
@@ -215,9 +242,13 @@ class CompactedRecord(JobRecord):
             yield fragments[0]
 
     def knows(self, stage: int) -> bool:
+        """Return True if the stage is recorded."""
         return bool(self._query("SELECT 1 FROM stages WHERE stage = ?", stage))
 
     def view(self, stage: int, lo: int = 0, hi: int = 0) -> StageRecord | None:
+        """Return a record of the stage that is complete for the tasks [lo, hi), or None if the
+        stage is unknown. The record combines live and compacted tasks.
+        """
         # With an empty range, the caller wants only facts about the whole stage, so any view does.
         if cached := self._views.get(stage):
             cached_lo, cached_hi, cached_record = cached
@@ -247,6 +278,7 @@ class CompactedRecord(JobRecord):
         return record
 
     def parts(self, kind: Kind) -> Iterator[StageRange]:
+        """Yield (stage, lo, hi) for the recorded tasks of this kind's stages that aren't spent."""
         query = "SELECT stage FROM stages WHERE NOT is_spent AND kind = ? ORDER BY stage"
         for (stage,) in self._scan(query, _kind_key(kind)):
             tasks = RangeSet(self._scan("SELECT lo, hi FROM fragments WHERE stage = ?", stage))
@@ -254,20 +286,27 @@ class CompactedRecord(JobRecord):
             yield from ((stage, lo, hi) for lo, hi in tasks)
 
     def usable(self, stage: int) -> int:
+        """Return the number of stored results and failures of one of the script's own stages."""
         rows = self._query("SELECT usable FROM stages WHERE stage = ?", stage)
         return rows[0][0] if rows else 0
 
     def spend(self, stage: int) -> None:
+        """Note that none of the stage's results may be used any more."""
         self._query("UPDATE stages SET is_spent = 1 WHERE stage = ?", stage)
 
     def is_spent(self, stage: int) -> bool:
         return bool(self._query("SELECT 1 FROM stages WHERE stage = ? AND is_spent", stage))
 
     def compacted_turns(self, lo: int = 0) -> Iterator[Range]:
+        """Yield the ranges of turns in order, from the last one that starts at or before `lo`."""
         start = "SELECT coalesce(max(lo), 0) FROM turns WHERE lo <= ?"
         return self._scan(f"SELECT lo, hi FROM turns WHERE lo >= ({start}) ORDER BY lo", lo)
 
     def cuts(self) -> Iterator[StageCuts]:
+        """Yield the number of tasks in each segment, for each of the script's own `map` calls.
+
+        The replayed script uses these numbers to batch its arguments as the earlier run did.
+        """
         rows = self._scan("SELECT data FROM fragments ORDER BY stage, lo, hi")
         compacted = (
             (fragment.opened, fragment.segments)
@@ -278,6 +317,7 @@ class CompactedRecord(JobRecord):
         merged: Iterable[Any] = heapq.merge(compacted, live, key=lambda pair: pair[0].stage)
         for _, group in itertools.groupby(merged, lambda pair: pair[0].stage):
             opened, segments = next(group)
+            # Leave out the stages that tasks have opened, and those of `grid.submit`.
             if opened.parent is None and not opened.submitted:
                 rest = (piece for _, later_segments in group for piece in later_segments)
                 tasks = sorted((piece.lo, piece.hi) for piece in itertools.chain(segments, rest))

@@ -38,6 +38,7 @@ class Extractor:
 
     def __init__(self, folder: Path) -> None:
         self._root = os.open(folder, FOLDER_FLAGS)
+        # The folder of the latest file stays open, because the next file is often in it too.
         self._parent_name = ""
         self._parent = os.dup(self._root)
 
@@ -115,8 +116,9 @@ class Extractor:
 def mode_of(file: InputFile) -> int:
     """Return the permissions of an extracted file.
 
-    A file with a place in the job's folder shows the user's permissions, because the job's
-    processes may share it. Any other file is read-only, since a change to it would be lost.
+    A file in the job's folder shows the user's permissions, because the job's processes may share
+    it. Names that begin with "@/" or `STDLIB` have no place in that folder, as with an input that
+    was given by an absolute path. Such a file is read-only, since a change to it would be lost.
     """
     if file.name.startswith(("@/", patterns.STDLIB)):
         return FILE_MODE | file.mode & 0o111

@@ -14,6 +14,8 @@ what can be imported:
 - `cloudpickle`, `msgspec`, `fsspec` and `sqlglot` from the peer's installation, but only if the
   job's environment lacks them (`fallback=NAME=FOLDER`).
 
+The argument `control=FD` is the descriptor of the socket to the peer.
+
 The -S option stops Python from running the `site` module, so this script does that module's work
 itself. Interpreters that a job starts through multiprocessing get the same imports (see
 `Spawning`).
@@ -94,6 +96,8 @@ class Spawning:
                 if call.argument(0, "name") == "ignore":
                     call.result.pop("init_main_from_path", None)
                     call.result.pop("init_main_from_name", None)
+                # The result is pickled and sent to the new interpreter. In a worker, `__main__` is
+                # a `TaskMain`, which shows that a task is starting that interpreter.
                 call.result["grid"] = _InstallOnUnpickle(
                     *self._install_arguments, type(sys.modules["__main__"]).__name__ == "TaskMain"
                 )

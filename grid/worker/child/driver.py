@@ -46,31 +46,39 @@ def main(sock: socket.socket) -> int:
     """Run the script, and return its exit status or let its SystemExit propagate."""
     channel, setup = start_child(sock)
     _renew_streams()
+    # Make `concurrent.futures.wait` and `as_completed` repeat their order if the script is rerun.
     ordered_wait.install()
     _attach(channel, setup)
-    # With `--as-is`, the script's standard process pools run on the grid.
+    # With `--as-is`, the script's standard process pools run on the grid. Without it, such a pool
+    # may only get a hint about that option. The process id tells the script from its children.
     if wire.AS_IS in setup.env:
         as_is.script_pid = os.getpid()
     else:
         pool_hints.script_pid = os.getpid()
+    # Some modules with pools may have been imported before this process was forked.
     for name in sorted(sys.modules.keys() & as_is.MODULES):
         as_is.adapt(sys.modules[name])
-    # `bootstrap.py` reports the processes that start in other ways.
+    # A fork may be the start of a pool. `bootstrap.py` reports processes that start in other ways.
     os.register_at_fork(before=pool_hints.process_starts)
+    # Seed the global random generators, and those imported later, so that a rerun of the script
+    # draws the same numbers. The stage number -1 keeps this seed apart from those of tasks.
     seeder = Seeder(setup.seed)
     seed = stage_seed(setup.seed, -1)
     seeder.seed(seed)
     seeder.watch(lambda: seed)
+    # The script gets an empty `__main__` in place of `bootstrap.py`.
     module = types.ModuleType("__main__")
     module.__dict__.update(__builtins__=builtins)
     sys.modules["__main__"] = module
     atexit.register(_fail_if_interrupted, os.getpid())
+    # At the end, warn if the script's use of files has differed from that of a local run.
     atexit.register(folder.report_end, os.getcwd())
     try:
         if setup.stdin_path:
             with open(setup.stdin_path, "rb") as stdin:
                 os.dup2(stdin.fileno(), 0)
             _renew_streams()
+        # This is the module's name if the job was submitted with `-m`.
         if import_path.module:
             sys.argv[0] = "-m"
             runpy._run_module_as_main(import_path.module)  # type: ignore[attr-defined]
@@ -90,8 +98,9 @@ def main(sock: socket.socket) -> int:
 def _fail_if_interrupted(driver_pid: int) -> None:
     """Fail the job if a signal has interrupted a system call that the grid had intercepted.
 
-    The script may then have gone on without a file (see `grid.api.session.interruptions`). The
-    driver's forks inherit this exit handler, and skip the check.
+    The grid intercepts the opening of files, in order to download their contents first. If a signal
+    interrupts that, the script may have gone on without the file (see
+    `grid.api.session.interruptions`). The driver's forks inherit this handler, and skip the check.
     """
     if os.getpid() == driver_pid and open_filter.was_interrupted():
         tell(interruptions.SCRIPT_FAILED)
@@ -113,6 +122,7 @@ def _attach(channel: Channel, setup: wire.Setup) -> Session:
         comparer = Comparer(channel.send)
 
     def take(message: Any, body: Any) -> None:
+        """Handle the peer's requests to print the stacks, or to compare arguments."""
         if type(message) is wire.DumpStack:
             stacks.dump()
         elif comparer is not None:
@@ -121,14 +131,17 @@ def _attach(channel: Channel, setup: wire.Setup) -> Session:
     session = current.attach(channel, setup, take)
     # Describe the script's functions, so that a later job can tell which results it may reuse.
     if setup.logs_keys:
+        # Results may depend on temporary files, which `has_files` looks for in the sandbox. Without
+        # a sandbox, `bool` stands in as a function that returns False.
         has_files = Private(setup, setup.sandbox).has_files if setup.sandbox else bool
         session.functions.describe = keys.Describer(bool(setup.reuse), has_files).describe
         session.functions.identities = Identities()
-    # The job reuses an earlier job's results, so its stages must be paired with that job's.
+    # With `--reuse`, a `Judge` pairs this job's stages with those of an earlier job.
     if setup.reuse:
         from grid.api.reuse.judge import Judge
 
         session.judge = Judge.of(setup, session.requests)
+        # Pickled classes get the same identifiers as in that job, so that equal calls match.
         set_namespace(session.judge.book.earlier.namespace)
     if comparer is not None:
         comparer.stage_of = session.stages.by_number.get

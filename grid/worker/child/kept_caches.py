@@ -2,17 +2,18 @@
 
 Each task function arrives with its own copy of the script's globals, so a function with
 `functools.cache` arrives empty. A loop that sends a new partial or closure in each round would
-then load its model again and again. The worker therefore remembers the latest copy of each cached
-global function, and puts it in the place of a new one if all of these are unchanged:
+then load its model again and again. For example, a script calls
+`grid.map(partial(score, rate), rows)` for ten rates, and `score` calls a cached `load_model()`. A
+worker gets ten task functions, but should load the model only once.
+
+The worker therefore remembers the latest copy of each cached global function, and puts it in the
+place of a new one if its results are still valid. That takes two things to be unchanged:
 
 - The function's pickle, which covers its code and the globals that it may read. The old copy is
   pickled as it is now. If it has changed a global as a side effect, the two therefore differ.
-- The caller's settings, modules and set-ups, and the pool that the call belongs to.
-- The files that the worker has looked at (see `grid.api.folders.touches`). Under `python job.py`
-  nothing observes files, so those that the function names are compared.
-
-For example, a script calls `grid.map(partial(score, rate), rows)` for ten rates, and `score` calls
-a cached `load_model()`. A worker then gets ten task functions, but loads the model only once.
+- Its *context*, which is whatever else could affect the results (see `_context`): the caller's
+  settings, modules and `grid.setup` functions, the pool that the call belongs to, and the files
+  that the function may have read.
 
 Here a *cache* is the wrapper that `functools.cache` returns. Keeping one raises two problems:
 
@@ -21,6 +22,10 @@ Here a *cache* is the wrapper that `functools.cache` returns. Keeping one raises
   function. That partial is the *forwarder* (`reducers.forwarders`), and `bind` redirects it.
 - Its results may be instances of the script's classes, of which each task function normally gets
   new copies. `isinstance` would then fail, so `load` gives the new task function the old classes.
+
+A `Script` is the snapshot of the script's globals that came with one task function. Its `module` is
+the substitute for `__main__` that the worker builds from it, and `main_module.enter` installs that
+module as `__main__`.
 """
 
 from __future__ import annotations
@@ -46,6 +51,8 @@ Bindings = list[tuple[Any, Callable[..., Any]]]
 
 
 class _Kept(NamedTuple):
+    """A cache that is kept for later task functions, and the `function` that it last wrapped."""
+
     cache: Any
     function: Callable[..., Any]
     script: Script
@@ -59,14 +66,17 @@ class KeptCaches:
 
     def __init__(self) -> None:
         self._kept: dict[str, _Kept] = {}
+        """The caches by their global name in the script."""
         # From now on, each cache that this process unpickles gets a forwarder.
         reducers.forwarders = weakref.WeakKeyDictionary()
 
     def load(self, load: Callable[[], Any], states: States) -> tuple[Any, Bindings]:
         """Return the task function that `load` unpickles, and the caches that it uses.
 
-        `states` has the caller's process state that came with the function. `load` runs a second
-        time if a kept cache uses the script's classes, so that the function gets those same ones.
+        `states` has the caller's process state that came with the function, and its entry "main" is
+        the `Script`. `load` runs a second time if a kept cache uses the script's classes, so that
+        the function gets those same ones. The returned caches may be shared with other task
+        functions, so pass them to `bind` whenever this function is to run again.
         """
         function = load()
         script = states.get("main")
@@ -91,6 +101,7 @@ class KeptCaches:
         bindings: Bindings = []
         for name, new_cache in caches.items():
             cache = self._kept[name].cache if name in valid_names else new_cache
+            # Replace it both in the module's table of unpickled definitions and in its globals.
             script.module.named[name] = main_module.namespace()[name] = cache
             self._kept[name] = _Kept(cache, new_cache.__wrapped__, script, contexts[name])
             bindings.append((cache, new_cache.__wrapped__))
@@ -108,6 +119,7 @@ class KeptCaches:
         if kept is None or kept.context != context or not kept.cache.cache_info().currsize:
             return False
         new_cache = main_module.namespace()[name]
+        # The parameters are `maxsize` and `typed`.
         if kept.cache.cache_parameters() != new_cache.cache_parameters():
             return False
         # A user's pickling methods may raise anything.
@@ -146,13 +158,19 @@ def _caches() -> dict[str, Any]:
 
 
 def _context(cache: Any, states: States) -> object:
-    """Return what a cached function depends on, apart from its own pickle."""
+    """Return a value that changes if the function's results may change while its pickle doesn't.
+
+    The value is only compared for equality. It covers the caller's state, and the files.
+    """
+    # The entry `FRESH` identifies the pool or executor, and `step[0]` is the key of a set-up.
     settings = [states.get(name) for name in ("process", "modules", "sources", initializers.FRESH)]
     setups = [step[0] for step in states.get("setups", ())]
+    # A worker with its own copy of the job's folder tracks which files its tasks read. `changes`
+    # counts how often the caller has changed one of those.
     if folder.current is not None:
         return settings, setups, touches.current.changes
-    # Nothing observes files here. Any string that the function uses may be a path, so we compare
-    # the files that exist under such names.
+    # Under `python job.py`, workers use the user's own folder, and nothing tracks their reads. Any
+    # string that the function uses may be a path, so we compare the files that have such names.
     uses = uses_of(cache.__wrapped__)
     if not uses.is_complete:
         # The function's uses are not all known. A new object equals no earlier context, so the

@@ -1,8 +1,11 @@
 """Builds and caches the Python environments in which jobs run.
 
-A job lists its packages in a lock, a requirements file with pinned versions and hashes. The peer
-calls `ensure`, which has uv build a virtual environment from the lock. Jobs with the same lock
-share one read-only environment.
+A job lists its packages in its *lock*, a requirements file with pinned versions and hashes (like
+`uv.lock`, and unrelated to the file locks below). The peer calls `ensure`, which has uv build a
+virtual environment from that list. Jobs with the same lock share one read-only environment.
+
+`ensure` first tries `_open`, which finds a cached environment. Otherwise `_open_or_build` takes the
+build lock and calls `_install`, which builds the environment (`_build`) and evicts old ones.
 
 - An environment is built under a temporary name, and renamed when it is complete.
 - A file lock, called the build lock, allows only one build at a time in each cache folder, even
@@ -10,10 +13,11 @@ share one read-only environment.
 - Its packages are compiled afterwards, while jobs already use it (see `package_bytecode.py`).
 - Environments share their equal files on the disk (see `shared_files.py`).
 - A build can continue after its job has ended, so that the next job with those packages benefits.
-- Each environment has a marker file. A running job holds a shared file lock on the marker, which
-  prevents the environment from being evicted.
-- A lock may also list conda packages. They are in a second folder, which belongs to the
-  environment and is removed with it (see `conda/prefix.py`).
+- Each environment has a marker file. A running job holds a shared file lock on the marker, called
+  its *lease*, which prevents the environment from being evicted.
+- A job's lock may also list conda packages. They go into a second folder, the conda *prefix*, which
+  belongs to the environment and is removed with it (see `conda/prefix.py`). The library py-rattler
+  installs them, and runs in a cached environment of its own.
 
 In a cache folder, `<key>` is a hash of all that determines an environment:
 
@@ -126,6 +130,7 @@ class Environment:
     prefix: str = ""
     """The value for `sys.prefix`, or "" to keep that of the base interpreter."""
     lease: object = field(default=None, compare=False, repr=False)
+    """The `_Lease` that protects a cached environment from eviction while this object exists."""
     flags: tuple[str, ...] = ()
     """The interpreter's command-line options, such as -O."""
     library_path: tuple[str, ...] = field(default_factory=loader.library_path)
@@ -270,6 +275,7 @@ async def ensure(
     cache_dir = _folder(cache_dir)
     job_wheels = [Wheel.local(wheel) if isinstance(wheel, Path) else wheel for wheel in wheels]
     job_installer = installer or Installer()
+    # `conda` is the lock's conda section, if any. `solution` lists its packages for this machine.
     conda = lock.read(lock_text)
     solution = conda.for_this_machine() if conda else None
     # If conda supplies the job's Python, this machine needs no other copy of that version.
@@ -286,7 +292,7 @@ async def ensure(
         This runs only if the environment is not cached. `key` and `rattler_env`, the environment
         with the tool that installs conda packages, are assigned below before that.
         """
-        # Workers need `OWN_PACKAGE`, and the peer's copy is compiled for the peer's Python only.
+        # Workers need msgspec, and the peer's copy is compiled for the peer's Python only.
         if python != python_minor():
             await job_installer.install_own_package(venv)
         if solution is not None:
@@ -365,9 +371,11 @@ async def _add_bytecode(conda: Prefix | None, venv: Path, installer: Installer) 
     """Compile the packages, and move the bytecode into place. Needs the compile lock."""
     staging = venv.with_name("bytecode")
     base = await trio.to_thread.run_sync(os.readlink, venv / "bin/python")
+    # `conda.version` is set if conda supplies the Python. The packages are then in its prefix.
     python, root = (conda.python, Path(conda.path)) if conda and conda.version else (base, venv)
 
     def finish() -> None:
+        """Make the new bytecode read-only, share equal files, and move it into the environment."""
         _freeze(staging)
         shared_files.link(staging, venv.with_name(shared_files.FOLDER))
         package_bytecode.move(staging, root)
@@ -423,6 +431,8 @@ async def _open_or_build(
     if environment is not None:
         return environment
     build_lock = await _locked(cache_dir / "build.lock")
+    # The build may run in another trio task, which then releases the lock. It puts its one result
+    # or error into `outcome`, and sets `done`.
     outcome: list[Environment | Exception] = []
     done = trio.Event()
 

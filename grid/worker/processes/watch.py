@@ -236,6 +236,7 @@ class Watch:
         self._oom_since_s = math.inf
         """The time since which the cgroup has had an unacknowledged out-of-memory event."""
         self._began_s = 0.0
+        """The time at which `run` began."""
 
     async def run(self, exceeded: Callable[[LimitError], None]) -> None:
         """Monitor the job until cancelled. If it exceeds a limit, kill it and call `exceeded`."""

@@ -8,8 +8,11 @@ A worker counts as long idle once it has been idle for `limits.WORKER_IDLE_S`. B
 is probably between two stages or waits for its turn, and ending it would soon cost a reload. Only a
 real lack of memory ends such a worker.
 
-Two other modules end idle workers too: `gpus.py` if a task needs their GPUs, and `Slots` if the
-machine's owner takes the machine or some of its slots back.
+`Slots` applies the rules through two functions. `make_room` enforces the limits on the workers
+themselves, and `relieve` reacts if the whole machine is short of memory.
+
+Idle workers also end for two reasons that are decided elsewhere: a task needs their GPUs
+(`gpus.py`), or the machine's owner takes the machine or some of its slots back (`Slots`).
 """
 
 from __future__ import annotations
@@ -37,24 +40,37 @@ class Worker(Protocol):
     """The part of a `WorkerHandle` that these rules use."""
 
     gone: bool
+    """True once the worker is exiting. It may still hold memory, but is not `idle` any more."""
     idle_since_s: float
     sees_gpus: bool
+    """True if the worker's tasks may use a GPU, with or without a lease."""
 
     @property
-    def lease(self) -> object: ...
+    def lease(self) -> object:
+        """The worker's reservation of particular GPUs, or None."""
+
     @property
-    def idle(self) -> bool: ...
+    def idle(self) -> bool:
+        """True if the worker is alive and has nothing to run."""
+
     @property
-    def has_worked(self) -> bool: ...
+    def has_worked(self) -> bool:
+        """True if the worker has ever received a task."""
+
     @property
-    def held_bytes(self) -> int: ...
+    def held_bytes(self) -> int:
+        """The worker's memory as last measured, or more if its running task has declared more."""
+
     def end(self, why: str) -> None: ...
 
 
 def make_room(jobs: Sequence[Sequence[Worker]], slots: int, bytes_max: int, now_s: float) -> None:
     """End the idle workers that are in the way of others. `jobs` has the workers of each job.
 
-    All workers together may hold `bytes_max`, unless that is 0.
+    1. A long-idle worker ends if it has never run a task, and so has loaded nothing worth keeping.
+       It also ends if it may hold memory on a GPU that another job is using.
+    2. Of the remaining long-idle workers, only `LONG_IDLE_PER_SLOT_MAX` for each slot stay.
+    3. Any idle workers end while all workers together hold more than `bytes_max`, unless that is 0.
     """
     workers = [worker for job in jobs for worker in job if not worker.gone]
     if not any(worker.idle for worker in workers):
@@ -75,6 +91,8 @@ def relieve(workers: Sequence[Worker], total: int, available: int, now_s: float)
     low_bytes, min_bytes = (
         int(share * total) for share in (AVAILABLE_SHARE_LOW, AVAILABLE_SHARE_MIN)
     )
+    # End long-idle workers to get back to `low_bytes`, and then any idle ones to get back to
+    # `min_bytes`. The exiting workers are passed too, so that their memory counts as released.
     free(
         [*_long_idle(workers, now_s), *(each for each in workers if each.gone)],
         low_bytes - available,
@@ -102,6 +120,7 @@ def free(workers: Sequence[Worker], size: int) -> bool:
 
 
 def _idle(workers: Iterable[Worker]) -> list[Worker]:
+    """Return the idle workers, beginning with the one that has been idle longest."""
     return sorted((each for each in workers if each.idle), key=lambda each: each.idle_since_s)
 
 
@@ -114,7 +133,8 @@ def _shares_gpus(
 ) -> bool:
     """Return True if another job is working on a GPU on which `worker` may hold memory.
 
-    Leases keep two workers apart only if both have one. A job that asks for GPUs by a tag has none.
+    If both workers have a lease, the leases already keep them from competing for a GPU. A job that
+    merely selects GPU machines by a tag gets no leases, so its workers may be using any GPU.
     """
     return worker.sees_gpus and any(
         other.sees_gpus and not (other.idle or other.gone) and None in (worker.lease, other.lease)
