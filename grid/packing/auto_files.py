@@ -140,10 +140,10 @@ class FileCollector:
     """Paths in the script's arguments. They may be sent even from outside the base folders."""
     is_withheld: Callable[[str], bool] = lambda path: False
     """Says whether a file stays here although a mentioned folder or pattern includes it."""
-    _known: dict[tuple[str, str], Sizes | None] = field(default_factory=dict)
+    _match_cache: dict[tuple[str, str], Sizes | None] = field(default_factory=dict)
     """The cached results of `_matching`, by (folder, pattern)."""
     _listings: dict[str, list[tuple[str, str, int]] | None] = field(default_factory=dict)
-    """The cached results of `_listed`, by folder."""
+    """The cached results of `_files_below`, by folder."""
 
     @property
     def bases(self) -> tuple[Path, ...]:
@@ -179,7 +179,7 @@ class FileCollector:
         # Nothing can be sent. The cause may be a link out of the base folders, a location outside
         # them, or a leading dot. These are recorded in `links`, `outside` and `hidden`.
         if not paths:
-            for path in self._places(text, near):
+            for path in self._candidate_paths(text, near):
                 prefix = fixed_prefix(path)
                 self._note_link(prefix)
                 if self._is_outside(prefix):
@@ -190,7 +190,9 @@ class FileCollector:
             self._take_folder(os.path.dirname(text), near)
             if is_hidden(text.lstrip(ROOTED), is_file=True):
                 self.hidden.update(
-                    dict.fromkeys(path for path in self._places(text, near) if os.path.isfile(path))
+                    dict.fromkeys(
+                        path for path in self._candidate_paths(text, near) if os.path.isfile(path)
+                    )
                 )
         return bool(paths)
 
@@ -202,12 +204,12 @@ class FileCollector:
         group = self.groups.get(path)
         if group is None:
             group = self.groups[path] = self._build_group(path, is_input)
-            # `_read` calls `take` in turn. The group is registered first, so that files which
-            # mention each other don't recurse forever.
-            self._read(path)
+            # The next line calls `take` in turn. The group is registered first, so that
+            # files which mention each other don't recurse forever.
+            self._take_mentioned_files(path)
         return group
 
-    def _read(self, path: str) -> None:
+    def _take_mentioned_files(self, path: str) -> None:
         """If `path` is a small text file, such as a shell script, add the files it mentions."""
         if (
             # Python files are analysed more precisely by `path_literals`.
@@ -244,7 +246,7 @@ class FileCollector:
         return self._take_folder(text, near)
 
     def _take_folder(self, text: str, near: Path) -> bool:
-        for path in self._places(fixed_prefix(text), near):
+        for path in self._candidate_paths(fixed_prefix(text), near):
             if os.path.isdir(path) and self._may_send(path):
                 self.folders[Path(path)] = None
                 return True
@@ -275,7 +277,7 @@ class FileCollector:
 
     # ---- finding ----
 
-    def _places(self, text: str, near: Path) -> list[str]:
+    def _candidate_paths(self, text: str, near: Path) -> list[str]:
         """Return the absolute paths that `text` might refer to, in the order to try them.
 
         There are none for a literal absolute path, which is never sent automatically, or for text
@@ -303,11 +305,11 @@ class FileCollector:
             # Text without a letter or digit is ignored. A lone "*", for example, is more often a
             # bullet in printed text than a glob pattern.
             return []
-        for path in self._places(text, near):
+        for path in self._candidate_paths(text, near):
             if self._has_sendable_match(path, text.startswith(ROOTED)):
                 return [path]
         # Code that loads a shared library often leaves the suffix to the loading function.
-        for path in self._places(text + LIBRARY_SUFFIX, near):
+        for path in self._candidate_paths(text + LIBRARY_SUFFIX, near):
             if os.path.isfile(path) and self._may_send(path):
                 return [path]
         words = WORDS.split(text) if not text.startswith(ROOTED) else []
@@ -450,15 +452,15 @@ class FileCollector:
         Return None if there are too many.
         """
         key = folder, pattern.replace(UNKNOWN, "*")
-        if key not in self._known:
-            self._known[key] = self._measure(*key)
-        return self._known[key]
+        if key not in self._match_cache:
+            self._match_cache[key] = self._measure(*key)
+        return self._match_cache[key]
 
     def _measure(self, folder: str, pattern: str) -> Sizes | None:
         """Compute the result of `_matching` from the disk."""
         sizes: Sizes = {}
         if "**" in pattern:
-            listing = self._listed(folder)
+            listing = self._files_below(folder)
             if listing is None:
                 return None
             matches = patterns.matcher(pattern)
@@ -466,7 +468,7 @@ class FileCollector:
                 (path, size) for relative, path, size in listing if matches(relative)
             )
         else:
-            candidates = _matching(folder, pattern)
+            candidates = _glob_files(folder, pattern)
         # `_may_send` is slow, so a plain file takes the verdict on its folder.
         is_folder_allowed = functools.cache(self._may_send)
         for examined_count, (path, size) in enumerate(candidates):
@@ -479,7 +481,7 @@ class FileCollector:
                 return None
         return {path: size for path, size in sizes.items() if not self.is_withheld(path)}
 
-    def _listed(self, folder: str) -> list[tuple[str, str, int]] | None:
+    def _files_below(self, folder: str) -> list[tuple[str, str, int]] | None:
         """Return the relative path, absolute path and size of every file below `folder`.
 
         Return None if there are too many. Virtual environments are omitted. The result is cached,
@@ -552,7 +554,7 @@ def _is_covered(pattern: str, sent: Collection[str]) -> bool:
     return is_likely and all(path in sent for path in inputs.expand(pattern, Path("/"), []))
 
 
-def _matching(folder: str, pattern: str) -> Iterator[tuple[str, int]]:
+def _glob_files(folder: str, pattern: str) -> Iterator[tuple[str, int]]:
     """Yield the path and size of each file that matches `pattern` or lies in a matching folder.
 
     The pattern must not contain "**".

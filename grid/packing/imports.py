@@ -138,11 +138,11 @@ class _Walk:
     """One traversal of the script's imports, with a fixed list of folders to search.
 
     A local module is *taken* and *analysed*. Taking (`_take`) adds all files of its top-level
-    package to the result. Analysing (`_follow`) reads one file's imports, and sends each of them on
-    one of three routes:
+    package to the result. Analysing (`_analyse_queued`) reads one file's imports, and sends each of
+    them on one of three routes:
 
     - A required import goes to `_import`. If the import path must be searched for it, it first
-      spends some time in `_waiting`. A local module is taken, and the files that the import runs
+      spends some time in `_to_locate`. A local module is taken, and the files that the import runs
       enter `_queue` to be analysed. A module that is neither local nor standard becomes foreign.
     - A conditional import waits in `_conditional`, and later takes the same route.
     - An optional import goes to `_may_import`. Its name waits in `_optional`, and its files in
@@ -163,16 +163,16 @@ class _Walk:
         """The additions to `sys.path` that the job can be trusted to make by itself: those in the
         script, and in the modules that it imports from the search folders.
         """
-        self._kept = kept
+        self._import_path_places = kept
         self._collector = collector
         # The result, which the traversal fills in.
         self._found = Imports(search=[*search])
-        self._folders = search
+        self._search_folders = search
         # The search folders' entries without suffixes. They rule out most names without any I/O.
         self._names_in_folders = {
             name.partition(".")[0] for folder in search for name in os.listdir(folder)
         }
-        self._path = path
+        self._import_path = path
         # The files that have been queued for analysis. Each is analysed only once.
         self._seen = {collector.script}
         # The name of each top-level module whose files are in the result, by its place.
@@ -183,7 +183,7 @@ class _Walk:
         self._queue: list[tuple[Path, ast.Module, str]] = []
         # These imports, with their "file:line", wait until the import path is searched for all of
         # them at once.
-        self._waiting: ImportSites = {}
+        self._to_locate: ImportSites = {}
         # Conditional imports wait until all others have been followed. This then becomes None,
         # and further ones are followed at once.
         self._conditional: ImportSites | None = {}
@@ -221,7 +221,7 @@ class _Walk:
         self._follow_required()
         # Code that reads entry points may load plugins without any import statement.
         if self._uses_import_path and self._reads_metadata:
-            for name, site in metadata.plugins(self._path, self._metadata()).items():
+            for name, site in metadata.plugins(self._import_path, self._metadata()).items():
                 self._import(name, site)
             self._follow_required()
         imports.conditional = {name for name in imports.foreign if top_level(name) not in required}
@@ -231,7 +231,7 @@ class _Walk:
         if self._uses_import_path or self._reads_metadata:
             imports.metadata = self._metadata()
             if self._reads_metadata and (
-                note := metadata.lacking(self._path, imports.files, imports.metadata)
+                note := metadata.lacking(self._import_path, imports.files, imports.metadata)
             ):
                 imports.notes.append(note)
             for name in metadata.entry_modules(imports.metadata):
@@ -240,7 +240,7 @@ class _Walk:
         # 5. Build the job's import path. Folders of PYTHONPATH (`variable`) come first, in order.
         folders = [place.parent for _, place in imports.places]
         imports.path = [
-            *dict.fromkeys([*filter(folders.__contains__, self._path.variable), *folders])
+            *dict.fromkeys([*filter(folders.__contains__, self._import_path.variable), *folders])
         ]
         imports.files.discard(script)
         imports.mentioned -= {*self._taken.values()}
@@ -252,24 +252,26 @@ class _Walk:
         return bool(self._found.places or self._collector.module)
 
     def _metadata(self) -> Texts:
-        folders = [*self._folders, *(place.parent for _, place in self._found.places)]
-        return metadata.files(self._path, [self._collector.script, *self._found.files], folders)
+        folders = [*self._search_folders, *(place.parent for _, place in self._found.places)]
+        return metadata.files(
+            self._import_path, [self._collector.script, *self._found.files], folders
+        )
 
     def _follow_required(self) -> None:
         """Analyse the queued modules and all that they require, and locate imports in batches."""
-        while self._queue or self._waiting:
-            self._follow(strict=True)
-            waiting = self._waiting
-            self._waiting = {}
-            locations = self._path.locate(map(top_level, waiting))
+        while self._queue or self._to_locate:
+            self._analyse_queued(strict=True)
+            waiting = self._to_locate
+            self._to_locate = {}
+            locations = self._import_path.locate(map(top_level, waiting))
             for name, site in waiting.items():
                 self._import(name, site, locations[top_level(name)])
 
-    def _follow(self, strict: bool) -> None:
+    def _analyse_queued(self, strict: bool) -> None:
         """Analyse the queued modules. Unless `strict` is true, all their imports are optional."""
         while self._queue:
             path, tree, package = self._queue.pop()
-            relative_path = os.path.relpath(path, self._folders[0])
+            relative_path = os.path.relpath(path, self._search_folders[0])
             is_script = path == self._collector.script
             unconditional = {*tree.body}
             for name, node, may_fail in _imports(tree, package):
@@ -295,20 +297,20 @@ class _Walk:
         """
         top = top_level(name)
         if top == "grid":
-            _check_grid(self._folders[0])
+            _check_grid(self._search_folders[0])
             self._found.uses_grid = True
             return
         if top in sys.builtin_module_names or top in ("__future__", "__main__"):
             return
         if location is None and self._needs_import_path(top):
-            self._waiting.setdefault(name, where)
+            self._to_locate.setdefault(name, where)
             return
         places = self._places(name, location or Location())
         if not places and top not in sys.stdlib_module_names:
             self._found.foreign.setdefault(name, where)
         for place in places:
             self._take(top, place)
-            for file, package in _local(place, name):
+            for file, package in _files_run_by_import(place, name):
                 if file not in self._seen:
                     self._seen.add(file)
                     self._queue.append((file, parse(file)[1], package))
@@ -325,13 +327,13 @@ class _Walk:
             with contextlib.suppress(PackError):
                 for place in self._places(top, Location()):
                     self._take(top, place)
-                    self._optional_files += [file for file, _ in _local(place, name)]
+                    self._optional_files += [file for file, _ in _files_run_by_import(place, name)]
         if self._needs_import_path(top):
             self._optional[top] = by_name or self._optional.get(top, False)
         # The package may already have been taken from the import path. Analyse this submodule too.
         for module_name, place in self._found.places:
             if module_name == top:
-                self._optional_files += [file for file, _ in _local(place, name)]
+                self._optional_files += [file for file, _ in _files_run_by_import(place, name)]
 
     def _follow_optional(self) -> None:
         """Add the local modules that the script may import but can run without, ignoring errors."""
@@ -342,7 +344,7 @@ class _Walk:
                     # A file that does not parse may be a template that is never imported.
                     with contextlib.suppress(PackError):
                         self._queue = [(path, parse(path)[1], self._package(path))]
-                        self._follow(strict=False)
+                        self._analyse_queued(strict=False)
             # Search the import path only if the job uses it anyway, or for a name that may be
             # imported dynamically. `_take` then refills `_optional_files`, hence the outer loop.
             names = [
@@ -352,7 +354,7 @@ class _Walk:
             ]
             if not names:
                 return
-            for name, location in self._path.locate(names).items():
+            for name, location in self._import_path.locate(names).items():
                 del self._optional[name]
                 for place in filter(is_regular, location.own):
                     with contextlib.suppress(PackError):
@@ -365,11 +367,11 @@ class _Walk:
         it for the standard library, unless a folder in PYTHONPATH shadows the module.
         """
         if top in self._names_in_folders and any(
-            is_regular(folder / top) for folder in self._folders
+            is_regular(folder / top) for folder in self._search_folders
         ):
             return False
         return top not in sys.stdlib_module_names or any(
-            is_regular(folder / top) for folder in self._path.variable
+            is_regular(folder / top) for folder in self._import_path.variable
         )
 
     def _places(self, name: str, location: Location) -> list[Path]:
@@ -380,7 +382,7 @@ class _Walk:
         """
         top = top_level(name)
         search_folder_places = [
-            folder / top for folder in self._folders if top in self._names_in_folders
+            folder / top for folder in self._search_folders if top in self._names_in_folders
         ]
         if regular := next(filter(is_regular, (*search_folder_places, *location.own)), None):
             return [regular]
@@ -408,7 +410,11 @@ class _Walk:
         self._optional_files += [file for file in files if file.suffix == ".py"][:FOLLOWED_MAX]
         # If the search folders won't lead the job to this module, record its place, so that
         # `job_path.py` puts it on the job's import path.
-        if place.parent not in self._folders or place.name != top or place in self._kept:
+        if (
+            place.parent not in self._search_folders
+            or place.name != top
+            or place in self._import_path_places
+        ):
             self._found.places[top, place] = None
             self._import_path_files.update(files)
             self._collector.code_folders[place.parent] = None
@@ -448,7 +454,7 @@ class _Walk:
         for place, top in self._taken.items():
             if path.parent.is_relative_to(place):
                 return ".".join((top, *path.parent.relative_to(place).parts))
-        for folder in self._folders:
+        for folder in self._search_folders:
             if path.is_relative_to(folder):
                 return ".".join(path.parent.relative_to(folder).parts)
         return ""
@@ -573,7 +579,7 @@ def _suppresses(expression: ast.expr) -> bool:
 # ---- local modules ----
 
 
-def _local(place: Path, name: str) -> list[tuple[Path, str]]:
+def _files_run_by_import(place: Path, name: str) -> list[tuple[Path, str]]:
     """Return the source files that run when the dotted `name` is imported.
 
     `place` is that of the top-level module. Each file is paired with the name of its package. The

@@ -138,9 +138,9 @@ class _Sender:
     def __init__(self, module: Any, router: Router, waiting: Any, put: Function) -> None:
         self._module = module
         self._router = router
-        self._waiting = waiting
+        self._result_objects = waiting
         self._put_locally = put
-        self._room = threading.Semaphore(AHEAD_MAX)
+        self._send_permits = threading.Semaphore(AHEAD_MAX)
 
     def put(self, task: tuple[Any, ...] | None) -> None:
         """Send a task. The pool sends None when all its calls have ended, or are unwanted."""
@@ -155,29 +155,31 @@ class _Sender:
             self._put_locally(task)
             return
         if not self._router.is_local:
-            self._wait(partial(self._room.acquire, timeout=POLL_S))
+            self._wait(partial(self._send_permits.acquire, timeout=POLL_S))
         run_locally = partial(self._start_locally, job, index)
         try:
-            self._router.submit(call, run_locally, self._ask, partial(self._deliver, job, index))
+            self._router.submit(
+                call, run_locally, self._ask_pool, partial(self._deliver, job, index)
+            )
         except LostStateError:
-            self._room.release()
+            self._send_permits.release()
             raise
 
     def _start_locally(self, job: int, index: int, function: Function, argument: Any) -> None:
         self._put_locally((job, index, function, (argument,), {}))
 
-    def _ask(self, function: Function, argument: Any) -> Callable[[], Any]:
+    def _ask_pool(self, function: Function, argument: Any) -> Callable[[], Any]:
         """Start a call in the pool's own processes. Return a function that awaits its result."""
         # `ApplyResult` takes a new job number and registers itself in its pool's `_cache`. It needs
         # no more of the pool than that. `_set` takes an index and (success, value).
-        result = self._module.ApplyResult(SimpleNamespace(_cache=self._waiting), None, None)
+        result = self._module.ApplyResult(SimpleNamespace(_cache=self._result_objects), None, None)
         try:
             self._start_locally(result._job, 0, function, argument)
         except Exception as error:
             result._set(0, (False, error))
-        return partial(self._answer, result)
+        return partial(self._await_answer, result)
 
-    def _answer(self, result: Any) -> Any:
+    def _await_answer(self, result: Any) -> Any:
         self._wait(partial(result._event.wait, POLL_S))
         return result.get()
 
@@ -188,8 +190,8 @@ class _Sender:
                 raise InterruptedError("the pool was terminated")
 
     def _deliver(self, job: int, index: int, future: Future[Any]) -> None:
-        self._room.release()
-        if not future.cancelled() and (result := self._waiting.get(job)) is not None:
+        self._send_permits.release()
+        if not future.cancelled() and (result := self._result_objects.get(job)) is not None:
             error = future.exception()
             result._set(index, (True, future.result()) if error is None else (False, error))
 

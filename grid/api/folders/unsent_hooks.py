@@ -93,10 +93,10 @@ def guard(setup: wire.Setup) -> None:
         tmp_hooks.guard(setup)
 
 
-def review(in_vain: Iterable[Read]) -> None:
+def review(lookups: Iterable[Read]) -> None:
     """Warn of the unsent files among the paths that the job failed to find or has listed."""
     if _unsent is not None:
-        for kind, path in in_vain:
+        for kind, path in lookups:
             _unsent.review(path, is_pattern=kind == Reading.LISTED)
 
 
@@ -231,7 +231,7 @@ class _Unsent:
 
     def __init__(self, setup: wire.Setup) -> None:
         self._setup = setup
-        self._told: set[str] = set()
+        self._warned_paths: set[str] = set()
         """The paths that this process has warned about."""
 
     @functools.cached_property
@@ -243,21 +243,21 @@ class _Unsent:
             return list(json.load(file))
 
     @functools.cached_property
-    def _refused(self) -> _Names:
+    def _error_names(self) -> _Names:
         """The unsent names whose lookup by the job's own code is an error."""
         lenient_prefixes = "./", patterns.LINKED
         names = (name for name in self.entries if not name.startswith(lenient_prefixes))
         return _Names(self._setup.code, names)
 
     @functools.cached_property
-    def _known(self) -> _Names:
+    def _all_names(self) -> _Names:
         """All unsent names, including those with the prefix "./", which cause at most a warning."""
         names = (name for name in self.entries if not name.startswith(patterns.LINKED))
         return _Names(self._setup.code, (name.removeprefix("./") for name in names))
 
     def lacked(self) -> list[str]:
         """Return the unsent names that are listed one by one and still don't exist here."""
-        names = self._known
+        names = self._all_names
         return [name for name in names.all() if not name.endswith("/") and names.is_absent(name)]
 
     def _relative(self, path: str) -> str:
@@ -267,9 +267,9 @@ class _Unsent:
 
     def review(self, path: str, is_pattern: bool) -> None:
         """Warn if a path that was missing, or a pattern that was listed, means an unsent file."""
-        names = self._known
+        names = self._all_names
         name = self._relative(path)
-        if not name or len(self._told) >= TOLD_MAX:
+        if not name or len(self._warned_paths) >= TOLD_MAX:
             return
         matches = names.matching(name) if is_pattern else [name]
         unsent_names = [names.outermost(match.rstrip("/")) for match in matches if names.has(match)]
@@ -283,12 +283,12 @@ class _Unsent:
             text = unsent_messages.may_have_missed(missed_paths[0], self._setup)
         else:
             return
-        self._told.add(missed_paths[0])
+        self._warned_paths.add(missed_paths[0])
         outside_writes.current.warn(text)
 
     def _refuse(self, name: str) -> None:
         """Raise the GridError that tells the user how to send `name`."""
-        path = os.path.join(self._setup.code, self._refused.outermost(name))
+        path = os.path.join(self._setup.code, self._error_names.outermost(name))
         raise unsent_messages.error(path, self._setup) from None
 
     def guard(self) -> None:
@@ -304,7 +304,7 @@ class _Unsent:
         if not (event.is_missing and (name := self._relative(event.path))):
             return
         if _is_asked_by_job(event.call, self._setup):
-            if self._refused.lacks(name):
+            if self._error_names.lacks(name):
                 self._refuse(name)
             opens.note_missing(event.path)
         elif _is_asked_by_library(event.call):
@@ -314,7 +314,9 @@ class _Unsent:
         if not (name := self._relative(event.path)):
             return
         if _is_asked_by_job(event.call, self._setup):
-            if self._refused.lacks(name) or self._refused.matching(f"{glob.escape(name)}/*"):
+            if self._error_names.lacks(name) or self._error_names.matching(
+                f"{glob.escape(name)}/*"
+            ):
                 self._refuse(name)
             opens.record(open_log.LISTED, event.path)
         # Many libraries list the import path in search of plugins.
@@ -324,7 +326,7 @@ class _Unsent:
     def _before_matching(self, event: Event) -> None:
         if not (pattern := self._relative(event.path)):
             return
-        if _is_asked_by_job(event.call, self._setup) and self._refused.matching(pattern):
+        if _is_asked_by_job(event.call, self._setup) and self._error_names.matching(pattern):
             self._refuse(pattern)
         opens.record(open_log.MATCHED, event.path)
 
@@ -333,7 +335,7 @@ class _Unsent:
         those files to be missing.
         """
         if folder := self._relative(event.path):
-            if self._known.lacks(folder):
+            if self._all_names.lacks(folder):
                 opens.record(open_log.REMOVED, event.path)
-            for names in self._refused, self._known:
+            for names in self._error_names, self._all_names:
                 names.forget(folder)

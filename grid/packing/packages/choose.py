@@ -145,7 +145,7 @@ class _Chooser:
             *_requirements(in_header, self._script.parent),
             *_requirements(wanted.options.get("with") or (), Path.cwd()),
         ]
-        self._files = [
+        self._requirement_files = [
             *(self._script.parent / file for file in header.options.get("requirements", ())),
             *(Path(file).absolute() for file in wanted.options.get("requirements") or ()),
         ]
@@ -158,13 +158,13 @@ class _Chooser:
         return [*self._declared, *self._wanted.implied]
 
     @property
-    def _specified(self) -> set[str]:
+    def _names_with_version(self) -> set[str]:
         """The names of the packages for which the user has given a version or a URL."""
         return {name_of(text) for text in self._declared if re.search(r"[<>=~@]", text)}
 
     def choose(self) -> Choice:
         """Solve conda's environment files, if there are any, and then choose pip's packages."""
-        files = [file for file in self._files if file.suffix.lower() in CONDA_SUFFIXES]
+        files = [file for file in self._requirement_files if file.suffix.lower() in CONDA_SUFFIXES]
         if not files:
             return self._without_conda()
         from grid.packing.packages import conda
@@ -174,12 +174,14 @@ class _Chooser:
         declared = conda.read(files)
         # From here on, the `pip:` sections count as if they were given with `-r` and `--with`.
         # Options such as `--index-url` are valid only in a file, so they get a temporary one.
-        self._files = [file for file in self._files if file not in files] + declared.pip_files
+        self._requirement_files = [
+            file for file in self._requirement_files if file not in files
+        ] + declared.pip_files
         for text, folder in declared.pip:
             self._declared += _requirements([text], folder)
         if declared.pip_options:
-            self._files.append(resolver.temporary / "pip-section.txt")
-            self._files[-1].write_text("\n".join(declared.pip_options), "utf-8")
+            self._requirement_files.append(resolver.temporary / "pip-section.txt")
+            self._requirement_files[-1].write_text("\n".join(declared.pip_options), "utf-8")
         solved = conda.solve(declared, resolver, wanted.runs_script)
         choice = self._for_conda(solved, declared.names) if solved.python else self._without_conda()
         return replace(choice, conda=solved, variables=declared.variables)
@@ -198,7 +200,7 @@ class _Chooser:
         if wanted.runs_script:
             named.append(MSGSPEC)
         resolver.python = solved.python.rpartition(".")[0]
-        if not named and not self._files:
+        if not named and not self._requirement_files:
             return Choice(resolver)
         if solved.is_free_threaded:
             raise PackError(
@@ -206,7 +208,9 @@ class _Chooser:
                 "add the package python-gil to the file",
             )
         resolver.settings = self._settings()
-        request = Request(named, self._files, installed=solved.provided, caches_files=True)
+        request = Request(
+            named, self._requirement_files, installed=solved.provided, caches_files=True
+        )
         pins = [each.pin for each in solved.provided if self._allows(each.name, each.version)]
         try:
             packages = resolver.resolve(replace(request, constraints=pins))
@@ -239,41 +243,43 @@ class _Chooser:
                 "submit the script from a machine that runs peergrid on a suitable Python version",
             )
         # Fail early if a requirements file is unreadable.
-        for file in self._files:
+        for file in self._requirement_files:
             settings.text_of(file)
         if (
             wanted.whole_environment
-            and not self._files
+            and not self._requirement_files
             and _is_users_environment(self._environments[0])
         ):
             return self._all_of(self._environments[0])
-        names_packages = self._named or self._files
-        if not names_packages and not self._imports.foreign:
+        has_named_packages = self._named or self._requirement_files
+        if not has_named_packages and not self._imports.foreign:
             return Choice(resolver)
         resolver.settings = self._settings()
         # Rules 1 and 2: resolve the named packages.
-        packages = self._add_named(self._pins()) if names_packages else []
-        if self._files and not header.exists:
+        packages = self._resolve_named(self._pins_for_named()) if has_named_packages else []
+        if self._requirement_files and not header.exists:
             environment = next(filter(_is_users_environment, self._environments), None)
             if environment:
                 packages = self._as_installed(packages, environment)
         absent, is_certain = self._absent_from_named(packages)
         # The job may run as it is if a named package might provide the absent modules, and none of
         # their imports is `eager` (sure to be executed). We then add no packages.
-        may_run = not is_certain and absent.keys().isdisjoint(self._imports.eager)
+        may_run_as_is = not is_certain and absent.keys().isdisjoint(self._imports.eager)
         # Rules 3 and 4: search the surroundings for the absent modules.
-        must_search = absent and not header.exists and not may_run
+        must_search = absent and not header.exists and not may_run_as_is
         for modules in self._module_sets_to_try(absent) if must_search else ():
             if modules and (providers := self._from_surroundings(modules, is_certain)):
                 packages = (
-                    self._add_named(providers, keep_all=True) if names_packages else providers
+                    self._resolve_named(providers, keep_all=True)
+                    if has_named_packages
+                    else providers
                 )
                 other_modules = {name: absent[name] for name in absent if name not in modules}
                 absent = provided.missing(other_modules, names_in(packages))
                 break
         # If the job may do without the modules that are still absent, a note is enough. Otherwise
         # they are returned, provided that their absence is certain, and the job is refused.
-        if absent and (may_run or all(name in self._imports.conditional for name in absent)):
+        if absent and (may_run_as_is or all(name in self._imports.conditional for name in absent)):
             names = series(list(dict.fromkeys(map(top_level, absent))))
             self._notes.append(
                 f"the job gets no package for {names}, so it fails if it runs an import "
@@ -299,7 +305,7 @@ class _Chooser:
         required = {name: absent[name] for name in absent if name not in self._imports.conditional}
         if required == absent:
             return
-        if (environment := self._environment(required)) is not None:
+        if (environment := self._environment_with(required)) is not None:
             yield {name: absent[name] for name in absent if environment.has(name)}
         # A project's file gives all its packages, so one module is enough to choose that file.
         yield from [required] if required else ({name: absent[name]} for name in absent)
@@ -314,7 +320,7 @@ class _Chooser:
         for name in settings.LIMITS if table is None else ():
             if isinstance(limits := uv_settings.get(name), list):
                 uv_settings[name] = [
-                    each for each in limits if name_of(str(each)) not in self._specified
+                    each for each in limits if name_of(str(each)) not in self._names_with_version
                 ]
         return uv_settings
 
@@ -329,7 +335,7 @@ class _Chooser:
 
     # ---- packages that the user has named ----
 
-    def _pins(self) -> Packages:
+    def _pins_for_named(self) -> Packages:
         """Return the versions that the named packages should have, if they allow them.
 
         For a script with a header, they come from the script's own lock file. Otherwise the first
@@ -340,12 +346,12 @@ class _Chooser:
         if self._wanted.header.exists:
             return sources.of_script(self._script, self._resolver)
         names = {*map(name_of, self._named)}
-        environment = self._environment(self._imports.foreign)
+        environment = self._environment_with(self._imports.foreign)
         # 1. Read the project's files until every named package has a pin. `pins` maps a name to its
         # versions, which may differ by platform. `locked` has the names that a lock pinned.
         pins: dict[str, Packages] = {}
         locked: set[str] = set()
-        for source in self._sources(environment, names):
+        for source in self._project_files(environment, names):
             try:
                 packages = source.read()
             except PackError:
@@ -411,7 +417,7 @@ class _Chooser:
         named = (Requirement(text) for text in self._declared if name_of(text) == name)
         return all(not each.url and (not version or version in each.specifier) for each in named)
 
-    def _add_named(self, pins: Sequence[Package], keep_all: bool = False) -> Packages:
+    def _resolve_named(self, pins: Sequence[Package], keep_all: bool = False) -> Packages:
         """Return the named packages and their dependencies, preferring the versions in `pins`.
 
         A pinned package that isn't public can only come from where it is pinned, unless the user
@@ -428,7 +434,7 @@ class _Chooser:
             private = []
         request = Request(
             named,
-            self._files,
+            self._requirement_files,
             preferred=[each for each in pins if each.version],
             constraints=[each.exact for each in private if each.name not in names_with_url],
         )
@@ -459,7 +465,7 @@ class _Chooser:
         # In doubt, trust the user if rules 3 and 4 could add nothing anyway: a header rules them
         # out, or there is nothing to search. That saves fetching the wheels.
         if not is_certain and (
-            self._wanted.header.exists or not (self._project or self._environment(absent))
+            self._wanted.header.exists or not (self._project or self._environment_with(absent))
         ):
             return {}, False
         try:
@@ -467,7 +473,7 @@ class _Chooser:
         except PackError:
             # The wheels can't be inspected, so only the guess from names is left. It is not used
             # with `-r`, because `is_certain` doesn't take those files' packages into account.
-            return (absent if is_certain and not self._files else {}), is_certain
+            return (absent if is_certain and not self._requirement_files else {}), is_certain
 
     # ---- packages from the project or the environment ----
 
@@ -476,7 +482,7 @@ class _Chooser:
         resolver = self._resolver
         resolver.settings = self._settings()
         self._choose_python(environment)
-        names = environment.distributions.keys() - self._specified
+        names = environment.distributions.keys() - self._names_with_version
         packages = environment.packages(names, resolver, required=False)
         self._notes.append(f"packages come from the environment {environment.environment.prefix}")
         if lacking := sorted(names - names_in(packages)):
@@ -487,7 +493,7 @@ class _Chooser:
                 )
             )
         if self._named:
-            packages = self._add_named(packages, keep_all=True)
+            packages = self._resolve_named(packages, keep_all=True)
         return Choice(resolver, packages, self._notes)
 
     def _from_surroundings(self, absent: ImportSites, is_certain: bool) -> Packages:
@@ -512,13 +518,15 @@ class _Chooser:
         If none does, take them from the user's environment, or return []. This also chooses the
         job's Python and adds notes, which the caller undoes if nothing is found. Raises PackError.
         """
-        environment = self._environment(absent)
+        environment = self._environment_with(absent)
         self._choose_python(environment)
         candidate_names = set().union(*map(provided.candidates, absent))
         failure: PackError | None = None
         # The names select the project's extras and groups that list them. They are passed only if
         # no environment has the modules, since one that does shows what the user has chosen.
-        for source in self._sources(environment, candidate_names if environment is None else ()):
+        for source in self._project_files(
+            environment, candidate_names if environment is None else ()
+        ):
             try:
                 packages = source.read()
             except PackError as error:
@@ -540,7 +548,7 @@ class _Chooser:
                 packages = self._as_installed(packages, environment)
             self._notes.append(f"packages come from {os.path.relpath(source.path)}")
             if environment is not None and _is_users_environment(environment):
-                self._compare(packages, environment)
+                self._warn_of_other_versions(packages, environment)
             return packages
         # Rule 4. If a project file was broken, only an environment in which the user works may
         # stand in for it, and not the one in which peergrid happens to be installed.
@@ -560,16 +568,16 @@ class _Chooser:
             raise environment.not_on_index(sorted(unowned))
         modules = (*self._imports.foreign, *self._imports.mentioned)
         names = environment.needed_by(environment.owners(*modules))
-        packages = environment.packages(names - self._specified, self._resolver)
+        packages = environment.packages(names - self._names_with_version, self._resolver)
         self._notes.append(
             f"packages come from the environment {environment.environment.prefix}"
             + (f", because {failure.message}" if failure else "")
         )
         return packages
 
-    def _compare(self, found: Sequence[Package], environment: Installed) -> None:
+    def _warn_of_other_versions(self, found: Sequence[Package], environment: Installed) -> None:
         """Add a warning for each imported package that `python` would run in another version."""
-        owners = environment.owners(*self._imports.foreign) - self._specified
+        owners = environment.owners(*self._imports.foreign) - self._names_with_version
         for installed in environment.versions():
             versions = [each.version for each in found if each.name == installed.name]
             if installed.name in owners and any(versions) and installed.version not in versions:
@@ -592,7 +600,7 @@ class _Chooser:
             for each in packages
             if self._resolver.is_default(each) or environment.has_other_commit(each)
         }
-        private_packages = environment.private(names - self._specified, self._resolver)
+        private_packages = environment.private(names - self._names_with_version, self._resolver)
         replaced = names_in(private_packages)
         return [*(each for each in packages if each.name not in replaced), *private_packages]
 
@@ -618,7 +626,7 @@ class _Chooser:
         modules = set().union(*map(provided.modules_in, folders))
         return {name: absent[name] for name in absent if top_level(name) not in modules}
 
-    def _sources(self, environment: Installed | None, names: Collection[str]) -> list[Source]:
+    def _project_files(self, environment: Installed | None, names: Collection[str]) -> list[Source]:
         """Return the project's files that list packages, in the order of rule 3."""
         if self._project is None:
             return []
@@ -630,7 +638,7 @@ class _Chooser:
         """The user's environments, the most likely one first."""
         return [*map(Installed, projects.environments(self._project))]
 
-    def _environment(self, modules: Collection[str]) -> Installed | None:
+    def _environment_with(self, modules: Collection[str]) -> Installed | None:
         """Return the first of the user's environments that has all of these modules."""
         return next((each for each in self._environments if all(map(each.has, modules))), None)
 

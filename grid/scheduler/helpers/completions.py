@@ -167,7 +167,7 @@ class Completions:
             self._on_timed(peer, result.stage, result.elapsed_us / 1e6 / tasks, size / tasks)
         for result in results:
             if not result.blob:
-                self._complete(peer, result, result.inline, None, batch)
+                self._pass_on_result(peer, result, result.inline, None, batch)
         transfers = [_Transfer(peer, result) for result in results if result.blob]
         for failure in completion.failures:
             lo = failure.index
@@ -177,7 +177,7 @@ class Completions:
             # A large exception is sent as the hash and size of a blob. That is recognised by its
             # length, because no pickled exception is so short.
             if len(failure.exception) != EXCEPTION_BLOB.size:
-                self._fail(peer, failure, batch.epoch)
+                self._pass_on_failure(peer, failure, batch.epoch)
                 continue
             blob, size = EXCEPTION_BLOB.unpack(failure.exception)
             if size <= frames.BODY_BYTES_MAX:
@@ -188,14 +188,17 @@ class Completions:
             self._transfers.update(dict.fromkeys(transfers))
             self._nursery.start_soon(self._fetch, batch, transfers)
         else:
-            self._end(batch)
+            self._note_batch_complete(batch)
 
     async def run(self) -> None:
         """Acknowledge batches once the log has committed them. Return if the leadership is lost."""
         while True:
             while not self._unacknowledged:
                 await self._wake.park()
-            last_batches = {key: session.through for key, session in self._unacknowledged.items()}
+            last_batches = {
+                key: session.acknowledgeable_through
+                for key, session in self._unacknowledged.items()
+            }
             self._unacknowledged = {}
             try:
                 await self._scheduler.recorder.flushed()
@@ -206,9 +209,9 @@ class Completions:
             if self._scheduler.unsettled > BACKLOG_TASKS:
                 await trio.sleep(BACKLOG_PAUSE_S)
 
-    def _end(self, batch: _Batch) -> None:
+    def _note_batch_complete(self, batch: _Batch) -> None:
         """Note that all results of a batch have arrived, and acknowledge as much as possible."""
-        batch.session.taken.add(batch.number, batch.number + 1)
+        batch.session.complete.add(batch.number, batch.number + 1)
         self._acknowledge(batch.key, batch.session)
 
     def _acknowledge(self, key: _SessionKey, session: _Session) -> None:
@@ -218,15 +221,17 @@ class Completions:
             self._unacknowledged[key] = session
             self._wake.unpark_all()
         else:
-            self._outgoing.post(peer, Accepted(self._scheduler.job, session.through, number))
+            self._outgoing.post(
+                peer, Accepted(self._scheduler.job, session.acknowledgeable_through, number)
+            )
 
     # ---- results ----
 
-    def _complete(
+    def _pass_on_result(
         self, peer: PeerId, result: ResultRange, body: Payload, stored: Stored | None, batch: _Batch
     ) -> None:
         """Pass a result to the scheduler, or keep it until its tasks are declared again."""
-        if self._may_be_declared(result):
+        if self._must_await_declaration(result):
             batch.session.undeclared[batch.number] += 1
             self._undeclared.setdefault(result.stage, deque()).append(
                 _Undeclared(peer, result, body, stored, batch)
@@ -267,7 +272,7 @@ class Completions:
         else:
             scheduler.check_call(result.stage, task, result.segment)
 
-    def _may_be_declared(self, result: ResultRange) -> bool:
+    def _must_await_declaration(self, result: ResultRange) -> bool:
         """Return True if the result should be kept until its tasks are declared.
 
         This applies to tasks that an earlier leader assigned. Their result is kept as long as the
@@ -300,7 +305,7 @@ class Completions:
         waiting = self._undeclared.pop(stage, ())
         self._undeclared_count -= len(waiting)
         for entry in waiting:
-            self._complete(*entry)
+            self._pass_on_result(*entry)
             entry.batch.session.forget_undeclared(entry.batch.number)
             self._acknowledge(entry.batch.key, entry.batch.session)
 
@@ -322,11 +327,11 @@ class Completions:
         this leader dies before that, those tasks run again.
         """
         for key, session in self._sessions.items() if self._undeclared else ():
-            if session.withholds and session.undeclared and self._claims_awaited(key[0]):
+            if session.withholds and session.undeclared and self._claims_awaited_task(key[0]):
                 session.withholds = False
                 self._acknowledge(key, session)
 
-    def _claims_awaited(self, peer: PeerId) -> bool:
+    def _claims_awaited_task(self, peer: PeerId) -> bool:
         """Return True if the peer claims a task that is declared and has no result yet."""
         ledger = self._scheduler.ledger
         return any(
@@ -336,7 +341,7 @@ class Completions:
             for tasks in ledger.missing(stage)
         )
 
-    def _fail(self, peer: PeerId, failure: TaskFailure, epoch: int) -> None:
+    def _pass_on_failure(self, peer: PeerId, failure: TaskFailure, epoch: int) -> None:
         failed = wire.Failed(
             0,
             failure.index,
@@ -360,22 +365,22 @@ class Completions:
         except RefusedError as error:
             log.debug("a failure reported by %s was refused: %s", short_id(peer), error)
 
-    async def _fetch(self, batch: _Batch, results: list[_Transfer]) -> None:
+    async def _fetch(self, batch: _Batch, transfers: list[_Transfer]) -> None:
         """Fetch the large results of a batch.
 
         If a result can't be fetched, the batch is still acknowledged. The helper then stops listing
         those tasks in its heartbeats. The leader queues an unfinished task again if no peer lists
         it.
         """
-        is_huge = results[0].result.size > ALONE_BYTES
+        is_huge = transfers[0].result.size > ALONE_BYTES
         async with batch.session.huge_fetch if is_huge else batch.session.fetches:
-            for download in results:
+            for download in transfers:
                 if self._is_awaited(download.result):
-                    with download.transfer:
+                    with download.cancel_scope:
                         await self._fetch_one(batch, download)
                 del self._transfers[download]
         batch.session.fetching -= 1
-        self._end(batch)
+        self._note_batch_complete(batch)
 
     async def _fetch_one(self, batch: _Batch, download: _Transfer) -> None:
         peer = download.peer
@@ -387,12 +392,14 @@ class Completions:
             self._on_missing(peer, f"a result could not be fetched: {error}")
             return
         if download.failure:
-            self._fail(peer, replace(download.failure, exception=path.read_bytes()), batch.epoch)
+            self._pass_on_failure(
+                peer, replace(download.failure, exception=path.read_bytes()), batch.epoch
+            )
         else:
             body = payloads.whole_file(self._scheduler.spool.link(str(path)))
             stored = Stored(result.blob, result.size, 0, result.size, (peer, self._scheduler.me))
             self._on_fetched(peer, result.blob)
-            self._complete(peer, result, body, stored, batch)
+            self._pass_on_result(peer, result, body, stored, batch)
         self._data.store.unpin(self._data.owner, result.blob)  # type: ignore[arg-type]
 
     def sweep(self) -> list[Arrival]:
@@ -407,7 +414,7 @@ class Completions:
             peer = download.peer
             result = download.result
             if not self._is_awaited(result):
-                download.transfer.cancel()
+                download.cancel_scope.cancel()
                 continue
             # If a peer's oldest transfer has no chunk yet, the wait so far bounds its rate.
             if peer not in pending_bytes and result.size > 0:
@@ -430,7 +437,7 @@ class Completions:
                 result.lo, max(result.lo, result.hi)
             )
         except RefusedError:
-            return self._may_be_declared(result)
+            return self._must_await_declaration(result)
 
 
 @dataclass(slots=True, eq=False)
@@ -441,7 +448,7 @@ class _Transfer:
     result: ResultRange
     failure: TaskFailure | None = None
     """The task's failure, if the blob holds its exception instead of a result."""
-    transfer: trio.CancelScope = field(default_factory=trio.CancelScope)
+    cancel_scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     since_s: float = field(default_factory=trio.current_time)
 
 
@@ -474,7 +481,7 @@ class _Session:
 
     received: RangeSet = field(default_factory=RangeSet)
     """The numbers of the batches that have arrived."""
-    taken: RangeSet = field(default_factory=RangeSet)
+    complete: RangeSet = field(default_factory=RangeSet)
     """The numbers of the batches whose results have all arrived."""
     undeclared: Counter[int] = field(default_factory=Counter)
     """The number of `_Undeclared` results in each batch that has any."""
@@ -492,9 +499,9 @@ class _Session:
             del self.undeclared[number]
 
     @property
-    def through(self) -> int:
+    def acknowledgeable_through(self) -> int:
         """The highest number up to which all batches may be acknowledged. The first one is 1."""
         # [lo, hi) is the first unbroken run of complete batches. It must begin with batch 1.
-        lo, hi = next(iter(self.taken), (0, 1))
+        lo, hi = next(iter(self.complete), (0, 1))
         withheld = self.undeclared if self.withholds else ()
         return min([hi, *withheld]) - 1 if lo <= 1 else 0

@@ -123,7 +123,7 @@ class RecordMatcher:
         }
         """The (function, ordered, parent) of each stage, which rule 1 compares."""
         self._arguments = Arguments()
-        self._alike: dict[tuple[bytes, bool], deque[bytes]] = {}
+        self._functions_by_loose_id: dict[tuple[bytes, bool], deque[bytes]] = {}
         """The recorded functions that may have an unpaired stage, by (loose identity, ordered)."""
         self.diverged: set[int] = set()
         """The stages in which a call's pickled arguments were not found in the record."""
@@ -135,7 +135,7 @@ class RecordMatcher:
         """The turns of those results. An earlier replay may have logged one result at a second
         position. Both entries then have the same turn, so using one of them uses up the other.
         """
-        self._moved: StageTasks = {}
+        self._moved_tasks: StageTasks = {}
         """The moved tasks of each stage. A task has moved if every copy of its result was lost, and
         the task then ran again and was recorded under a different stage or task number.
         """
@@ -145,13 +145,13 @@ class RecordMatcher:
         """The recorded results of forgotten stages that `unused` must not count."""
         self._submit_stages: set[int] = set()
         """The stages that consist of submitted calls."""
-        self._cancelled: set[int] = set()
+        self._cancelled_stages: set[int] = set()
         self._functions_with_skips: set[tuple[bytes, Parent]] = set()
         """The functions and parents of which a recorded call was skipped. A recorded call is
         skipped if the script makes a different call at its position. Later calls may still match a
         skipped call.
         """
-        self._blobs: dict[int, dict[int, list[Stored]]] = {}
+        self._task_blobs: dict[int, dict[int, list[Stored]]] = {}
         """The blobs that each task has stored, by stage and task. They include the blobs stored by
         the tasks that it started.
         """
@@ -190,7 +190,7 @@ class RecordMatcher:
         while task is not None:
             index, number = task
             stage = self.record.view(index)
-            self._blobs.setdefault(index, {}).setdefault(number, []).extend(blobs)
+            self._task_blobs.setdefault(index, {}).setdefault(number, []).extend(blobs)
             # Requiring a lower index keeps an invalid log from causing an endless loop.
             task = stage.parent if stage and stage.parent and stage.parent[0] < index else None
 
@@ -214,7 +214,7 @@ class RecordMatcher:
                 lo = lost.lo + a - lost.turn
                 hi = lost.lo + b - lost.turn
                 stage.lost.cut(lo, hi)
-                self._moved.setdefault(stage.index, RangeSet()).add(lo, hi)
+                self._moved_tasks.setdefault(stage.index, RangeSet()).add(lo, hi)
         return lost_turns
 
     # ---- stages ----
@@ -240,12 +240,12 @@ class RecordMatcher:
         """
         if self._has_actors:
             return None
-        if (functions := self._alike.get((loose, ordered))) is None:
+        if (functions := self._functions_by_loose_id.get((loose, ordered))) is None:
             recorded = self.record.alike.get(loose, {})
             # Without files, a function's identity is the loose one.
             functions = deque([loose, *sorted(recorded, key=recorded.__getitem__)])
             if recorded:
-                self._alike[loose, ordered] = functions
+                self._functions_by_loose_id[loose, ordered] = functions
         while functions:
             if (index := self.open(functions[0], ordered, None, first)) is not None:
                 return index
@@ -267,7 +267,7 @@ class RecordMatcher:
         results of submitted calls, which the script may still make at another position.
         """
         if is_cancelled:
-            self._cancelled.add(stage)
+            self._cancelled_stages.add(stage)
         usable = self.record.usable(stage)
         if stage in self.record.live or (
             stage in self._submit_stages and self._used_in(stage) < usable
@@ -277,10 +277,10 @@ class RecordMatcher:
         self.record.spend(stage)
         self._submit_stages.discard(stage)
         self.diverged.discard(stage)
-        self._cancelled.discard(stage)
+        self._cancelled_stages.discard(stage)
         self._kinds.pop(stage, None)
         self._used.pop(stage, None)
-        self._blobs.pop(stage, None)
+        self._task_blobs.pop(stage, None)
 
     def upcoming(self, function: bytes, count: int) -> Iterator[Fragment]:
         """Yield up to `count` stages that the script's next ordered maps of `function` would
@@ -297,7 +297,7 @@ class RecordMatcher:
                 or not isinstance(piece.arguments, bytes)
                 or not all(isinstance(done.result, bytes) for done in results)
                 or kept_count(results) != fragment.hi
-                or fragment.opened.stage in self._blobs
+                or fragment.opened.stage in self._task_blobs
             ):
                 return
             yield fragment
@@ -341,8 +341,8 @@ class RecordMatcher:
         is_call = self._is_call(stage, count, data)
         if is_call:
             self._submit_stages.add(stage)
-            # Cancelled calls have no results, so nothing else marks them as used. `_calls` would
-            # then read them from the volumes again each time that it builds a pool.
+            # Cancelled calls have no results, so nothing else marks them as used. `_unused_calls`
+            # would then read them from the volumes again each time that it builds a pool.
             for tasks in cancelled if self.record.has_volumes else ():
                 self._used.setdefault(stage, RangeSet()).add(*tasks)
         # Rule 2 at the top of this file: an unchanged segment gets its recorded results.
@@ -353,14 +353,14 @@ class RecordMatcher:
         ):
             return Verdict(
                 same=True,
-                reuse=self._take(stage, [(entry.lo, entry) for entry in recorded_entries]),
+                reuse=self._hand_out(stage, [(entry.lo, entry) for entry in recorded_entries]),
                 cancelled=cancelled,
             )
         reuse: list[Reuse] = []
         # Rule 3: submitted calls are matched one by one.
         keys = self._arguments.keys_of(count, digest, data) if is_call else None
         if keys is not None:
-            reuse = self._take(stage, self._match(stage, first, keys))
+            reuse = self._hand_out(stage, self._match(stage, first, keys))
             # If exactly the outcomes recorded here were reused, each at its own position, an
             # unchanged segment need not be logged again.
             in_place_count = sum(
@@ -456,7 +456,7 @@ class RecordMatcher:
         recorded_entries = entries(record, lo, hi)
         # Another call has taken a result from this position, or a result was recorded elsewhere.
         if any(map(self._is_used, recorded_entries)) or (
-            stage in self._moved and self._moved[stage].touches(lo, hi)
+            stage in self._moved_tasks and self._moved_tasks[stage].touches(lo, hi)
         ):
             return True
         settled = sum(entry.hi - entry.lo for entry in recorded_entries)
@@ -502,7 +502,9 @@ class RecordMatcher:
         parts = RangeSet(
             (max(lo, first), min(hi, end)) for lo, hi in equal if lo < end and first < hi
         )
-        reuse = self._take(stage, [(entry.lo, entry) for entry in self._unused_in(record, parts)])
+        reuse = self._hand_out(
+            stage, [(entry.lo, entry) for entry in self._unused_in(record, parts)]
+        )
         # Submitted calls keep their turns as in `segment`. But if the very first one differs, the
         # script has probably diverged, and should not wait until the order is abandoned.
         if stage not in self._submit_stages or first == 0:
@@ -518,7 +520,7 @@ class RecordMatcher:
         have recorded one call at two positions. One of those two results then stays unused, even if
         the script has not diverged. Both do count in the stages of `diverged`.
         """
-        stages = {*self._used, *self._submit_stages, *self._cancelled}
+        stages = {*self._used, *self._submit_stages, *self._cancelled_stages}
         explained = sum(self._accounted_in(stage, self.record.usable(stage)) for stage in stages)
         return self.record.usable_total - self._accounted - explained
 
@@ -529,7 +531,7 @@ class RecordMatcher:
     def _accounted_in(self, stage: int, usable: int) -> int:
         """Return how many of a stage's `usable` results don't count as unused."""
         is_exempt = stage not in self.diverged and (
-            stage in self._submit_stages or stage in self._cancelled
+            stage in self._submit_stages or stage in self._cancelled_stages
         )
         return usable if is_exempt else min(usable, self._used_in(stage))
 
@@ -608,7 +610,7 @@ class RecordMatcher:
         function, _, parent = self._kinds[stage]
         pool = self._pools.get((function, parent))
         if pool is None or self._used_count >= pool.stale_at:
-            calls = list(itertools.islice(self._calls(function, parent), POOL_CALLS_MAX))
+            calls = list(itertools.islice(self._unused_calls(function, parent), POOL_CALLS_MAX))
             # An index that lacks some calls is rebuilt after half as many uses as it has calls.
             is_cut = len(calls) == POOL_CALLS_MAX
             pool = Pool(calls, self._used_count + len(calls) // 2 if is_cut else math.inf)
@@ -617,7 +619,7 @@ class RecordMatcher:
         record = call and self.record.view(call.stage, call.task, call.task + 1)
         return entries(record, call.task, call.task + 1)[0] if call and record else None
 
-    def _calls(self, function: bytes, parent: Parent) -> Iterator[tuple[Keys, Call]]:
+    def _unused_calls(self, function: bytes, parent: Parent) -> Iterator[tuple[Keys, Call]]:
         """Yield the unused recorded calls of this function and parent, each with its keys."""
         for index, lo, hi in self.record.parts((function, False, parent)):
             for a, b in self._used.get(index, RangeSet()).gaps(lo, hi):
@@ -647,7 +649,7 @@ class RecordMatcher:
             if self._used_turns.ranges > USED_TURN_RANGES_MAX:
                 self._used_turns.add(0, max(0, self.order.next_turn))
 
-    def _take(self, stage: int, matched: Iterable[tuple[int, Entry]]) -> list[Reuse]:
+    def _hand_out(self, stage: int, matched: Iterable[tuple[int, Entry]]) -> list[Reuse]:
         """Mark the matched entries as used, and return their results and failures.
 
         Each item of `matched` is (first task in this run, entry). Lost and bare results are left
@@ -674,7 +676,7 @@ class RecordMatcher:
         """Return the event that has recorded an entry, or None if its result is lost."""
         if not isinstance(entry.what, tuple):
             return entry.what
-        stored = self._blobs.get(entry.stage, {})
+        stored = self._task_blobs.get(entry.stage, {})
         blobs = tuple(
             (task - entry.lo, tuple(stored[task])) for task in among(stored, entry.lo, entry.hi)
         )

@@ -61,14 +61,14 @@ class Assignment:
         self._validator = verifier.validator
         self._wake_peer = context.wake_peer
         self._wait_s = max(wait_s, 2 * PATIENCE_S)
-        self._idle: dict[PeerId, Steal] = {}
+        self._idle_helpers: dict[PeerId, Steal] = {}
         """The helpers that asked for tasks and got none, each with its request."""
         # The rules about which machine may run a task also apply to the leader's own workers. No
         # task has been queued yet, so we can replace their queue with one that enforces those
         # rules.
-        self._queue = context.scheduler.runner.queue = _OwnQueue(self._choose_for_leader)
+        self._leader_queue = context.scheduler.runner.queue = _LeaderQueue(self._choose_for_leader)
 
-    def _room(self, peer: PeerId, stage: int, slots: int) -> int:
+    def _new_task_quota(self, peer: PeerId, stage: int, slots: int) -> int:
         """Return how many new tasks of the stage the peer may start."""
         if not self.verifier.counts(peer):
             return 0
@@ -79,13 +79,14 @@ class Assignment:
 
     def _choose_for_leader(self, stage: int, count: int) -> Range | None:
         """Choose up to `count` queued tasks of a stage for the leader's workers, checks first."""
-        queued = self._queue.of(stage)
+        queued = self._leader_queue.of(stage)
         for checks in self._validator.open[stage]:
             for lo, hi in queued.intersect(*checks):
                 return lo, min(hi, lo + count)
         lo, hi = next(iter(queued))
         count = min(
-            count, self._room(self._scheduler.me, stage, self._scheduler.runner.slots.total)
+            count,
+            self._new_task_quota(self._scheduler.me, stage, self._scheduler.runner.slots.total),
         )
         return (lo, min(hi, lo + count)) if count else None
 
@@ -93,7 +94,7 @@ class Assignment:
         self, granter: Granter, peer: PeerId, steal: Steal
     ) -> tuple[Give, list[TaskRange]] | None:
         """Return a grant for a helper and the tasks in it, or None if there are no tasks for it."""
-        ranges = self._take(peer, steal)
+        ranges = self._take_for_helper(peer, steal)
         grant = await granter.give(peer, steal, ranges)
         # `grant` is the pair of the message and the ranges of tasks in it.
         for granted_range in grant[1] if grant else ():
@@ -102,7 +103,7 @@ class Assignment:
         self.put_back(ranges)
         return grant
 
-    def _take(self, peer: PeerId, steal: Steal) -> list[TaskRange]:
+    def _take_for_helper(self, peer: PeerId, steal: Steal) -> list[TaskRange]:
         """Remove a helper's next tasks from the queues, and return them.
 
         The helper's checks come first, and then new tasks. If there are neither, the helper gets
@@ -115,7 +116,7 @@ class Assignment:
         # Each candidate comes with its queue, from which it is removed if the helper gets it.
         candidates = [
             *((due_checks, check_range) for check_range in due_checks.ranges()),
-            *self._new(peer, steal),
+            *self._new_tasks_for(peer, steal),
         ]
         for queue, (stage, lo, hi) in candidates[:STEAL_RANGES_MAX]:
             # Fill each slot for `GRANT_S`, or with one task while the duration is unknown.
@@ -130,16 +131,18 @@ class Assignment:
             # Tasks with an open ballot are left out, because the validator picks their peers.
             overdue_ranges = speculator.copies(peer, steal.offer)
             overdue_ranges = [
-                work for work in overdue_ranges if self._room(peer, work.stage, steal.slots)
+                work
+                for work in overdue_ranges
+                if self._new_task_quota(peer, work.stage, steal.slots)
             ]
             ranges = [
                 TaskRange(stage, *part)
                 for stage, lo, hi in overdue_ranges
                 for part in self._validator.open[stage].gaps(lo, hi)
             ]
-        self._idle.pop(peer, None)
-        if not ranges and len(self._idle) < limits.SEEKING_MAX:
-            self._idle[peer] = steal
+        self._idle_helpers.pop(peer, None)
+        if not ranges and len(self._idle_helpers) < limits.SEEKING_MAX:
+            self._idle_helpers[peer] = steal
         return ranges
 
     def put_back(self, works: list[TaskRange]) -> None:
@@ -149,33 +152,33 @@ class Assignment:
         for stage, lo, hi in works:
             if stage in self._scheduler.ledger:
                 for task in RangeSet(self._validator.open[stage].intersect(lo, hi)).indexes():
-                    self._queue.remove(stage, task, task + 1)
+                    self._leader_queue.remove(stage, task, task + 1)
                     if checker := self._validator.ballots[stage][task].checker:
                         self._validator.due[checker].push(TaskRange(stage, task, task + 1))
                 for part in self._validator.open[stage].gaps(lo, hi):
                     self._scheduler.run_again(TaskRange(stage, *part))
 
-    def _new(self, peer: PeerId, steal: Steal) -> Iterator[tuple[TaskQueue, TaskRange]]:
+    def _new_tasks_for(self, peer: PeerId, steal: Steal) -> Iterator[tuple[TaskQueue, TaskRange]]:
         """Yield the ranges of new tasks that the peer may start, each with its queue."""
-        for stage in self._queue.stages():
+        for stage in self._leader_queue.stages():
             if steal.offer.covers(self._scheduler.ledger.stage(stage).options.needs):
                 # One helper gets at most half of the stage's queue, so that others get some too.
                 spare_capacity = AHEAD_TASKS_MAX - self._scheduler.claims.total(peer)
                 count = min(
-                    self._room(peer, stage, steal.slots),
+                    self._new_task_quota(peer, stage, steal.slots),
                     spare_capacity,
-                    (self._queue.count(stage) + 1) // 2,
+                    (self._leader_queue.count(stage) + 1) // 2,
                 )
                 # A queued task with an open ballot is one of the leader's checks, and not new.
                 new_ranges = (
                     part
-                    for queued_range in self._queue.of(stage)
+                    for queued_range in self._leader_queue.of(stage)
                     for part in self._validator.open[stage].gaps(*queued_range)
                 )
                 for lo, hi in new_ranges:
                     if count <= 0:
                         break
-                    yield self._queue, TaskRange(stage, lo, min(hi, lo + count))
+                    yield self._leader_queue, TaskRange(stage, lo, min(hi, lo + count))
                     count -= hi - lo
 
     def hand_out(self) -> None:
@@ -187,9 +190,9 @@ class Assignment:
             if stage in runner.store.stages:
                 runner.store.stages[stage].probed = tasks
         runner.push(due_checks.pop(self._scheduler.me, TaskQueue()).ranges(), head=True)
-        for peer, steal in list(self._idle.items()):
-            if due_checks[peer] or any(self._new(peer, steal)):
-                del self._idle[peer]
+        for peer, steal in list(self._idle_helpers.items()):
+            if due_checks[peer] or any(self._new_tasks_for(peer, steal)):
+                del self._idle_helpers[peer]
                 self._wake_peer(peer)
 
     def sweep(self, now_s: float, installing: bool) -> str:
@@ -221,7 +224,9 @@ class Assignment:
             ballots = self._validator.ballots.setdefault(stage.index, {}).values()
             # This is None if no task is queued, and empty if no peer can run the queued ones.
             capable_peers = (
-                self.verifier.conditions(stage).able if self._queue.count(stage.index) else None
+                self.verifier.conditions(stage).able
+                if self._leader_queue.count(stage.index)
+                else None
             )
             if why := self.verifier.why_own(stage):
                 if capable_peers is not None and not any(map(self.verifier.is_own, capable_peers)):
@@ -245,7 +250,7 @@ class Assignment:
                 )
 
 
-class _OwnQueue(TaskQueue):
+class _LeaderQueue(TaskQueue):
     """The leader's task queue, in which `choose` decides which tasks the local workers get."""
 
     def __init__(self, choose: Callable[[int, int], Range | None]) -> None:

@@ -39,7 +39,7 @@ class FolderLease:
     def __init__(self, marker: Marker, me: PeerId, leads: bool) -> None:
         self.marker = marker
         self.id = f"{me.hex()}.{secrets.token_hex(4)}"
-        self.name = self._next_name = f"{'leader' if leads else 'helper'}.{self.id}"
+        self.name = self._wanted_name = f"{'leader' if leads else 'helper'}.{self.id}"
         self._me = me
         self._expires_s = 0.0
         self._renewing = trio.CancelScope()
@@ -77,13 +77,13 @@ class FolderLease:
 
         Call this when the peer has stopped leading the job, but still runs some of its tasks.
         """
-        self._next_name = f"helper.{self.id}"
+        self._wanted_name = f"helper.{self.id}"
 
     async def _renew(self) -> str:
         """Renew the lease once. Return why that has failed, or ""."""
         try:
             # The new lease comes first, so that the leader always finds one of the two.
-            if (name := self._next_name) != self.name:
+            if (name := self._wanted_name) != self.name:
                 await self.marker.write(name)
             is_valid = await self.marker.renew(self.name)
             if is_valid and name != self.name:
@@ -97,5 +97,5 @@ class FolderLease:
         """Remove the lease. Call this when all of the job's processes here are dead."""
         self._renewing.cancel()
         with trio.move_on_after(RETURN_S), suppress(FolderError):
-            for name in dict.fromkeys((self.name, self._next_name)):
+            for name in dict.fromkeys((self.name, self._wanted_name)):
                 await self.marker.discard(name)
