@@ -1,15 +1,21 @@
 """The part of `grid add` that runs on a host, and joins it to the grid or upgrades its peer.
 
-`bootstrap.py` has installed the new release on the host, and runs this module from it. So `OWN` and
-`sys.executable` belong to the new release, while a running peer may belong to any installation.
-`tell` and `ask` send messages over the SSH session to `rollout.py` on the user's machine, and `ask`
-waits for the answer. `_enrol` has the main steps.
+`grid add HOST` involves three programs:
 
+1. `rollout.py` runs on the user's machine, and connects to the host with SSH.
+2. `bootstrap.py` installs the user's release of peergrid on the host.
+3. This module runs from that installation. `OWN` and `sys.executable` therefore belong to the new
+   release, while a running peer may belong to any installation. `_enrol` has the main steps.
+
+`tell` and `ask` send messages over the SSH session to `rollout.py`, and `ask` waits for the answer.
 The peer is started and restarted with the ordinary commands, `grid join` and `grid set`. If a
 restart fails, the earlier installation's peer is started again.
 
-Machines may share a home directory and yet be upgraded one at a time. `~/.local/bin/grid` therefore
-only looks up this machine's link in `~/.local/share/peergrid/machines`, which leads to its release.
+Machines may share a home directory and yet be upgraded one at a time, so each has its own link:
+
+    ~/.local/bin/grid                        a script (`LAUNCHER`) that follows this machine's link
+    ~/.local/share/peergrid/machines/HOST    the link to the release that HOST runs
+    ~/.local/share/peergrid/releases/...     one virtual environment for each release
 """
 
 from __future__ import annotations
@@ -96,6 +102,7 @@ def _login_variables() -> dict[str, str]:
 
 def _is_release(release: str, since_s: float, *program: str | Path) -> bool:
     """Return whether a `grid` program is `release`, with no file changed after time `since_s`."""
+    # `grid add --identify` prints the release's hash and the time of its files' latest change.
     program_release, _, changed_s = _run_for_last_line(*program, "add", "--identify").partition(" ")
     return program_release == release and float(changed_s) <= since_s
 
@@ -106,6 +113,7 @@ def _run_grid(python: str, env: Mapping[str, str], *words: str, stdin: str = "")
     env = {name: value for name, value in env.items() if name != "PYTHONPATH"}
     process = subprocess.run(argv, input=stdin, env=env, capture_output=True, text=True)
     if process.returncode:
+        # With --json, the last line on stdout describes the error. A crash leaves only stderr.
         last_line = process.stdout.strip().rpartition("\n")[2] or "{}"
         crash = {"code": "peer-failed", "message": process.stderr.strip().rpartition("\n")[2]}
         raise ControlError(**json.loads(last_line).get("error", crash))
@@ -124,6 +132,7 @@ def _why_no_service(home: Home) -> str:
         service.check_available()
     except ControlError:
         return "it has no systemd user session. After each reboot, type there: grid join -d"
+    # systemd ends a user's services at logout, unless "lingering" is enabled for that user.
     user = getpass.getuser()
     _run_for_last_line("loginctl", "--no-ask-password", "enable-linger")
     lingers = _run_for_last_line("loginctl", "show-user", user, "--property=Linger") == "Linger=yes"
@@ -253,6 +262,7 @@ def _enrol() -> str:
     Raises OSError, and ControlError if the host is in another grid, runs a newer release, or can't
     start its peer.
     """
+    # The orders name the grid, the new release, the peer's data folder (home) and its settings.
     orders = ask("orders")
     os.environ.update(_login_variables())
     home_path = orders["home"] or os.environ.get("GRID_HOME")
@@ -280,7 +290,7 @@ def _enrol() -> str:
         "member", peer=identity_of(home).id.hex(), name=socket.gethostname()
     ):
         return "skipped"
-    # `order` makes versions comparable. `version` is "" if no peer is running.
+    # Refuse a downgrade. `version` is "" if no peer is running, and `order` is a sort key.
     version = _running_version(home)
     launcher = Path.home() / ".local/bin/grid"
     installed = version or _run_for_last_line(launcher, "--version").removeprefix("grid ")
@@ -317,6 +327,7 @@ def main() -> int:
         )
     except (OSError, EOFError, psutil.Error) as error:
         tell("failed", code="os", message=str(error), hint="fix that, and run this again")
+    # `UNUSED` makes `bootstrap.py` remove a new installation that no machine runs.
     return 0 if _is_used(OWN) else UNUSED
 
 

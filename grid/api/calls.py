@@ -167,7 +167,8 @@ def slots() -> int:
 
 def tagged(tags: tuple[str, ...]) -> contextlib.ExitStack:
     """Add `tags` to the options of every call that this thread makes within the block."""
-    # `contextmanager` would assign to a task's exception, which may be frozen.
+    # `contextmanager` sets `__traceback__` on an exception that passes through it. That fails if a
+    # task has raised a frozen dataclass, so we use an `ExitStack`.
     stack = contextlib.ExitStack()
     stack.callback(_tags.reset, _tags.set((*_tags.get(), *tags)))
     return stack
@@ -185,6 +186,7 @@ class Options:
         return f"grid.options({self._options!r})"
 
     def _tagged(self) -> wire.Options:
+        """Return the options, with the tags that enclosing `tagged` blocks have added."""
         if not (tags := _tags.get()):
             return self._options
         return msgspec.structs.replace(
@@ -258,6 +260,7 @@ class Options:
         argument can't, and `GridError` if the connection to the grid is lost.
         """
         session = current()
+        # With GRID_IN_PROCESS=1, calls run in this process, without a grid.
         if session.in_process is not None:
             return session.in_process.submit(function, self._options, args, kwargs)  # type: ignore[no-any-return]
         future = GridFuture(session)
@@ -349,7 +352,12 @@ def _apply(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
 class _Entry:
     """The open stage of a function, with the data needed to detect that the function has changed.
 
-    Where possible, it keeps neither the function nor the function's captured values alive.
+    A stage's function is pickled once, together with the values that it captures and the state of
+    the process, such as the script's globals and files. `captures` and `states` are snapshots of
+    those, which `stale` compares at each call.
+
+    The entry refers to the function weakly where possible. When the function is freed, `captures`
+    becomes None, because a new function may then get the same `id`.
     """
 
     __slots__ = ("captures", "function", "names", "stage", "states", "used")
@@ -362,7 +370,8 @@ class _Entry:
         """The result of `_used_names`, once it was needed."""
         self.captures: Captures | None
         if type(function) is Fixed:
-            # A `Fixed` is never checked for changes. `object` has no captured values to compare.
+            # `Fixed` wraps a function of `grid.Pool`, whose captured values are never compared. We
+            # therefore take the snapshot of `object`, which has none.
             self.captures = Captures(object)
             parts = [function.func] if isinstance(function.func, types.FunctionType) else []
             self.captures.closed = purity.is_closed(function.func, parts)
@@ -389,15 +398,16 @@ class _Entry:
         """
         captures = self.captures
         stage = self.stage
-        # A stage keeps its first pickle of each class among the arguments, which may be outdated.
+        # A stage takes no more calls once it has ended (`over`) or is closed (has a `total`). It
+        # also pickles each class among its arguments only once, so a changed class ends it too.
         if captures is None or stage.over or stage.total is not None or stage.classes.changed():
             return True
-        # Here `closed` describes the function, not the stage. Given only scalar arguments, a closed
-        # function uses nothing but those arguments and its captured values. Less of the process's
-        # state then has to be checked.
+        # A *closed* function provably uses only its arguments and constants (see `purity.py`). If
+        # the arguments are scalars too, less of the process's state has to be checked.
         closed = captures.closed and not kwargs
         for value in args:
             closed = closed and type(value) in SCALARS
+        # Look for changes that the script has made to its own modules, for the check below.
         if MODULES.tracked and not closed and type(function) is not Fixed:
             used_names = partial(self._used_names, captures, function, args)
             MODULES.check_tracked(QUICK_BYTES_MAX, used_names)
@@ -419,7 +429,10 @@ class OpenFunctions:
         # The lock is reentrant, because pickling a function runs user code that may make calls.
         self._lock = threading.RLock()
         self._entries: dict[Any, _Entry] = {}
-        """The open stages. They are looked up without the lock, which guards only changes."""
+        """The open stages, by (function's identity, options, calling task, name).
+
+        They are looked up without the lock, which guards only changes.
+        """
         self._stage_counts: dict[Any, int] = {}
         """The number of new stages that were needed, by `_code_key` and caller."""
 
@@ -462,6 +475,7 @@ class OpenFunctions:
                     entry = _Entry(
                         SubmitStage(session, function, arguments, stage_name, options), function
                     )
+                    # Close the least recently used stage, if too many are open.
                     if len(entries) >= OPEN_STAGES_MAX:
                         oldest, _ = min(entries.items(), key=lambda each: each[1].used)
                         entries.pop(oldest).stage.close()
@@ -476,7 +490,9 @@ class OpenFunctions:
     def _exceeds_stage_limit(self, function: Function, caller: object, old: _Entry | None) -> bool:
         """Count a function that needs a new stage. Return True if it should go to `_apply`.
 
-        Each `caller` has its own count, because tasks and executors can't share stages.
+        That is the case once callables with its code have needed over `FRESH_CALLABLES_MAX` stages.
+        `old` is the function's outdated entry, if it had one. Each `caller` has its own count,
+        because tasks and executors can't share stages.
         """
         # These may wrap an executor's initializer. If one were sent as an argument, unpickling it
         # would reset the globals that the initializer has set.
@@ -489,6 +505,7 @@ class OpenFunctions:
             return False
         kind = (_code_key(function), caller)
         count = self._stage_counts[kind] = self._stage_counts.get(kind, 0) + 1
+        # Bound the table. Starting the counts again only costs a few more stages.
         if len(self._stage_counts) > 16 * OPEN_STAGES_MAX:
             self._stage_counts.clear()
         return count > FRESH_CALLABLES_MAX

@@ -1,25 +1,30 @@
 """`grid.Executor`, which offers the grid as a `concurrent.futures.Executor`.
 
 It lets existing code and libraries use the grid in place of a process pool, and follows the
-standard documentation of executors. It makes its calls through `grid.api.calls`.
+standard documentation of executors. `grid.Pool` and the pools of `--as-is` are built on it, and use
+its private methods `_prepare`, `_start`, `_abort` and `_wait_for_room`.
 
-If `max_workers` is set, at most that many calls run at a time. The other calls wait in
-a backlog, where they can still be cancelled. When a call ends, some thread must send the next one:
+By default, it passes each call straight to `grid.api.calls`, and only remembers the futures for
+`shutdown`. Two parameters account for the rest of this file.
 
-- The reader, which is the thread that receives all results, can't do it. To send a call, a thread
-  must pickle its arguments. Pickling runs the user's code, and the reader must never run that code.
-- The thread that runs callbacks can't do it either, because a callback may be waiting for the next
-  call.
+**`max_workers`.** At most that many calls run at a time. The others wait in a *backlog*, where they
+can still be cancelled:
 
-A backlog therefore has a thread of its own for as long as it is not empty.
+    submit -> _start -> _send_or_queue -> [backlog -> _send_backlog] -> _send_counted -> _ended
 
-For trivial calls, the round trip for every `max_workers` calls would be nearly all of the cost.
-During a long run of quick calls of one function, up to `AHEAD_MAX` more calls therefore leave the
-backlog. The leader then keeps to the limit (see `grid.scheduler.tasks.call_limits`).
+When a call ends, some thread must send the next one. The thread that receives all results can't,
+because pickling the arguments runs the user's code. Nor can the thread that runs callbacks, because
+a callback may be waiting for the next call. A backlog therefore has a thread of its own for as long
+as it is not empty.
 
-The grid's workers are shared and may start at any time, so an `initializer` can't be run up front.
-Each function is instead wrapped in `_Prepared`, which runs the initializer on its first call in
-each worker.
+For trivial calls, waiting for a round trip after every `max_workers` calls would be nearly all of
+the cost. During a long run of quick calls of one function, up to `AHEAD_MAX` more calls are
+therefore *sent ahead*. The job's leader then enforces the limit (see
+`grid.scheduler.tasks.call_limits`).
+
+**`initializer`.** The grid's workers are shared and may start at any time, so an initializer can't
+be run up front. Each function is instead wrapped in `_Prepared`, which runs the initializer on its
+first call in each worker.
 """
 
 from __future__ import annotations
@@ -87,6 +92,7 @@ class LimitedFuture(GridFuture):
     """
 
     begun = False
+    """True once the call has left the backlog. It then counts against the limit."""
     begun_s = 0.0
 
     def __init__(self, session: Session) -> None:
@@ -179,6 +185,7 @@ class Executor(concurrent.futures.Executor):
             raise TypeError("initializer must be a callable")
         self._limit = max_workers
         self._limit_number = -1
+        """This executor's key in `_claimed_limit_numbers`, or -1 if it has none."""
         limit = None
         if max_workers is not None:
             # Claim the lowest unused number. `setdefault` is atomic, so this needs no lock.
@@ -200,6 +207,7 @@ class Executor(concurrent.futures.Executor):
         # Workers use this key to remember that they have run the initializer.
         self._number: _InitializerKey = ()
         self._prepared: dict[Any, _Prepared] = {}
+        """The wrapper of each recently submitted function, by `identity_of` the function."""
         self._lock = threading.RLock()
         """The lock that guards the attributes below. The thread that receives all results takes
         this lock, so no code may block while holding it.
@@ -219,7 +227,9 @@ class Executor(concurrent.futures.Executor):
         that output.
         """
         self._stages: weakref.WeakSet[MapStage | DependentMap] = weakref.WeakSet()
+        """The maps of an executor without `max_workers`. Their calls have no futures."""
         self._backlog: deque[_Call] = deque()
+        """The calls that wait for the limit. Each is in `_futures` too, but not in `_running`."""
         self._is_sending_backlog = False
         """True while a thread sends the backlog (see `_send_backlog`)."""
         # With `max_workers`, this counts the calls that have been sent and have not ended.
@@ -255,12 +265,13 @@ class Executor(concurrent.futures.Executor):
         """Submit a function that `_prepare` has returned.
 
         `on_done` becomes the future's callback before the call is sent. `on_settled` is a cheaper
-        callback, which may run in the reader and so must not block. Unless `may_raise` is true, an
-        error from sending the call is set on the future.
+        callback, which may run in the thread that receives all results and so must not block.
+        Unless `may_raise` is true, an error from sending the call is set on the future.
         """
         self._check_usable()
         session = current()
         future: Future[Any]
+        # With GRID_IN_PROCESS=1, the call runs in this process, and its future is no `GridFuture`.
         if session.in_process is not None:
             future = self._call_options.submit(function, *args, **kwargs)
         else:
@@ -316,6 +327,7 @@ class Executor(concurrent.futures.Executor):
                 fn, zip(*iterables, strict=False), deadline, chunksize, buffersize
             )
         if buffersize is None:
+            # Read the iterables now, up to the end of the shortest, and turn them back into lists.
             rows = list(zip(*iterables, strict=False))
             iterables = tuple(list(column) for column in zip(*rows, strict=True)) or ((),)
         return self._start_map(self._prepare(fn), iterables).results(deadline)
@@ -348,11 +360,13 @@ class Executor(concurrent.futures.Executor):
                 stage.cancel("the executor was shut down")
         if wait:
             if (session := self._session) is not None:
+                # Calls are sent in batches, so some may still be in a buffer.
                 flush_all(session)
                 session.wait(self._idle, lambda: not self._futures)
                 session.wait_for_callbacks()
             for call in sorted(self._calls_with_output):
                 task_output.show((call, 0))
+            # Wait for the maps, and keep their results for later reading.
             for stage in stages:
                 stage.absorb()
             with self._lock:
@@ -394,10 +408,13 @@ class Executor(concurrent.futures.Executor):
             if may_raise or isinstance(error, KeyboardInterrupt):
                 GridFuture.cancel(call.future)
                 raise
+            # Report the error even if the script never reads the future. A failure of the whole
+            # session is no fault of this call.
             if error is not session.error:
                 refusals.note(function_name(call.function), str(error))
             session.callbacks.complete([call.future], Outcome(error=error))
-        # `_abort` can't stop a call that another thread is just sending.
+        # If `_abort` cancelled the future while we were sending it, the call has gone out anyway.
+        # Cancelling it again stops it on the grid.
         if self._closed and call.future.cancelled():
             GridFuture.cancel(call.future)
 
@@ -436,6 +453,7 @@ class Executor(concurrent.futures.Executor):
         if has_room:
             self._send_counted(session, call)
         elif starts_backlog:
+            # Tell the user that the limit is holding calls back.
             pool_hints.calls_wait(self._limit)
             session.start_threads()
             session.callbacks.begin_backlog()
@@ -455,9 +473,15 @@ class Executor(concurrent.futures.Executor):
     def _send_backlog(self, session: Session) -> None:
         """Send the calls of the backlog as the limit allows, until the backlog is empty.
 
-        After a streak of quick calls, `ahead()` calls beyond the limit may be sent too (see
-        `AHEAD_MAX`). That requires `is_uniform`, which means that all calls in flight have the same
-        function. `first_call` is the number of the call with which that function began.
+        After a streak of quick calls, `ahead()` calls beyond the limit may be sent too. For
+        example, 35 quick calls in a row are 3 more than `STREAK_MIN`, so with `max_workers=4`, up
+        to 7 calls are in flight. The leader runs 4 of them and holds back the rest.
+
+        Three locals track whether the streak says anything about the calls in flight:
+
+        - `function` is the function of the calls that are being sent.
+        - `first_call` is the number of the first call in this run of calls of `function`.
+        - `is_uniform` is True once all earlier calls have ended. Only then are calls sent ahead.
         """
         limit = self._limit
         setup = session.setup
@@ -465,7 +489,8 @@ class Executor(concurrent.futures.Executor):
         assert limit is not None
         # Sending ahead needs a leader that enforces the limit (`limits_calls`). It is off for
         # `max_workers=1`, which promises the order of the calls even if one is retried. It is also
-        # off in a replay, where quick answers from the log say nothing about the next calls.
+        # off inside a task, and in a restarted script (a replay), whose quick answers come from the
+        # job's log and say nothing about the next calls.
         may_send_ahead = setup.limits_calls and limit > 1 and not (session.worker or setup.replay)
         is_uniform = False
         first_call = 0
@@ -547,6 +572,7 @@ class Executor(concurrent.futures.Executor):
         def results() -> Iterator[T]:
             try:
                 while calls:
+                    # Submit one more chunk for the one that is read, unless all are submitted.
                     for chunk in itertools.islice(chunks, 0 if buffersize is None else 1):
                         calls.append(self.submit(function, chunk))
                     values = calls.popleft().result(
@@ -660,6 +686,7 @@ class _Prepared:
         elif isinstance(outcome, str):
             raise BrokenExecutor(outcome)
         else:
+            # The third case: `outcome` repeats the initializer's changes to the settings.
             outcome()
         return self.func(*args, **kwargs)
 
@@ -678,5 +705,6 @@ def _number_initializer() -> _InitializerKey:
     global _last_key
     task = current().task
     with _numbering:
+        # The counter starts from 0 again in each task or attempt.
         _last_key = *task, _last_key[-1] + 1 if _last_key[:-1] == task else 0
         return _last_key

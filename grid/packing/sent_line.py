@@ -6,6 +6,10 @@ options that would send the likeliest of them:
 
     sent with the job: a.bam; not sent: 1 file. If the job needs any, add --file a.bam.bai
 
+Each unsent file gets a `_Rank`, which says how likely the job is to need it. The best are
+*companions*, such as the index a.bam.bai beside the input a.bam. `_ranked` assigns the ranks,
+`describe` filters and counts the files, and `_options` picks a few from each rank.
+
 The line is printed only on the user's machine, so it may name dotfiles, unlike the list that the
 job carries. Both come from the bounded scan of `unsent.py`.
 """
@@ -33,7 +37,7 @@ from grid.protocol.job import JobKind
 COMPANIONS_MAX: Final = 6
 """The line names this many files that share a stem with an input. An index of bwa has six."""
 OTHERS_MAX: Final = 4
-"""Each further rank adds at most this many names, so that none crowds out a later one."""
+"""The most names from each of the other ranks, so that no rank crowds out a later one."""
 TOOL_PATHS: Final = re.compile(
     r"/(\.(git\w*|hg\w*|svn|jj|tox|idea|vscode|editorconfig|DS_Store|\w*history|[^/]*\.swp)"
     r"|__pycache__|node_modules|[^/]*\.egg-info)(/|\Z)"
@@ -69,10 +73,13 @@ def describe(
 ) -> Notes:
     """Return the line as a list of notes, which is empty if there is nothing to say.
 
-    `sent` describes the files that are sent although the user has not asked for them. With
-    `--as-is`, the project's line has said that, and only the files that the job likely needs count.
-    For `--dry-run`, the notes list all files that would be sent. `item_lists` has the absolute
-    paths of files such as that of `--each-line`, which the job does not need.
+    - `sent` describes the files that are sent although the user has not asked for them.
+    - `scan` has the unsent files, and `collector` knows which names the job's code mentions.
+    - `item_lists` has the absolute paths of files that only list the job's items, such as that of
+      `--each-line`. The job doesn't need them.
+
+    `--as-is` sends the whole project, which another line reports. This line then names only unsent
+    companions and mentioned files. For `--dry-run`, the notes list all files that would be sent.
     """
     if "dry-run" in submission.options:
         return sorted(f"  {collector.shown(path)}" for path in scan.sent)
@@ -107,15 +114,17 @@ def describe(
 def _ranked(scan: unsent.Scan, collector: FileCollector) -> Iterator[tuple[str, str, _Rank]]:
     """Yield each unsent path, the path by which the line would name it, and its rank.
 
-    A folder of which nothing is sent stands for its files, except for the dotfiles that its option
-    would not send. Outside the working folder and the script's, only companions and mentioned
-    dotfiles count.
+    If nothing in data/ is sent, data/a.csv is named as data, since `--file data/` sends it all. A
+    dotfile is always named itself, because that option would leave it out. Outside the working
+    folder and the script's, only companions and mentioned dotfiles count.
     """
     script = collector.script
     # `TOOL_PATHS` is sought only below `top`, because the project may itself lie in such a folder.
     top = os.path.commonpath(collector.bases)
+    # These are the working folder and the script's. With `-m`, only the first counts.
     main_folders = f"{collector.cwd}/", f"{collector.cwd if collector.module else script.parent}/"
     input_stems = {_stem(path) for path in scan.sent - {str(script)} if not path.endswith(".py")}
+    # `collector.hidden` has the dotfiles that the code mentions, which the scan may have missed.
     for path in dict.fromkeys([*scan.missing, *filter(scan.lacks, collector.hidden)]):
         if TOOL_PATHS.search(path, len(top)):
             continue
@@ -143,7 +152,7 @@ def _options(ranks: dict[str, _Rank]) -> str:
     """Return the options that send the likeliest paths.
 
     Within a rank, the rarest suffix in a folder comes first, because many files of one kind are
-    often old outputs. Many companions of one kind are named by a pattern.
+    often old outputs. Many companions of one kind are named by a pattern, such as data/*.bam.bai.
     """
     # The paths are grouped by (rank, folder, suffix).
     kinds: defaultdict[tuple[_Rank, str, str], list[str]] = defaultdict(list)
@@ -161,7 +170,8 @@ def _options(ranks: dict[str, _Rank]) -> str:
         limit = COMPANIONS_MAX if rank is _Rank.COMPANION else OTHERS_MAX
         suggestions = paths
         if rank in (_Rank.COMPANION, _Rank.OTHER):
-            # All members could read a key, so its mere presence is no reason to suggest it.
+            # Every member of the grid could read a private key that is sent, so one is never
+            # suggested merely for lying nearby. One path beyond the limit shows if there are more.
             suggestions = [*islice(filterfalse(whole_project.is_secret, paths), limit + 1)]
         options += map(_option, suggestions[:limit])
         if len(suggestions) > limit:

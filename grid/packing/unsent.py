@@ -1,27 +1,31 @@
 """Lists the files that stay on the user's machine, so that the job can tell when it misses one.
 
-A program may look for a file that was not packed, list its folder, or append to it. On another
-machine it would find nothing, and might silently compute a wrong result. Every job therefore
-carries the names of such files. Names that begin with a dot are never listed, and neither are
-virtual environments, peers' homes, and the logs and folders that earlier jobs have left.
+`grid submit` packs only some of the user's files into the job's tarball. A program may look for a
+file that was not packed, list its folder, or append to it. On another machine it would find
+nothing, and might silently compute a wrong result. Every job therefore carries a list of the unsent
+names, against which it checks its failed lookups (see `grid.api.folders.unsent_hooks`).
 
-`grid submit` writes the list. It covers all that lies below the *base folders*: the working folder,
-the script's, and those of the user's other code. It also covers the entries of any other folder
-that the job's copy has, except for the tarball's root. It is a JSON list of paths in the tarball:
+The list covers all that lies below the *base folders*: the working folder, the script's, and those
+of the user's other code. It also covers the entries of any other folder that the job has, except
+for the tarball's root. It never has names that begin with a dot, virtual environments, peers' data
+folders (homes), or the logs and folders that earlier jobs have left.
 
-    "desk/a.csv"    This file or folder is not sent.
-    "desk/data/"    Any path that the job lacks in this folder may exist on the user's machine.
+The list is JSON. Its paths are relative to the tarball's root, and have three forms:
 
-Either form may begin with "./", which earlier releases don't match with any path. They would
-otherwise fail a script that merely tests for such a name. The prefix marks:
+    "desk/a.csv"       This file or folder exists on the user's machine, and is not sent.
+    "desk/data/"       This folder was not listed in full, so any path in it may be an unsent one.
+    ".//desk/b.csv"    This file is sent, but is linked to another name on the user's machine. The
+                       job gets a plain copy under each name, so it warns if it has changed one.
 
-- a folder of the second form that the job has, where most missing names exist on no machine;
+For example, desk/ has job.py, a.csv and a folder data/ with a million files. If only job.py is
+sent, the list is ["desk/a.csv", "desk/data", "desk/data/"].
+
+A script gets an error if it merely tests for an unsent path. With the prefix "./", the first two
+forms cause at most a warning, and earlier releases ignore them. That prefix marks:
+
+- a partly listed folder that the job has, where most missing names exist on no machine;
 - what is too large to send, since the user has been warned and the script may do without it;
 - what lies outside the base folders.
-
-The list also has the files that are sent, but that are linked to another name on the user's
-machine. Each begins with `patterns.LINKED`. The job gets a plain copy under each name, so it warns
-if it has changed one.
 """
 
 from __future__ import annotations
@@ -71,7 +75,14 @@ def _linked(paths: Iterable[str]) -> list[str]:
 
 
 class Scan:
-    """A search for unsent names, whose cost is bounded apart from one look at each sent file."""
+    """A search for unsent names, whose cost is bounded apart from one look at each sent file.
+
+    The constructor does the search. It has two results: `write` makes the list that the job
+    carries, and `missing` feeds the summary that `grid submit` prints (`sent_line.py`).
+
+    A folder is *present* if the job has it, and *absent* otherwise. All paths are absolute until
+    `write` makes them relative to the tarball's root.
+    """
 
     def __init__(
         self,
@@ -85,9 +96,10 @@ class Scan:
     ) -> None:
         """Scan the folders, beginning with those in which a job most likely looks.
 
-        The job gets `files` and `folders` apart from the tarball. `oversized` are the files and
-        folders that are too large to send. The regular expression `logs` matches the job's own
-        logs, which are ignored. All paths are absolute.
+        `snapshot` describes the tarball, and `bases` are the base folders. `files` and `folders`
+        are those that the job gets outside the tarball. `oversized` are the files and folders that
+        are too large to send. The regular expression `logs` matches the job's own logs, which are
+        ignored.
         """
         self.sent = {*map(str, snapshot.files), *files}
         self.missing: list[str] = []
@@ -98,17 +110,18 @@ class Scan:
         self._listed: list[tuple[str, str, str]] = []
         """The list so far, as (prefix "" or "./", absolute path, suffix "" or "/")."""
         self._empty_folders: list[str] = []
+        """The absent folders with nothing to list. `write` adds them to the tarball."""
         self._bases = dict.fromkeys(map(str, bases))
         self._sent_folders = _with_parents([*map(os.path.dirname, self.sent), *self._bases])
-        """The base folders, and the folders of which something is sent."""
+        """The base folders and the folders that hold a sent file, with all their parents."""
         self._job_folders = self._sent_folders | _with_parents(
             [*map(str, snapshot.folders), *folders]
         )
-        """The folders of the job's copy."""
+        """The present folders: `_sent_folders`, and those that are created empty for the job."""
         self.oversized = oversized
         self._logs = re.compile(logs)
         self._absent_folders: deque[str] = deque()
-        """The folders that are still to be scanned, and that the job doesn't have."""
+        """The queue of absent folders that are still to be scanned."""
         self._entries_read = 0
         """The number of unsent entries that have been read, which `ENTRIES_MAX` limits."""
         self._run(str(snapshot.top))
@@ -139,12 +152,18 @@ class Scan:
         return str(file)
 
     def lacks(self, path: str) -> bool:
-        """Return whether nothing of a file or folder is sent, although it could be."""
+        """Return whether nothing at or below `path` is sent.
+
+        A path in a virtual environment or a peer's home gives False, since it could never be sent.
+        """
         absent = _with_parents([path]) - self._sent_folders
         return bool(absent) and path not in self.sent and not any(map(is_private, absent))
 
     def outermost(self, path: str) -> str:
-        """Return the highest folder above `path` of which nothing is sent, or else `path`."""
+        """Return the highest folder above `path` of which nothing is sent, or else `path`.
+
+        If nothing in data/ is sent, data/2024/a.csv gives data.
+        """
         while (folder := os.path.dirname(path)) not in self._sent_folders:
             path = folder
         return path
@@ -152,8 +171,9 @@ class Scan:
     def _run(self, root: str) -> None:
         """Scan in order of importance, because the limits may end the scan early.
 
-        First come the folders that the job has within the base folders, then their unsent
-        subfolders, breadth first, and last the job's other folders.
+        1. The present folders within the base folders. This queues their absent subfolders.
+        2. Those absent folders, breadth first.
+        3. The other present folders, children before parents, whose entries get the prefix "./".
         """
         folders = self._folders_of_job(root)
         folders_in_bases = dict.fromkeys(filter(self._is_in_base_folder, folders))
@@ -164,11 +184,13 @@ class Scan:
         for folder in reversed(folders):
             if folder not in folders_in_bases:
                 self._scan_present(folder, "./")
+        # The summary must also know which folders were not listed in full.
         self.missing += [path + suffix for _, path, suffix in self._listed if suffix]
 
     def _folders_of_job(self, root: str) -> list[str]:
         """Return the folders of the job's copy whose entries may be listed, with parents first."""
         folders = {root: None, **self._bases}
+        # Parents sort first, so a folder that is left out takes its subfolders with it.
         for path in sorted(self._job_folders):
             parent, name = os.path.split(path)
             if (
@@ -177,6 +199,7 @@ class Scan:
                 and not is_private(path)
             ):
                 folders[path] = None
+        # The root only starts the walk. Its own entries are listed only if it is a base folder.
         return [folder for folder in folders if folder != root or folder in self._bases]
 
     def _is_in_base_folder(self, folder: str) -> bool:

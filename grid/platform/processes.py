@@ -123,6 +123,7 @@ def children_state() -> tuple[int, bool]:
 
     The second value is False on a system that can't tell.
     """
+    # The page faults of a child are added here when it is reaped, and every process has some.
     faults = resource.getrusage(resource.RUSAGE_CHILDREN).ru_minflt
     return faults, _waitid is not None and may_have_children()
 

@@ -5,6 +5,10 @@ The job's leader keeps this ledger in memory. Tasks are numbered within a stage.
 for good, or is cancelled. A call that waits for futures is *reserved*: it has its number, but no
 arguments yet. It can be cancelled, but it can't run, and it is never regarded as lost.
 
+For example, a script submits three calls, of which the second takes a future as its argument. Tasks
+0 and 2 arrive first, so `declared` is 3 and `reserved` is {1}. Task 1 leaves `reserved` when its
+arguments arrive. The stage is *complete* when the script has closed it and all three are settled.
+
 - Each task is settled only once. Later results for it are ignored.
 - A result counts only if it names the function that the stage calls.
 - Tasks are stored as ranges, so a million tasks that finish in order take a single entry.
@@ -42,6 +46,7 @@ class StageState:
     index: int
     name: str
     ordered: bool
+    """True if the script reads the results in order. Such a stage can't have reserved tasks."""
     options: StageOptions
     function: bytes
     """The function's identifier, which is the same in every run of the script."""
@@ -49,8 +54,8 @@ class StageState:
     parent: Task | None = None
     """The stage and number of the task that opened this stage, or None if the script opened it."""
     place: tuple[int, int] = (-1, -1)
-    """The stage's place among those of its opener, which is the same in every run. See
-    `wire.Stage.place`.
+    """For a stage that a task has opened, its position among that task's stages. Unlike `index`, it
+    is the same in every attempt at the task. See `wire.Stage.place`.
     """
     declared: int = 0
     """The number of tasks that have been declared or reserved so far."""
@@ -71,7 +76,7 @@ class StageState:
     lost: dict[int, int] = field(default_factory=dict)
     """The number of worker deaths of each unsettled task. They have their own retry limit."""
     reruns: dict[int, int] = field(default_factory=dict)
-    """The number of runs that each unsettled task has lost with their machine. It has no limit."""
+    """The number of times that each unsettled task's machine was lost. These have no limit."""
 
     @property
     def unsettled(self) -> int:
@@ -104,8 +109,10 @@ class Ledger:
         """`next_stage` is the first stage index that no earlier leader of the job has used."""
         self.next_stage = next_stage
         self.opened = RangeSet()
-        """The indices of all stages that this run has opened and no checkpoint has retired,
-        including those that have been removed.
+        """The indices of all stages that this run of the script has opened, including removed ones.
+
+        A checkpoint of the script *retires* the stages that a restart won't need, and so takes
+        them out of this set.
         """
         self.dropped = (-1, 0, 0)
         """A summary of the removed stages. It holds the index of the first removed stage (or -1),
@@ -223,6 +230,7 @@ class Ledger:
         if first != next_task:
             _skip_to(stage, first, end)
         stage.declared = max(next_task, end)
+        # Calls that were on their way when the stage was cancelled are settled at once.
         if stage.cancelled:
             stage.reserved.clear()
             stage.settled.add(min(first, next_task), end)
@@ -327,12 +335,14 @@ def _skip_to(stage: StageState, first: int, end: int) -> None:
     """
     next_task = stage.declared
     if not stage.ordered and first > next_task:
+        # The script has skipped some tasks, whose arguments will come later.
         stage.reserved.add(next_task, first)
     elif (
         not stage.ordered
         and 0 <= first < end
         and (stage.cancelled or stage.reserved.covers(first, min(end, next_task)))
     ):
+        # These are the arguments of tasks that were skipped before.
         stage.reserved.remove(first, end)
     else:
         raise RefusedError(

@@ -1,8 +1,14 @@
 """Makes blobs readable for a job that runs in a sandbox.
 
 The peer's blob store holds the blobs of all jobs, so the sandbox hides it. When a job requests a
-blob, the peer creates a hard link to it in a folder that the job can see. A job
-therefore sees only the blobs that it has requested.
+blob, the peer creates a hard link to it in a folder that the job can see. A job therefore sees only
+the blobs that it has requested. That folder has two kinds of link:
+
+    HASH                         A plain link, which `expose` makes for every requested blob.
+    HASH + NAMES_SUFFIX/a.csv    A *named link*, which `name` adds for code that needs the file's
+                                 original name, for example to tell its format from the extension.
+
+A link keeps a deleted blob's bytes on the disk, so plain links to deleted blobs are removed again.
 
 The folder is mounted read-only in the sandbox, so the job cannot change a blob there. Nor can the
 job link a blob into a writable folder, because Linux does not allow a hard link from one mount to
@@ -27,9 +33,8 @@ from dht.core.identity import short_hash
 from grid.ipc import file_requests, wire
 
 NAMES_MAX: Final = 100_000
-"""The maximum number of links that `HardLinks.name` keeps for one job at a time. Each such
-link lets the job see a blob under a file name of its choice. Beyond the limit, the job's
-processes create symbolic links themselves.
+"""The most named links of one job at a time. Beyond the limit, the job's processes create symbolic
+links themselves.
 """
 CHECKS_PER_LINK: Final = 2
 """The number of older links that are checked whenever a blob is linked. A link is removed if its
@@ -39,7 +44,7 @@ blob has been deleted, so that such links cannot pile up.
 
 @dataclass(slots=True)
 class _Link:
-    """A linked blob: the path and inode of its file in the store, and its extra links' names."""
+    """A linked blob: the path and inode of its file in the store, and its named links."""
 
     source: Path
     inode: int
@@ -62,7 +67,7 @@ class HardLinks:
         self._links: OrderedDict[bytes, _Link] = OrderedDict()
         """The linked blobs, in the order in which they are next checked for deletion."""
         self._named_count = 0
-        """The number of extra links that `name` has made, for all blobs together."""
+        """The number of named links, for all blobs together."""
         self._lock = trio.Lock()
 
     async def expose(self, source: Path) -> Path:
@@ -73,6 +78,7 @@ class HardLinks:
         """
         if source.is_relative_to(self.folder.parent):
             return source
+        # The store splits a blob's hex hash into a folder's name and a file's name.
         blob = bytes.fromhex(source.parent.name + source.name)
         path = self.folder / blob.hex()
         async with self._lock:
@@ -92,8 +98,10 @@ class HardLinks:
         return path
 
     async def answer(self, ask: Callable[[bytes], Awaitable[str]], request: bytes) -> str:
-        """Forward a request about `grid://` to `ask`, and return the answer. The answer to a read
-        names a file. That file is linked, and the link's path replaces it in the answer.
+        """Forward a job's request about `grid://` to `ask`, and return the answer as JSON.
+
+        The answer to a read is a path in the store, which the job can't see. That file is linked,
+        and the link's path replaces it in the answer.
         """
         answer = await ask(request)
         if isinstance(file_requests.decoder.decode(request), file_requests.Read) and (
@@ -103,7 +111,7 @@ class HardLinks:
         return answer
 
     def name(self, blob: bytes, name: str) -> Path:
-        """Give a linked blob the extra link `name`, and return it. Raises ValueError or OSError."""
+        """Add a named link to an exposed blob, and return it. Raises ValueError or OSError."""
         link = self._links.get(blob)
         if link is None or "/" in name or name in (".", "..") or self._named_count >= NAMES_MAX:
             raise ValueError(f"can't create a link named {name!r} to blob {short_hash(blob)}")
@@ -127,11 +135,10 @@ class HardLinks:
             self._relink(blob, link.source, remove)
 
     def release(self, needed: Container[bytes]) -> list[bytes]:
-        """Remove the links to blobs that the store has deleted, except those with extra links from
-        `HardLinks.name`.
+        """Clean up after a checkpoint of the script, from which on the job needs only `needed`.
 
-        `needed` holds the blobs that the job still needs. Return the blobs that have extra links
-        but are not in `needed`, so that the caller can delete those blobs.
+        This removes the links to all deleted blobs, except those with named links. Return the
+        blobs that have named links but are not in `needed`, for the caller to delete.
         """
         self._unlink_deleted_blobs(len(self._links))
         return [blob for blob, link in self._links.items() if link.names and blob not in needed]
@@ -144,11 +151,11 @@ class HardLinks:
             await trio.lowlevel.checkpoint()
 
     def _unlink_deleted_blobs(self, count: int = CHECKS_PER_LINK) -> None:
+        """Check the next `count` blobs in rotation, and unlink those that the store has deleted."""
         for _ in range(min(count, len(self._links))):
             blob, link = next(iter(self._links.items()))
             self._links.move_to_end(blob)
-            # A blob with extra links from `HardLinks.name` is kept, because the script may
-            # still use those paths.
+            # A blob with named links is kept, because the script may still use those paths.
             if not link.names and not link.source.exists():
                 self.end(blob)
 

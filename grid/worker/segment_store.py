@@ -1,8 +1,14 @@
 """Holds the functions and arguments that one job's tasks need on this machine.
 
-The pickled arguments of consecutive tasks are stored together in a segment. The store has either a
-segment's bytes or the hash of a blob that holds them. In the second case, `TaskRunner` downloads
-the blob before it gives the tasks to a worker.
+The pickled arguments of consecutive tasks are stored together in a *segment*. For example, a map of
+`f` over 1,000 items may be held here as:
+
+    HeldStage
+      function    HeldFunction: the pickle of `f`, which other stages may share
+      held[0]     HeldSegment: tasks [0, 500), with their bytes
+      held[500]   HeldSegment: tasks [500, 1000), with only the hash of a blob that has the bytes
+
+`TaskRunner` downloads such a blob before it gives the tasks to a worker process.
 """
 
 from __future__ import annotations
@@ -60,7 +66,7 @@ class HeldFunction:
     body: Payload | None
     """The pickle, or None until it has arrived on this machine and after its eviction."""
     was_called: bool = False
-    """True once a stage has this function."""
+    """True once any stage has been added that calls this function."""
 
 
 @dataclass(slots=True)
@@ -70,6 +76,7 @@ class HeldStage:
     index: int
     options: StageOptions
     needs: Resources
+    """The cores, memory, GPUs and tags that each task requires."""
     function: HeldFunction
     pace: Pace
     """The moving average of the duration of the stage's tasks."""
@@ -78,6 +85,7 @@ class HeldStage:
     held: dict[int, HeldSegment] = field(default_factory=dict)
     """The stage's segments, keyed by the index of their first task."""
     segments: SegmentTable = field(default_factory=SegmentTable)
+    """An index of the same segments, which finds the one that contains a given task."""
     attempts: dict[int, int] = field(default_factory=dict)
     """The attempt number of each task that is being retried, by task index."""
     stays_until_s: float = -math.inf
@@ -111,8 +119,9 @@ class SegmentStore:
     def __init__(self) -> None:
         self.stages: dict[int, HeldStage] = {}
         self.functions: dict[bytes, HeldFunction] = {}
+        """The functions by the hash of their pickle, least recently used first."""
         self.needs: dict[Resources, None] = {}
-        """The distinct needs of the stages' tasks."""
+        """The distinct resource requirements of the stages, as an ordered set."""
         self._numbers = itertools.count()
         self._paces = BoundedTable[int | bytes, Pace](PACES_MAX)
         """The pace of each function's latest stage, by the function's code or else its digest."""
@@ -141,10 +150,14 @@ class SegmentStore:
     ) -> HeldStage:
         """Add a stage if it is new, and return it. Call this before queueing any of its tasks.
 
-        `code` is the function's `wire.Define.code`, which only the job's leader knows.
+        `code` identifies the function's code without its captured values (`wire.Define.code`). Only
+        the job's leader knows it, and other peers pass 0.
         """
         stage = self.stages.get(index)
         if stage is None:
+            # A script often maps the same code again, so the new stage's estimate of its tasks'
+            # duration starts from the earlier one. Known code in a new pickle is a closure over
+            # other values (`has_new_values`).
             key = code or function.digest
             earlier_pace = self._paces.get(key)
             pace = Pace(
@@ -169,6 +182,7 @@ class SegmentStore:
         """Add a segment, given either its bytes or its blob and the peers that hold the blob."""
         held = self.stages[stage].held
         self.stages[stage].segments.add(segment)
+        # `refs` are further blobs that the arguments refer to, which must be fetched first.
         ready = body is not None and not segment.refs
         existing = held.get(segment.first)
         if existing is None:
@@ -191,8 +205,8 @@ class SegmentStore:
     def remove(self, stages: Iterable[int], finished: Container[int]) -> list[int]:
         """Remove `stages`, which must have no tasks on this machine.
 
-        Return the numbers of the functions that are evicted, because no remaining stage calls them
-        except `finished` ones.
+        A function is unused if only stages in `finished` still call it. All unused functions but
+        the latest `UNUSED_FUNCTIONS_MAX` are evicted. Return their numbers.
         """
         for index in stages:
             self.forget(index, 0, limits.TASKS_MAX)

@@ -1,22 +1,31 @@
 """Defines what a task has done besides returning a value, and how that travels with its result.
 
-Workers fill in a `TaskEffects`, and the task's caller takes it apart. In between, it is a flat list
-of `Change` records, because all releases that share a grid must read each other's results. That
-form packs several meanings into each field. Only `to_wire` and `from_wire` know them:
+A worker fills in a `TaskEffects`, and the task's caller applies it. On the wire it is a flat list
+of `Change` records. That type was made for changes to files, and can't be extended, because all
+releases that share a grid must read each other's results. The other effects therefore borrow its
+fields, and are told apart by a negative `kind` or an empty `name`. Only `to_wire` and `from_wire`
+know this encoding:
 
-| Effect   | `name`         | `kind`               | `mode`   | `data`           | `before`        |
-| -------- | -------------- | -------------------- | -------- | ---------------- | --------------- |
-| printed  |                | -1, or `DEFERRED`    |          | text, or a blob  |                 |
-| warning  |                | -4                   |          | pickle           |                 |
-| file     | name           | its own, `DEFERRED`  | mode     | bytes, or a blob | digest, or mark |
-| notice   | text or folder | -2                   |          | machine          |                 |
-| leftover | name           | -3                   |          | last bytes       | version as JSON |
-| read     |                | -1                   | its kind |                  | text            |
-| copy     |                | -1                   | 4        | hash and bytes   | report          |
+| Effect    | `name`         | `kind`             | `mode`    | `data`           | `before`       |
+| --------- | -------------- | ------------------ | --------- | ---------------- | -------------- |
+| printed   |                | -1, or `DEFERRED`  |           | text, or a blob  |                |
+| warning   |                | -4                 |           | pickle           |                |
+| file      | name           | own, or `DEFERRED` | mode      | bytes, or a blob | digest or mark |
+| notice    | text or folder | -2                 |           | machine          |                |
+| leftover  | name           | -3                 |           | last bytes       | version (JSON) |
+| read      |                | -1                 | `Reading` |                  | text           |
+| temporary |                | -1                 | 4         | hash and bytes   | report         |
 
-A *leftover* is a file that the task left in its sandbox's /tmp or home (see `private.py`). A *copy*
-is a `Temporary`, and a *mark* is the encoded form of a `Basis`. For example, a task that prints
-"hi" and creates `a.txt` sends one "printed" record and one "file" record.
+- `DEFERRED` means that the data is large, and that `data` is the hash and size of a blob with it.
+- A file's `before` helps the caller to merge several tasks' versions. It is the digest of the
+  version that the task edited, or a *mark*, which encodes a `Basis`. A basis says whether the task
+  might have written something else had the file existed, as when it adds a header to a new CSV.
+- A *leftover* is a file that the task left in its sandbox's /tmp or home (see `private.py`).
+
+For example, a task that prints "hi" (without a newline) and writes "x" to a new `a.txt` sends:
+
+    Change(name="", kind=-1, data=b"hi")
+    Change(name="a.txt", kind=WHOLE, mode=..., data=b"x")
 """
 
 from __future__ import annotations
@@ -37,9 +46,11 @@ if TYPE_CHECKING:
 
 _PRINTED, _NOTICE, _LEFTOVER, _WARNING = -1, -2, -3, -4
 MACHINE_PREFIX: Final = "on "
-"""The start of a warning about one machine. Releases up to 0.11.0 send no other sign of that."""
+"""A notice that starts with this text is about one machine's configuration. Releases up to 0.11.0
+have no other way to mark such a notice.
+"""
 _STORED_EDIT: Final = b"new"
-"""The mark of a `DEFERRED` change that stands for an `EDIT` of an absent file."""
+"""The mark of an `EDIT` of a new file whose data is a blob. Its `kind` is sent as `DEFERRED`."""
 _MARKS: Final = {
     Basis.NONE: b"",
     Basis.UNSURE: b"unsure",
@@ -82,7 +93,10 @@ class Read(NamedTuple):
 
 
 class Temporary(NamedTuple):
-    """A file that may be a copy of one of the script's (see `merging/temporary.py`)."""
+    """A temporary file on a worker's machine, whose path the script may have passed to the task.
+
+    If the script knows the name, it takes the contents (see `merging/temporary.py`).
+    """
 
     report: str
     """The hash of its name, a space, and a text that identifies the file on its machine."""
@@ -167,6 +181,7 @@ def file_to_wire(file: FileChange) -> Change:
     before = file.digest or _MARKS[file.basis]
     if file.header_bytes:
         before += b"%d" % file.header_bytes
+    # `DEFERRED` replaces the real kind, so `_file_from_wire` must infer that from the mark.
     if file.is_stored:
         kind, before = DEFERRED, _STORED_EDIT if kind == EDIT else before
     return Change(file.name, kind, file.mode, file.data, before, file.time_ns)
@@ -187,6 +202,7 @@ def from_wire(found: Iterable[Change]) -> TaskEffects:
 
             version = Version(*json.loads(record.before)) if record.before else None
             effects.leftovers.append(Leftover(record.name, version, record.data))
+        # Of the remaining records only files have a name. The others differ in their `mode`.
         elif record.name:
             effects.files.append(_file_from_wire(record))
         elif record.mode == Reading.TEMPORARY:
@@ -203,9 +219,11 @@ def _file_from_wire(change: Change) -> FileChange:
     mark = before.rstrip(b"0123456789")
     if before == _STORED_EDIT:
         return FileChange(name, EDIT, mode, data, time_ns)
+    # Anything that is no known mark is a digest.
     if mark not in _BASES:
         return FileChange(name, kind, mode, data, time_ns, digest=before)
     header_bytes = int(before.removeprefix(mark) or 0)
+    # A blob holds a whole file, unless its mark has a header's size, which only appends have.
     if kind == DEFERRED:
         kind = APPENDED if header_bytes else WHOLE
     return FileChange(name, kind, mode, data, time_ns, _BASES[mark], header_bytes)

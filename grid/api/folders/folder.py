@@ -95,15 +95,23 @@ from grid.platform.notifications import MODIFY, MOVED, READ
 SHOWN_MAX: Final = 5
 """The number of files that a warning at the script's end lists by name."""
 _SHARED: Final = DEFERRED + 1
-"""A worker's own kind for a `DEFERRED` file that it hard-links instead of copying."""
+"""A `DEFERRED` change refers to a large file's blob. A worker gives it this kind of its own if it
+hard-links the file instead of copying it.
+"""
 _PLAIN_APPENDS: Final = Basis.NONE, Basis.ASSUMED_FIRST_LINE
-"""An append with one of these bases is always sent inside the result, and never as a blob."""
+"""An append with one of these bases is always sent inside the result, and never as a blob. A basis
+tells the merge whether a task's change depended on the file's absence (see `changes.Basis`).
+"""
 
 
 class Folder:
     """Prepares this process's copy of the job's folder for tasks, and collects their changes.
 
-    In this class, a name is a path relative to the root of the copy.
+    A worker's cycle is `enter` (apply the caller's layers), the task, and `take` (collect and undo
+    the task's changes). The script's process only builds layers and receives changes.
+
+    In this class, a *name* is a path relative to the root of the copy, and a `State` is a file's
+    metadata, such as its inode, size and time. `copy.first` has the states of the base snapshot.
 
     Two sources tell what a task has done:
 
@@ -160,8 +168,10 @@ class Folder:
         Also return True if a task has looked for a file, or has written outside the job's folder,
         and that has yet to be reported.
         """
+        # Check what is already collected: events, listed folders and writes outside the copy.
         if self.copy.since_task or self.copy.watch.listings.found or outside_writes.current.new:
             return True
+        # Then check for unread inotify events, new lookups, and opened temporary files.
         return not self.copy.quiet() or opens.has_news() or bool(temporary.opened)
 
     def changed(self) -> Changed:
@@ -188,7 +198,10 @@ class Folder:
             self._stored_states[path] = changes.state_of(path)
 
     def made_private(self, path: str, inode: int) -> None:
-        """Accept the copy that has replaced a shared file, so that it doesn't count as a change."""
+        """Record that a shared file, which had `inode`, was replaced by this process's own copy.
+
+        That happens before a write. The new inode alone must not count as a change.
+        """
         for name in self.copy.relink(path, inode):
             if name in self._start_states and self._start_states[name].inode == inode:
                 self._start_states[name] = self._start_states[name]._replace(
@@ -218,7 +231,7 @@ class Folder:
         3. Files, by modification time.
         4. Folder permissions that deny access to the folder's owner.
         """
-        # Collect the evidence first, because our own reads and writes below cause events too.
+        # 1. Find what has changed. Do it first, since our own accesses below cause events too.
         self.copy.poll()
         events = self.copy.since_task
         self.copy.since_task = {}
@@ -241,7 +254,7 @@ class Folder:
             opens.forget()
             return TaskEffects([*damaged.values()], reads)
         changed, restrictive_modes = self._open_denied_folders(events, changed)
-        # Describe each change while the task's version is still on disk.
+        # 2. Describe each change while the task's version is still on disk.
         writing_inodes = open_inodes(self.copy.root)
         read_names = self._read_first(events, changed)
         # We saw the task read or open these files, so an `EDIT` of one is certain. Any other `EDIT`
@@ -256,6 +269,7 @@ class Folder:
         for name, state in changed.items():
             old = self._start_states.get(name)
             path = self.copy.path(name)
+            # Removals and damaged files are reported separately.
             if state is None or name in damaged:
                 continue
             # A new file that went to `grid.store`, and has not changed since, is not returned too.
@@ -285,6 +299,7 @@ class Folder:
                 file_changes.append(self._with_data(change, state.size, is_new=old is None))
                 closed_mtimes[name] = state.changed_ns
         file_changes.sort(key=lambda change: closed_mtimes.get(change.name, 0))
+        # These edits are checked in step 4, which needs their data in memory and not in a blob.
         edit_indices = [
             index
             for index, change in enumerate(file_changes)
@@ -293,14 +308,14 @@ class Folder:
         removal_changes = [
             FileChange(each.name, REMOVED) for each in removals(changed, self._start_states)
         ]
-        # Undo the changes. Open files and their parent folders stay for the next task.
+        # 3. Undo the changes. Open files and their parent folders stay for the next task.
         for name in list(still_open):
             while name := os.path.dirname(name):
                 still_open[name] = changed.get(name) or self._start_states[name]
         self._start_states.update(still_open)
         self._left_open.update(still_open)
         self._restore(name for name in changed if name not in still_open)
-        # The old contents are back on disk, so files that seem edited can be compared with them.
+        # 4. The old contents are back on disk, so compare the files that seem edited with them.
         for index in edit_indices:
             name = file_changes[index].name
             file_changes[index] = kinds.compared(
@@ -319,6 +334,7 @@ class Folder:
         The caller compares the reads with other tasks' writes (see `merging/siblings.py`).
         """
         review_lookups()
+        # We can't see all that a subprocess looks at, so the result depends on the whole folder.
         if opens.has_run_programs:
             touches.current.give_up()
         root_length = len(self.copy.root) + 1
@@ -338,20 +354,27 @@ class Folder:
             for name in read_names
             if name in self._start_states and not self._start_states[name].is_folder
         }
-        # A task that reads a file to which it appends would see the rows of earlier tasks.
+        # In a plain loop, a task that appends to a file and then reads it would see the earlier
+        # tasks' lines too. Such a read therefore counts although it follows a write.
         for kind, path in opens.seen:
             is_read_later = kind == open_log.APPENDED and events.get(path[root_length:], 0) & READ
             if is_read_later or kind == open_log.READ_BACK:
                 files.add(path[root_length:])
         reads = [Read(Reading.READ, name) for name in sorted(files)]
+        # Add the files that were looked for and not found, and the folders that were listed.
         reads += [Read(kind, path[root_length:]) for kind, path in lookups.in_vain()]
         if opens.has_run_programs and not self.copy.watch.active:
             reads.append(Read(Reading.READ_ANY))
-        # A dependent call has seen the files of some other tasks, which its caller doesn't track.
+        # A call with futures as arguments has seen their tasks' files (see `inherited`). Its caller
+        # doesn't track which ones, so it couldn't check the reads.
         return [] if inherited else reads
 
     def _damage_reports(self, events: Events, changed: Changed) -> dict[str, FileChange]:
-        """Return a report on each shared file that the tasks have used, and that was changed."""
+        """Return a report on each damaged file that the tasks have used.
+
+        A shared file is *damaged* if C code or a subprocess has written to it in place, which
+        changes it for all processes on this machine. The report makes the task fail in its caller.
+        """
         reports: dict[str, FileChange] = {}
         if not large_files.has_shared():
             return reports
@@ -402,6 +425,8 @@ class Folder:
 
     def _is_filled(self, name: str) -> bool:
         """Return True if a file takes room, and `_restore` would make it a stub again."""
+        # `content_of` is true for a stub. The file's source must be a blob or a stub, while the
+        # file itself is no stub any more.
         source = os.path.join(self.copy.base_snapshot, name)
         return bool(
             (
@@ -415,6 +440,7 @@ class Folder:
         )
 
     def _is_in_blob(self, name: str) -> bool:
+        """Return True if the file comes from a layer that refers to a blob for its contents."""
         # The comparison matches `DEFERRED` and `_SHARED`.
         return name in self._layer_versions and self._layer_versions[name][-1].kind >= DEFERRED
 
@@ -670,7 +696,7 @@ class Folder:
         return change._replace(kind=WHOLE, data=b"".join((old_data, change.data)))
 
     def _index_special_file(self, name: str) -> None:
-        """Update the tables of databases and logs after a layer changed `name`."""
+        """Update `_digests` and `_sqlite_logs` after a layer has changed `name`."""
         change = (
             self._layer_versions[name][-1]
             if name in self._layer_versions
@@ -691,6 +717,7 @@ class Folder:
         # reads one would change it, since closing the last connection moves the log into the file.
         self._locks.close()
         sqlite_wal.lock(self._sqlite_logs, self._locks)
+        # Switch to comparing times if inotify has run out of watches, and drop pending events.
         self.copy.adapt(self._start_states)
         self.copy.settle()
         self.layer_builder.begin(self._start_states, self._layers)
@@ -698,7 +725,8 @@ class Folder:
     def _with_shared_files(self, layer: list[Change], outdated: set[str]) -> list[Change]:
         """Return `layer` with the kind `_SHARED` for large files that this worker won't copy.
 
-        Those are the files in `outdated`, and those that don't fit into `EAGER_BYTES_MAX`.
+        This is for a worker that can't use stubs, and so must get each large file at once. It
+        copies up to `EAGER_BYTES_MAX`, and hard-links the rest and the files in `outdated`.
         """
         # The `data` of such a change is its blob's (hash, size).
         other_large_files = filter(
@@ -766,8 +794,8 @@ def enter_inherited(layers: Layers) -> None:
     """Make the worker's copy consist of the caller's `layers` and the layers in `inherited`."""
     assert current is not None
     if inherited:
-        # Each layer needs a fingerprint of the folder so far (see `Layers`). For these, we mix the
-        # first 128 bits of the blob's hash into the caller's.
+        # A layer is (blob, size, fingerprint of the folder up to this layer). We start from the
+        # caller's fingerprint, and mix in the first 128 bits of each further blob's hash.
         fingerprint = written(layers)
         extra_layers = []
         for blob, size in inherited:
@@ -846,6 +874,8 @@ def arrive(effects: TaskEffects, key: changes.Key) -> None:
     `key` is the task's position in the order of calls. Raises GridError if a file can't be written
     or if two tasks' changes conflict.
     """
+    # `arrivals` merges changes into a folder. Before that, each kind of effect goes to its module:
+    # lines of log files, reads, the script's temporary files, and writes outside the job's folder.
     arrivals = _user_folder if current is None else current.copy.arrivals
     if current is not None:
         log_files.redirect(effects, current.copy.root)

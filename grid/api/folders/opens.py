@@ -18,8 +18,14 @@ gets an entry of the kind `APPENDED`, whose number is the file's size, here `ABS
 copies that to `seen[APPENDED, path]`, and adds `O_APPEND`, `WAS_EMPTY` and `NOT_BY_PYTHON` to
 `opened[path]`. From these two tables, `merging/kinds.py` concludes that the task has appended.
 
-The script's process instead writes its Python calls to its log. The peer learns from that log which
-output files may build on a file that was not uploaded.
+Two cases differ from that cycle:
+
+- The script's process writes its Python calls to its log (`_script_log`), and keeps it. The peer
+  learns from that log which output files may build on a file that was not uploaded.
+- The kernel's reports need a seccomp filter, which pauses each open for writing (see `watch`). A
+  signal during the pause can make the open fail, which is called an *interruption*. The worker then
+  exits, and its task runs again in a worker without the filter. The first worker saves the appends
+  that it has seen for that second one (`pass_on_appends`, `recall_appends`).
 """
 
 from __future__ import annotations
@@ -72,7 +78,15 @@ read_first: set[str] = set()
 seen: dict[tuple[str, str], int] = {}
 """Maps the kind and absolute path of each of the task's log entries to the first entry's number.
 
-For example, `seen[open_log.APPENDED, path]` is the file's size before the task's first append.
+| Kind | The path was | Number |
+| --- | --- | --- |
+| `APPENDED` | opened for appending | its size before the first append |
+| `KEPT` | opened for writing in another way that keeps its contents | its size |
+| `SOUGHT` | looked for, and not found | 1 if a library looked, or else 0 |
+| `UNREAD` | opened for reading, and not found | 0 |
+| `REMOVED` | to be removed, and not found | 0 |
+
+`open_log` defines these and a few more kinds.
 """
 sees_programs = False
 """True if the kernel reports how C code and other programs open files for writing."""
@@ -127,10 +141,13 @@ def watch(setup: wire.Setup) -> int:
     """
     global sees_programs, _root, _log
     # 1. Decide how many bytes of input this process may copy instead of sharing them.
+    # The rest is hard-linked or left as stubs. `share_bytes` is this process's part of the limit
+    # for all of the machine's workers.
     copy_bytes_max = large_files.share_bytes = setup.script_copy_bytes
     if setup.role == "worker":
         copy_bytes_max = min(setup.worker_copy_bytes, large_files.COPY_BYTES_MAX)
         large_files.share_bytes = large_files.COPY_BYTES_MAX // setup.slots
+    # A peer of this release always says where the table of stubs is (see step 3).
     if setup.defers_inputs and not setup.placeholders:
         raise OSError(
             "the peer runs an earlier release than is installed: restart the peer with "
@@ -138,13 +155,12 @@ def watch(setup: wire.Setup) -> int:
         )
     if setup.base_snapshot:
         _root, _log = setup.code, open_log.path_for(setup.code)
-    # 2. Install the filter that reports opens for writing. A signal can interrupt a system call
-    # that the filter has paused. A worker to which that happened leaves a file (`pass_on_appends`),
-    # and later workers then do without the filter, unless their folder is an overlay.
+    # 2. Install the filter that reports opens for writing. It is skipped if an interrupted worker
+    # has left its file (`pass_on_appends`), unless this worker's folder is an overlay mount.
     is_overlay = os.path.ismount(_root)
     may_skip_filter = bool(_root) and setup.role == "worker" and not is_overlay
     skips_filter = may_skip_filter and exists(open_log.interrupted_path(_root))
-    # A job that works in place has no files in its copy, so its programs are never paused.
+    # A job with `--in-place` has no files in its copy, so it needs no filter.
     if setup.base_snapshot and not setup.in_place and not skips_filter:
         watched = open_filter.Watched(
             pid=os.getpid(),
@@ -208,6 +224,7 @@ def note_modes() -> None:
 
 
 def _after_removal(event: Event) -> None:
+    """Record an attempt to remove a missing file, unless this package's own code has made it."""
     # The grid's own code removes files that may be missing before it writes them.
     frame = event.call.frame
     if event.is_missing and (frame is None or frame.f_globals.get("__package__") != __package__):
@@ -220,6 +237,8 @@ def _before_open(event: Event) -> None:
     if path and event.flags & (os.O_ACCMODE | os.O_CREAT):
         _before_write(path, event.flags)
     elif path.startswith(_root) and _script_log is None:
+        # This is a read in a worker. It is either the task's first use of the file, or follows a
+        # write. `on_reread` hears of the sequence read, append, read.
         if path not in opened and len(read_first) < PATHS_MAX:
             read_first.add(path)
         elif path in read_first:
@@ -257,6 +276,7 @@ def _before_write(path: str, flags: int) -> None:
     # `seen` keeps only the first entry, so recording it here could hide a program's earlier append.
     for kind in () if sees_programs else open_log.kinds_of_open(flags, size):
         record(kind, path, size)
+    # The script only logs that it overwrote the file. A worker keeps the flags for the merge.
     if is_replaced and _script_log is not None:
         record(open_log.REPLACED, path)
     elif flags & _WRITE_MODE_FLAGS and _script_log is None:
@@ -301,6 +321,7 @@ def _add_report(entry: Entry) -> None:
     kind, name, number = entry
     path = f"{_root}/{name}".removesuffix("/.")
     if kind == open_log.APPENDED and _script_log is None:
+        # Keep the task's appends to each file in `_appends`, in case of an interruption.
         if (kind, path) in seen:
             seen[APPENDED_AGAIN, path] = 0
             _appends.get(name, []).append(entry)
@@ -354,7 +375,7 @@ def _saved_appends() -> _Appends:
 
 
 def origins() -> dict[str, str]:
-    """Return `open_log.origins` for the script's process, by name."""
+    """Return, by name, whether the script has extended, built on or replaced each of its files."""
     return open_log.origins(open_log.read(_log, remove=False))
 
 

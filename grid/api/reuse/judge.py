@@ -1,20 +1,27 @@
-"""Compares the script's calls with those of an earlier job, in a job with `--reuse`.
+"""Decides which of the script's calls may take their results from an earlier job (`--reuse`).
 
 For example, a user extends a map from 100 to 120 items and submits the script again. If nothing
-else has changed, only the 20 new calls need to run. The earlier job's calls and results are listed
-in a `Book` (see `grid.ipc.reuse.book`).
+else has changed, only the 20 new calls need to run. This module runs in the script's process, and
+has a `Book`: the earlier job's calls and results, and how the submitted files differ.
 
 1. `Judge` pairs each new stage with the next earlier stage that has the same name and function. If
    `--keep-results-of` names the function, the user has *vouched* for it, and the name is enough.
-2. Calls are sent in pages, which consist of segments (batches of pickled arguments). For each
-   segment, `Pairing` looks for a *doubt*, a reason why all its calls must run again. An example is
-   a change to a module or file that the calls can reach (see `reach.py`).
-3. If there is no doubt, it matches the arguments with those of the earlier tasks, by hashes that
-   ignore line numbers (see `outline.py`).
+2. The script sends its calls in *pages*, each with several *segments* (batches of pickled
+   arguments). For each segment, `Pairing` looks for a *doubt*: a text such as "changed files" that
+   says why all its calls must run again.
+3. If there is no doubt, it matches each call's arguments with those of an earlier task. It compares
+   *outlines*, which are forms of pickles without line numbers (see `outline.py`).
 4. The leader gets this `Verdict` before the page, and looks for the results (see
-   `grid.scheduler.reuse`).
+   `grid.scheduler.reuse`). In the example, it says that tasks [0, 100) equal the earlier ones.
 
-In this file, a `Segment` is the judgement on one segment, and not its bytes.
+A change raises a doubt only if it lies within the calls' *reach*, which is the set of modules and
+names that their code mentions (see `reach.py`). The reach puts calls into these classes:
+
+- A *confined* call only computes, as with `math`. It can't depend on files or the command line.
+- A *dynamic* call may find code by a name that is known only at run time, as with `eval`.
+- An *opaque* call is dynamic, or uses an unknown library. It may read any file or module.
+
+The class `Segment` is the judgement on one segment, and not its bytes.
 
 The earlier job's arguments are fetched when the stage opens, because pages are sent under a lock,
 where no request may wait.
@@ -43,19 +50,25 @@ from grid.ipc.reuse import book
 from grid.ipc.reuse.book import Book, Data, Part, Segment, Verdict
 
 _FUTURE_VALUE = "grid.api.pickling.placeholders", "load_value"
+"""The (module, function) that a pickle names if it holds the value of a future."""
 
 
 class Judge:
     """Pairs the stages of one run of a script with those of the earlier job."""
 
     def __init__(self, known: Book, sources: Sources, fetch: Callable[[Data], bytes | None]):
-        """`fetch` returns the bytes of one of the earlier job's segments, or None."""
+        """`known` describes the earlier job, and `sources` compares the two jobs' Python files.
+
+        `fetch` returns the bytes of one of the earlier job's segments, or None if they are lost.
+        """
         self.book = known
         self.sources = sources
         self.fetch = fetch
         self.commands: tuple[Callable[[Any], Hashable], Callable[[Any], bool]] | None = None
-        """In a job of shell commands, two functions. The first returns the item of a task's
-        argument, and the second returns True if a task's result describes a failure.
+        """In a batch job, whose tasks are shell commands, the pair (item_of, has_failed).
+
+        `item_of(argument)` returns the value for which a command runs, such as a file's name, or
+        None if it must run again. `has_failed(result)` is True if its exit status was not 0.
         """
         self._unpaired: dict[str, list[book.Stage]] = {}
         """The earlier job's stages that have not been paired yet, by name."""
@@ -71,6 +84,7 @@ class Judge:
         holders = tuple(peer.hex() for peer in earlier_book.holders)
 
         def fetch(data: Data) -> bytes | None:
+            # The book has either the bytes themselves, or their place in a blob.
             if not isinstance(data, Part):
                 return data
             with contextlib.suppress(GridError, OSError):
@@ -80,6 +94,7 @@ class Judge:
                 return bytes(serialize.map_file(path)[data.offset : data.offset + data.size])
             return None
 
+        # Compare the files as they were submitted, and not the copy that the script may change.
         workdir, script = (
             os.path.join(setup.base_snapshot, os.path.relpath(path, setup.code))
             for path in (setup.workdir, setup.script)
@@ -91,8 +106,8 @@ class Judge:
     def pair(self, name: str, described: Described) -> Pairing:
         """Pair a new stage with an earlier one. No earlier stage is paired twice."""
         vouched_names = self.book.kept
-        # In a job of shell commands, the names are programs. They are checked for each command,
-        # when `Pairing._item_keys` asks for its item.
+        # In a batch job, `--keep-results-of` names programs, not functions. The whole stage then
+        # counts as vouched for, and `item_of` checks each command's program.
         is_vouched = bool(vouched_names) if self.commands else book.is_named(name, vouched_names)
         with self._lock:
             unpaired = self._unpaired.get(name, [])
@@ -118,7 +133,8 @@ class Judge:
 class Pairing:
     """A new stage and its counterpart `source` in the earlier job.
 
-    If it has no counterpart, `doubt` says why.
+    If it has no counterpart, `doubt` says why. `described` has the new stage's key, and the
+    outlines of the function and the settings that are sent with it.
     """
 
     def __init__(
@@ -135,8 +151,10 @@ class Pairing:
         self._doubt = doubt
         self._is_vouched = is_vouched
         self._reach = Reach(described.outlines)
-        # Settings name libraries that tasks never use, as in a filter for their warnings. They
-        # therefore count only if they may hold code, or refer to one of the job's own modules.
+        """The reach of the function. That of each segment's arguments is added to it later."""
+        # Settings often name libraries that tasks never use, as in a filter for their warnings.
+        # A setting therefore counts only if it holds code, couldn't be analysed (`is_whole` is
+        # False), or refers to one of the job's own modules.
         for outline in described.settings:
             if outline.codes or not outline.is_whole or judge.sources.follow(Reach([outline])):
                 self._reach.add_outline(outline)
@@ -188,7 +206,7 @@ class Pairing:
         """Judge the segment in `parts`, which has the arguments of `count` tasks from `first`."""
         data = b"".join(parts)
         reach = Reach(_outlines(data))
-        # The segments of a stage nearly always name the same things.
+        # The segments of a stage nearly always have the same reach, so the last result is cached.
         if (names := reach.frozen()) != self._last_reach:
             reach.update(self._reach)
             self._last_reach, self._last_judgement = names, self._judge_reach(reach)
@@ -209,11 +227,13 @@ class Pairing:
         """Judge the calls that have this reach, apart from the values of their arguments."""
         files = self._judge.sources.follow(reach)
         is_confined = reach.is_confined(names_of(files))
+        # A reused call would not repeat its effect on an actor, so not even vouching allows it.
         if not is_confined and self._judge.book.earlier.has_actors and _may_call_actor(reach):
             return Segment(book.ACTOR)
         if self._is_vouched:
             return Segment("", is_confined, is_seeded=False)
         doubt = self._describe_change(reach, files, is_confined)
+        # A call that is not confined may use its random seed through any library.
         return Segment(doubt, is_confined, reach.is_seeded or not is_confined)
 
     def _describe_change(self, reach: Reach, files: list[Any], is_confined: bool) -> str:
@@ -222,8 +242,7 @@ class Pairing:
         `files` are the job's own modules that the calls may import. The checks cover, in order:
 
         1. Changes that affect every call, such as other packages (`Book.changed`).
-        2. Code. A *confined* call only computes, so nothing else can affect it. An *opaque* call
-           may use code that we can't see, so any module may affect it (see `reach.py`).
+        2. Code. A confined call can be affected by nothing else, so its checks end here.
         3. Files that the job has written, added files, and Python files that are read as data.
         4. The other submitted files and the command line (`Book.inputs`).
         """
@@ -234,7 +253,9 @@ class Pairing:
         is_opaque = reach.is_opaque(names_of(files))
         if earlier_book.changed:
             return earlier_book.changed
-        # The calls can reach changed code, or read `grid.context().job`, which differs in each job.
+        # The calls can reach changed code: a module that they import, any of the script's
+        # definitions if they are dynamic, or any module if they are opaque. The last test finds
+        # `grid.context().job`, which differs in each job.
         if (
             sources.any_changed(files)
             or (reach.is_dynamic and earlier_key.script != self._key.script)
@@ -268,6 +289,7 @@ class Pairing:
         `source` on. A task's random seed depends on its position, so with `is_seeded`, it matches
         only the earlier task at the same position.
         """
+        # Index the earlier tasks by their arguments, on first use.
         if not self._key_by_task:
             for start, earlier_segment in self._earlier_segments.items():
                 for task, key in enumerate(self._item_keys(earlier_segment), start):
@@ -275,6 +297,7 @@ class Pairing:
                     self._tasks_by_key.setdefault(key, deque()).append(task)
         runs: list[tuple[int, int, int]] = []
         for task, key in enumerate(self._item_keys(data) if self._key_by_task else (), first):
+            # Prefer the earlier task at the same position, or else the next with these arguments.
             source = task
             if self._key_by_task.get(task) != key:
                 if is_seeded or not self._tasks_by_key.get(key):
@@ -296,6 +319,7 @@ class Pairing:
             # None marks a command that must run again. A new `object()` equals no other key.
             yield from (object() if item is None else item for item in items)
             return
+        # `kind` says how items become arguments, and `table` has the classes that they share.
         kind, table, chunks = serialize.chunks_of(data)
         classes = _classes(table)
         # A chunk holds either `count` scalars, or a single other item if `count` is 0.

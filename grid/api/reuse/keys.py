@@ -1,23 +1,29 @@
 """Computes the key of a stage, by which a later job recognises the stage as unchanged.
 
-The key covers all that is sent to workers with the function (see `grid.api.session.process_state`).
-The files and packages that were submitted are not covered. They are compared when a job asks for
-`--reuse`, so that other jobs don't pay for it.
+`grid submit --reuse` takes results from an earlier job instead of running their tasks again. That
+is right only if the tasks' function is the same, and so is the state in which it runs. A stage's
+`Key` is a set of hashes of both. Arguments, and the submitted files and packages, are compared
+elsewhere (see `judge.py`).
 
-A key is built from *outlines*, which are forms of pickles without file names and line numbers (see
+A pickle includes file names and line numbers, so we hash its *outline*, a form without them (see
 `outline.py`). Adding a comment above a function therefore keeps its key, while changing a global
-that it uses does not. A *set-up* is a function that was passed to `grid.setup`.
+that it uses does not.
 
 `Describer.describe` is the entry point. It gets the function's pickle and its `states`, a dict with
-one entry for each part of the script's process that workers must copy:
+one entry for each part of the script's process that workers must copy (see
+`grid.api.session.process_state`). A *set-up* is a function that was passed to `grid.setup`.
 
-| Entry | Content | Digest |
+| Entry | Content | Goes into |
 | --- | --- | --- |
 | "modules", `HISTORY` | the script's changes to its own modules | `Key.function` |
 | "process" | settings, such as environment variables | `Key.function` |
 | "setups" | the set-ups, each with the settings before it | `Key.function` |
 | "main" | all of the script's definitions | `Key.script` |
 | "folder" | the files that the job has written | `Key.folder`, `Key.subfolders` |
+
+The key has several parts because most tasks can't observe all of that state. If the script now
+writes another config.json, only `Key.folder` changes, and a function that only does arithmetic
+keeps its results.
 """
 
 from __future__ import annotations
@@ -49,8 +55,8 @@ LAST_BYTES_MAX: Final = 32 << 20
 """The latest function is cached up to this size, because outlining costs as much as pickling."""
 LARGE_S: Final = 2.0
 LARGE_SHARE: Final = 0.02
-"""The outlines of large functions may take `LARGE_S`, plus this share of the script's run time.
-Only a loop of short stages that capture megabytes reaches that limit.
+"""The outlines of large functions may take `LARGE_S` in total, plus this share of the script's run
+time. Only a loop of short stages that capture megabytes reaches that limit.
 """
 LOOKING_S: Final = 0.05
 LOOKING_SHARE: Final = 0.01
@@ -77,7 +83,7 @@ class Key(NamedTuple):
     Temporary files are not compared, so this is random while the job may have any.
     """
     subfolders: bytes
-    """The folders that they have created. They matter if a task can look for files."""
+    """The folders that the job has created. They matter if a task can look for files."""
 
     @classmethod
     def read(cls, data: bytes) -> Key:
@@ -113,7 +119,11 @@ class _Budget:
 
 
 class Describer:
-    """Describes the functions of one script, and limits the time that this may take."""
+    """Computes the keys of one script's stages, and limits the time that this may take.
+
+    Every job records keys, in case a later job wants its results. A job that has `--reuse` itself
+    (`is_reusing`) needs them now, and so has no time limit.
+    """
 
     def __init__(
         self, is_reusing: bool = False, has_temporary_files: Callable[[], bool] = lambda: False
@@ -161,6 +171,7 @@ class Describer:
 
 def _describe(data: bytes, states: States) -> Described:
     """Compute the key of the function in `data`, which is sent with the process's `states`."""
+    # A `Step` is one set-up, with the settings that were in effect before it.
     steps = [Step(*fields) for fields in states.get("setups", ())]
     # 1. Outline the function, the modules' changes, the set-ups and the settings.
     _, function = unwrap(data)
@@ -178,10 +189,11 @@ def _describe(data: bytes, states: States) -> Described:
     other_state = (
         [(step.module, step.variables, step.may_fail) for step in steps],
         {
-            # It matters that a call belongs to a pool, but not how many pools came before.
+            # The entry `FRESH` identifies the call's pool or executor. Only its presence matters,
+            # so its value is replaced by True.
             name: name == FRESH or state
             for name, state in states.items()
-            # The four other entries only tell workers which variables to watch for changes.
+            # The last four only tell workers which variables to watch, and can't change a result.
             if name not in (*_HASHED_SEPARATELY, DOUBTFUL, LAZY_READS, LOADED, PATHS)
         },
     )
@@ -197,16 +209,18 @@ def _describe(data: bytes, states: States) -> Described:
 def _setup_outlines(data: bytes, module: str) -> tuple[Outline, Outline]:
     """Return the outlines of a set-up. It is sent with every stage, and may be large."""
     pickled_states, function = unwrap(data)
-    # A set-up that runs during an import is sent as the name of its module.
-    # This is a pickle of `module.__name__` in protocol 0, so its outline names the module.
+    # A set-up that runs during an import has no pickle, only the name of its module. In its place
+    # we outline a pickle of `module.__name__`, written by hand in pickle's text protocol.
     module_pickle = f"c{module}\n__name__\n.".encode()
     return Outline(function or module_pickle), _outline(pickle.loads(pickled_states).get("modules"))
 
 
 def _settings_pickles(settings: bytes | None, steps: list[Step]) -> tuple[bytes | None, ...]:
-    """Return the pickles in the result of `Process.pack`.
+    """Split the process's packed settings (from `Process.pack`) into their pickles.
 
-    They name set-ups by a hash that includes line numbers, which is replaced with a serial number.
+    Settings refer to a set-up by a hash that covers its line numbers, so a new comment would change
+    the key. Each such hash is therefore replaced by the set-up's position, padded to the same
+    length so that the pickle stays valid.
     """
     if settings is None:
         return None, None
@@ -243,6 +257,8 @@ def _folder_digests(layers: object) -> list[bytes]:
     """Return `Key.folder` and `Key.subfolders` for the job's folder as `layers` describes it."""
     if not layers or folder.current is None:
         return [bytes(DIGEST_BYTES)] * 2
+    # A layer is a batch of the job's changes to its files. The builder keeps the two digests, as
+    # integers, together with the layers that they cover.
     hashed_layers, *digests = folder.current.layer_builder.contents
     # Another thread may have added a layer meanwhile. A random digest equals no other.
     is_current = hashed_layers == layers

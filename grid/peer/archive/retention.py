@@ -11,8 +11,9 @@ job is kept, so only this module can free their space. The store may use half of
 space, and ended jobs normally get only a quarter (`DISK_SHARE`). This leaves room in the store for
 running jobs.
 
-Large output files are bounded only by the disks, so they may exceed any share. A job whose files
-are spread over the grid therefore doesn't count, and is never evicted, until it has been fetched.
+A job's large output files may be *spread*, which means that each of several machines stores a part.
+They are bounded only by the disks, and may exceed any share. Such a job therefore doesn't count,
+and is never evicted, until it has been fetched.
 """
 
 from __future__ import annotations

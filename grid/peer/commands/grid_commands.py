@@ -238,6 +238,7 @@ class GridCommands:
 
         forget = bool(call.params.get("forget", False))
         strict = forget and not call.params.get("force")
+        # These jobs can't move, for lack of another replica or because they use `grid.connect`.
         unreplicated_runs, attached_runs = self.jobs.stranded(self.mesh.connected())
         if strict and (unreplicated_runs or attached_runs):
             names = ", ".join(run.spec.name for run in (*unreplicated_runs, *attached_runs))

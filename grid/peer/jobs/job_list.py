@@ -45,7 +45,7 @@ ROWS_BYTES_MAX: Final = 3 << 20
 about 6,000 jobs. `JobList.rest` yields the archived jobs that do not fit.
 """
 FULL_LIST_BYTES: Final = LIST_BYTES_MAX - 32_768
-"""Another peer's list of this size may have had no room for its next row."""
+"""A peer's list of at least this size may have been cut short to fit into its reply."""
 
 
 class _Report(NamedTuple):
@@ -85,6 +85,7 @@ class JobList:
     count_members: Callable[[], int]
     """A function that returns the number of the grid's machines, including those that are off."""
     add_reasons: Callable[[dict[JobId, JobRow]], Awaitable[None]]
+    """A function that adds to each waiting job's row why it waits, and its place in the queue."""
 
     async def rows(
         self,
@@ -95,9 +96,11 @@ class JobList:
     ) -> list[JobRow]:
         """Return a row for each running or recent job, newest first.
 
-        If `leaders` is given, only the peers with those ids (in hex) are asked. If `older` is true,
-        the peers are asked for as many jobs as they can send, and only those that have sent all are
-        added to `answered`. The rows take at most `room` bytes.
+        - If `leaders` is given, only the peers with those ids (in hex) are asked.
+        - If `older` is true, the peers are asked for as many jobs as they can send.
+        - The peers that answer are appended to `answered`, so that the caller can tell how complete
+          the list is. With `older`, a peer whose list was cut short doesn't count.
+        - The rows take at most `room` bytes.
         """
         reports = await self._ask_other_peers(leaders, answered, older=older)
         local_rows = self.jobs.known([JobId(bytes.fromhex(job)) for job in reports])
@@ -150,6 +153,8 @@ class JobList:
         if len(text) == ID_CHARS and ID_START.fullmatch(text):
             return Resolved(text)
         rows = self._local_rows(text)
+        # A long prefix of an id that we know needs no search. A name does, because another peer may
+        # know a newer job of that name.
         is_known_id = ID_START.fullmatch(text) and any(row.id.startswith(text) for row in rows)
         answered: list[PeerId] = []
         if not is_known_id:
@@ -189,7 +194,11 @@ class JobList:
         return sorted(rows, key=lambda row: -row.submitted_s)
 
     def _by_name(self, named: list[JobRow], answer_count: int) -> Resolved:
-        """Choose among jobs of one name, newest first. `answer_count` peers have answered."""
+        """Choose this user's newest job in `named`, or else the newest. `named` is newest first.
+
+        The result has a warning if the job is another user's, or if so few peers have answered
+        (`answer_count`) that a newer job may have been missed.
+        """
         owner = self.membership.owner.hex()
         row = next((row for row in named if row.owner == owner), named[0])
         job = f"{row.name} ({row.id[:8]})"
@@ -201,6 +210,7 @@ class JobList:
                 "If you meant another job, look for it with: grid jobs"
             )
         # A job's replicas are on several machines, so the answers of most machines are enough.
+        # The added 1 is this machine.
         if 2 * (answer_count + 1) <= min(self.count_members(), PEERS_ASKED_MAX):
             warnings.append(
                 f"too few machines answer to tell whether {job} is the newest job of that name. "

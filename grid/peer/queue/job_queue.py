@@ -1,24 +1,33 @@
 """This peer's admission queue, in which scripts and batch jobs wait for resources.
 
-A job starts once a machine has granted it a *reservation*, which sets aside the resources of one of
-its tasks. A job far back in the queue is put to sleep, or *dormant*: its Raft replicas are closed
-(see `dormancy.py`). One peer is *responsible* for each waiting job, and requests its reservation.
-That is normally the job's current or last leader.
+The grid has no central scheduler like Slurm's. Instead, one peer is *responsible* for each waiting
+job, normally its current or last leader. That peer watches each machine's *offer* (its free
+resources), and asks for a *reservation*, which sets aside the resources of one of the job's tasks.
+The job starts once a machine has granted the reservation.
 
-The queue stores nothing on disk: its order follows from the jobs' specs, so a job keeps its place
-when its leader changes. Whenever a job or a machine's offer (its free resources) changes, a
-scheduling *round* runs:
+Each job is a Raft group, and thousands of open groups would be too costly. A job far back in the
+queue is therefore put to sleep, or *dormant*: its replicas are closed (see `dormancy.py`).
 
-1. It finds out for which waiting jobs this peer is responsible, and which machines fit them.
+The queue stores nothing on disk. Its order follows from the jobs' specs, so a job keeps its place
+when its leader changes. Whenever a job or an offer changes, a scheduling *round* runs:
+
+1. It finds out for which waiting jobs this peer is responsible, and which machines fit them. It
+   looks at all open replicas, but only at the next few dormant ones. That scan is the *sweep*.
 2. It starts the jobs whose reservations were granted, and requests the next ones.
 3. It wakes the first `AWAKE_JOBS` jobs, and puts all other waiting jobs to sleep.
 
-A round looks at all open replicas, but only at a few of the dormant ones, which may be thousands.
-That gradual scan is the *sweep*.
+For example, a user submits 100 jobs to a full grid. The first 8 stay blocked in `admit`, and 92 go
+dormant. When a machine has room, it grants the first job's reservation. That job's `admit` returns,
+and the ninth job is woken.
 
-In this file, `held` is this peer's record of a job of which it has a replica, and `run` is a job
-that it leads. A *waiter* is a run that is blocked in `admit`. A job's *note* is the entry in its
-Raft log that records its phase in the queue and the time that counts towards `--timeout`.
+This file uses four more words:
+
+- `held` is this peer's record of a job of which it has a replica. `held.life` has the job's phase,
+  and this peer's role in it.
+- `run` is a job that this peer leads.
+- A *waiter* is a run that is blocked in `admit`.
+- A job's *note* is the entry in its Raft log that records its phase in the queue, and the time that
+  counts towards `--timeout`.
 """
 
 from __future__ import annotations
@@ -63,8 +72,9 @@ PAUSE_S_PER_JOB: Final = 0.001
 """The pause after a round for each job that it has planned for. Changes pile up meanwhile."""
 PLAN_S_PER_JOB: Final = 0.0003
 MATCH_S_PER_JOB: Final = 0.05
-"""The whole queue is planned for, and each job is matched with the machines again, at intervals
-that grow by this much with each job. A long queue then takes no more of the peer's time.
+"""These two numbers, times the queue's length, are the interval between full plans and the lifetime
+of a cached match. With 1,000 jobs, they are 0.3 s and 50 s. The work for each second thus stays the
+same however long the queue is.
 """
 
 
@@ -87,6 +97,10 @@ class JobQueue:
 
     Independently of these, it is in `starts.waiters` while it is awake, led here and blocked in
     `admit`. A dormant job has no waiter, but keeps its entry.
+
+    Planning for thousands of jobs in every round would be slow, so most rounds cover only the third
+    table. `placer` knows which machines fit a job, `_offers` holds their latest offers, and
+    `starts` takes a job from its grant to its start.
     """
 
     def __init__(self, placer: Placer, dormancy: Dormancy) -> None:
@@ -97,13 +111,13 @@ class JobQueue:
         self._jobs = dormancy.hosted.jobs
         self._replicas = dormancy.hosted.replicas
         self._entries: dict[JobId, Entry] = {}
-        """The jobs that some machine could start. The others hold no place."""
+        """The jobs that some machine could start. Other jobs wait outside the queue."""
         self._planned_each_round: dict[JobId, None] = {}
         """The jobs for which every round plans. Some may have left the queue."""
         self._matches: dict[JobId, _Match] = {}
         """A cache of the machines that fit each job."""
         self._unswept: list[JobId] = []
-        """The dormant jobs that have yet to be looked at, with the first of the queue last."""
+        """The dormant jobs that the sweep has yet to look at, in reverse queue order for `pop`."""
         self._next_sweep_s = -math.inf
         self._sweep_began_s = -math.inf
         """The time at which `_unswept` was last filled and sorted."""
@@ -114,11 +128,11 @@ class JobQueue:
         self._changed = trio.Event()
 
     def declare(self, wiring: Wiring) -> None:
-        """Make rounds in the background."""
+        """Register the background task that runs the rounds."""
         wiring.task(self._run)
 
     def request_round(self) -> None:
-        """Have a round made soon."""
+        """Make the background task run a round soon."""
         self._changed.set()
 
     def must_queue(self, run: ReplicatedRun) -> bool:
@@ -137,6 +151,7 @@ class JobQueue:
                 await waiter.admitted.wait()
             finally:
                 del self.starts.waiters[run.job]
+            # Record on which machine the job starts. Without a reservation, that is this one.
             start = self.starts.under_way.get(run.job)
             machine = (start and start.machine) or self._jobs.me
             await run.commit([_note(queueing.read_note(notes), Phase.STARTING, machine)])
@@ -195,8 +210,8 @@ class JobQueue:
         if trio.current_time() < self._next_sweep_s:
             return []
         self._next_sweep_s = next_tick_s(limits.HEARTBEAT_S)
-        # When machines come or go, this peer may become responsible for other jobs. The sweep then
-        # begins again, so that those jobs enter the queue in the order of their ranks.
+        # When machines come or go (`resized_s`), this peer may become responsible for other jobs.
+        # The sweep then begins again, so that those jobs enter the queue in their proper order.
         if not self._unswept or self._sweep_began_s <= self._offers.resized_s:
             self._sweep_began_s = trio.current_time()
             self._unswept = [job for job, held in hosted.items() if held.dormant is not None]
@@ -204,7 +219,13 @@ class JobQueue:
         return [self._unswept.pop() for _ in range(min(SWEPT_MAX, len(self._unswept)))]
 
     def _review_job(self, held: HostedJob) -> bool:
-        """Wake a dormant job if it needs that. Return True if the job waits here for room."""
+        """Return True if the job belongs in this peer's queue. Otherwise remove it from the queue.
+
+        A job that still waits for earlier jobs (its dependencies) isn't queued yet.
+
+        A dormant job is also woken briefly (`Dormancy.check`) if there is news of its dependencies,
+        if this replica may be out of date, or if its Raft group needs repair.
+        """
         is_mine = self._is_responsible(held)
         has_dependencies = held.life.phase is Phase.AWAITING_DEPENDENCIES
         if held.dormant is not None and held.life.role is Role.DORMANT:
@@ -226,9 +247,12 @@ class JobQueue:
     def _start_if_moved_here(self, held: HostedJob) -> bool:
         """Start a job that was moved here for its reservation. Return False for any other job.
 
-        Such a job has a waiter and a reservation on this machine, but no entry in this queue. Only
-        this machine's offer is consulted. Asking a machine subscribes to its offers, so if every
-        receiver of a job asked all others, each machine would soon send offers to all the rest.
+        When a machine grants a reservation for a detached job (`grid submit -d`), the job's
+        leadership moves to that machine. There, the job has a waiter and a reservation, but no
+        entry in the queue.
+
+        Only this machine's offer is consulted. Asking a machine subscribes to its offers, so if
+        every receiver of a job asked all others, each machine would soon send offers to all.
         """
         job = held.job
         placer = self._placer
@@ -242,7 +266,11 @@ class JobQueue:
         return True
 
     def _is_responsible(self, held: HostedJob) -> bool:
-        """Return True if the job is waiting, and belongs in this peer's queue."""
+        """Return True if the job is waiting, and this peer must request its reservation.
+
+        There are three cases: the job is blocked in `admit` here, it is led here but has not got
+        that far, or it is dormant or led elsewhere.
+        """
         if waiter := self.starts.waiters.get(held.job):
             return not waiter.run.is_ending
         if held.life.phase not in WAITING or self._replicas.awaits_other_replicas(held.job):
@@ -267,8 +295,8 @@ class JobQueue:
 
         1. An offer that matters is still awaited. Nothing changes until a later round.
         2. Some machines could start the job. It gets an entry.
-        3. Machines fit, but none can start it. It starts here without a reservation, when its turn
-           for that comes.
+        3. Machines are large enough, but all have lately failed to start such a job. It is then
+           started here without a reservation (`Starts.begin_unreserved`).
         4. No machine fits. The job waits for one, without an entry.
         """
         job = held.job
@@ -293,7 +321,6 @@ class JobQueue:
                 self._record_wait(held, Phase.QUEUED)
             return
         self._entries.pop(job, None)
-        # Some machines are large enough, but all of them have failed to start such a job.
         if any_machine_fits:
             self.starts.begin_unreserved(held)
         if job not in self.starts.under_way:
@@ -350,7 +377,11 @@ class JobQueue:
                 self.starts.begin(self._jobs.hosted[job], machine)
 
     def _request_reservations(self) -> list[JobId]:
-        """Ask the machines for reservations, and return the jobs at the front of the queue."""
+        """Ask the machines for reservations, and return the jobs at the front of the queue.
+
+        `make_plan` decides which machine is asked for which jobs. `starts.budget` is the number of
+        further jobs that may be starting at once.
+        """
         queue = in_order(self._entries_to_plan())
         plan = make_plan(queue, self._offers.latest, self.starts.budget)
         # Jobs that are starting must stay in the requests, or they would lose their reservations.
@@ -362,6 +393,7 @@ class JobQueue:
         self._planned_each_round = dict.fromkeys(
             [*(entry.job for entry in queue[:NEAR_JOBS]), *requested]
         )
+        # An awake job that the plan could not place has to wait, which its log must record.
         for job in self.starts.waiters:
             if job in self._entries and job not in plan.placed:
                 self._record_wait(self._jobs.hosted[job], Phase.QUEUED)
@@ -398,6 +430,7 @@ class JobQueue:
         timeout_s = held.spec.options.timeout_s
         is_overdue = 0 < timeout_s <= note.elapsed_s(time.time())
         if (waiter := self.starts.waiters.get(held.job)) is None:
+            # We can't write to the job's log, so only this peer's own view gets the new phase.
             held.output.advance(queueing.EVENTS[phase])
             # Without a time limit, the note can wait until the job wakes for another reason.
             if held.dormant is not None and timeout_s and (is_overdue or note.phase is not phase):

@@ -11,14 +11,17 @@ therefore be used only if the task's files are sure to be still in the folder:
   never gets recorded results. All machines stop, the recorded results are dropped, and all tasks
   run again.
 - The script of a batch job touches no file, so finished commands stay finished, and running ones go
-  on. The exception is a folder in which another branch of the job (its history on the other side of
-  a network partition) has worked since. That branch may have begun a command again that is finished
-  in this one. Each run therefore writes a random name both to the folder and to its log, and the
-  log's results are dropped if the two differ. The folder's own records then say which commands have
-  finished (`grid.api.commands.records`).
+  on. The exception is a folder in which another leader has worked without this log knowing.
 
-After a network split, two leaders may both reach the folder. One that lacks the job's majority
-leaves the folder to any leader that is at work there, and one that has the majority takes it.
+That exception arises in a network partition, where each side may continue the job with its own log,
+and both may reach the folder. Say our log has command 7 as finished, but the other side has since
+begun it again and left its output half written. To detect this, each new leader writes a random
+name both to the folder (`LAST_RUN`) and to its log. If the next leader finds that the two differ,
+it drops the log's results. The folder's own records then say which commands have finished
+(`grid.api.commands.records`).
+
+If both leaders want the folder at once, one that lacks the job's majority waits for the other to
+stop (`await_other_leaders`). One that has the majority takes the folder (`take_folder`).
 """
 
 from __future__ import annotations
@@ -94,27 +97,32 @@ async def take_folder(
     If the log's results have to be dropped, this peer logs that and resigns, which cancels the
     call. The script then starts in the next term.
     """
-    # A roll call checks the other machines' leases in the folder. With `starts_afresh`, it revokes
-    # them all.
+    # 1. Account for every machine that may be writing. A roll call revokes the lease of each one
+    # that doesn't answer, or all leases with `starts_afresh`, and waits until they have stopped.
     fence = Fence(scheduler, lease)
     recorder = scheduler.recorder
     starts_afresh = always_starts_afresh(replica.spec)
     await fence.roll_call(starts_afresh)
+    # 2. If the folder's last run is not the one in our log, stop all machines after all.
     last_run, _ = await lease.marker.read(LAST_RUN, NAME_BYTES)
     if last_run != replica.job_state.notes.get(LAST_RUN, b""):
         starts_afresh = True
         await fence.roll_call(starts_afresh)
     run_name = secrets.token_bytes(NAME_BYTES)
     await lease.marker.write(LAST_RUN, run_name)
-    # There is a replayer if the log has recorded work from an earlier leader.
+    # 3. Drop the log's results if needed, by appending the event `Restarted`. There is a replayer
+    # only if the log has results from an earlier leader.
     must_drop = starts_afresh and scheduler.replayer is not None
     if must_drop:
+        # Warn the user, unless the folder's records will keep finished commands from running again.
         if features.RECORDS not in replica.spec.needs:
             recorder.tell(f"restarted {replica.term}", RESTARTED)
         recorder.again(Restarted())
-    # The note comes last, so that no log has it together with the record that was to be dropped.
+    # The run's name must follow `Restarted` in the log. After a crash between the two, a matching
+    # name would otherwise make the next leader trust the old results.
     recorder.note(LAST_RUN, run_name, is_urgent=True)
     if must_drop:
+        # This scheduler has loaded the old results, so hand over to ourselves in a new term.
         with suppress(NotLeadingError):
             await recorder.flushed()
         replica.resign([scheduler.me])

@@ -37,6 +37,7 @@ class RemoteCalls:
         self._scheduler = scheduler
         self._data = data
         self._outgoing = outgoing
+        # This lets the actors' code see how many messages are queued for each peer.
         scheduler.actors.unsent = outgoing.length
         self.relays = Relays(data, self._serve, self.end)
         """Takes the helpers' frames, and has each one served once its body has arrived."""
@@ -68,6 +69,7 @@ class RemoteCalls:
         frame = relayed(message, wire.from_child_decoder)
         task = wire.calling_task(frame)
         if task is not None and not self._may_make_calls(peer, message, *task):
+            # The helper kills the worker, and the task is assigned again.
             self.end(peer, token, "given back")
             return
         body: payloads.Payload = message.body
@@ -87,6 +89,7 @@ class RemoteCalls:
     def _may_make_calls(self, peer: PeerId, message: Relay, stage: int, task: int) -> bool:
         """Return whether a task on `peer` may make calls."""
         scheduler = self._scheduler
+        # The peer must have been granted the task.
         if not scheduler.granted.allows(peer, stage, task, task + 1):
             return False
         # A call to an actor can't be undone. In a job with actors, the task must therefore belong
@@ -102,4 +105,5 @@ class RemoteCalls:
                 scheduler.check_segment(stage, task, message.segment)
             except RefusedError:
                 return False
+        # With `--verify`, the gate allows calls only from some machines. Otherwise it allows all.
         return scheduler.gate.admit_call(peer, stage)

@@ -1,7 +1,8 @@
 """Finds the folder of a job with `--in-place` on this machine, and works on the job's marker in it.
 
-The *marker* is a subfolder that holds one lease file for each machine that works on the job (see
-`grid.worker.in_place`).
+Such a job works directly in a folder that its machines share, for example over NFS. The *marker* is
+a subfolder that holds one lease file for each machine that works on the job. A machine keeps
+touching its lease, and must stop writing if that is revoked (see `grid.worker.in_place`).
 
 A folder is the submitter's only if it has both the marker and the submitter's inode number. A
 folder that merely has the same path lacks the marker. A copy may have the marker, as when a program

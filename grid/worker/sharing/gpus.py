@@ -42,6 +42,7 @@ class Lease:
     """One worker's right to `amount` GPUs: several whole devices, or a part of one."""
 
     party: Party
+    """The job to which the worker belongs."""
     amount: float
     devices: tuple[str, ...]
     since_s: float

@@ -1,9 +1,15 @@
 """The proxy for a job's scheduler on a helper, which is a machine that only runs the job's tasks.
 
 The real scheduler runs on the job's leader. On a helper, the `TaskRunner` reports to a
-`RemoteScheduler` instead. This object queues the tasks that arrive in grants (signed lists of
-tasks, see `grants.py`), and sends results and printed output to the leader. A task is identified by
-its stage and its index in that stage.
+`RemoteScheduler` instead. A task is identified by its stage and its index in that stage, and its
+normal path is:
+
+1. `ask` builds a request for work. The leader or another helper answers with a *grant*, a signed
+   list of tasks (see `grants.py`), and `take` queues them.
+2. The runner runs the task, and calls `result` or `failure`.
+3. `_send_completions` sends the outcome in a batch, and `handle` gets the leader's acknowledgement.
+
+The rest of this file keeps tasks from being lost when connections or leaders fail:
 
 - Results are kept until the leader acknowledges them. They are sent again after a reconnection, or
   if no acknowledgement arrives for `RESEND_S`.
@@ -19,7 +25,7 @@ its stage and its index in that stage.
 - A job may have several workspaces (folders with processes) here, each with a `RemoteScheduler`.
   Older ones are *retired*: they only finish their running tasks (see `helper.py`).
 
-The code uses four growing sets of tasks:
+The code uses four sets of tasks, each of which contains the one above it:
 
     runner.held()        queued, waiting for their arguments, or running
     _unfinished()        those, and the ones in our grants that the thief has not acknowledged
@@ -91,9 +97,11 @@ RESENT_MAX: Final = 4
 """The most batches of results that are resent at once to a silent leader, oldest first."""
 COLLECTING_SHARE: Final = 0.25
 QUEUED_S_MAX: Final = 1.0
-"""Results are collected for `COLLECTING_SHARE` of the time that the queued tasks will take, up to
-`QUEUED_S_MAX`. Among many helpers, the interval between heartbeats takes the place of that time.
-It grows with their number, so the number of the leader's batches stays level.
+"""After sending a batch of results, a helper pauses so that the next batch is larger.
+
+The pause is `COLLECTING_SHARE` of the time that its queued tasks will take, which counts as at most
+`QUEUED_S_MAX`. If the leader has many helpers, it is that share of the interval between heartbeats.
+That interval grows with their number, so the leader gets no more batches for each second.
 """
 STORED_BLOBS_MAX: Final = 4_096
 """The maximum number of blobs, stored here by tasks, that are reported to a new leader. If there
@@ -105,7 +113,15 @@ StoredBlob = tuple[bytes, int, Task, bool]
 
 
 class RemoteScheduler:
-    """Receives one job's task results on a helper. It implements the protocol `SchedulerLink`."""
+    """Connects one job's `TaskRunner` on a helper to the leader. It implements `SchedulerLink`.
+
+    Tasks pass through four collaborators, in this order:
+
+    - `intake` verifies incoming grants, and keeps them as proof of our right to their tasks.
+    - `runner` queues the tasks, and runs them in worker processes.
+    - `granter` passes some of the queued tasks on to other helpers (thieves) that ask for work.
+    - `completions` signs the results in numbered batches, and keeps them until acknowledged.
+    """
 
     runner: TaskRunner
     granter: Granter
@@ -151,15 +167,19 @@ class RemoteScheduler:
         self._prints: list[tuple[int, int, int, bytes]] = []
         """The output that waits to be sent, as (stage, task, file descriptor, bytes)."""
         self._print_bytes = 0
+        """The bytes of output since the last tick of `run`, for the rate limit."""
         self._print_dropped = 0
+        """The bytes above that limit that the leader has yet to hear of."""
         self._interval_s = limits.HEARTBEAT_S
         """The interval between heartbeats. A leader with many helpers raises it with `Beat`."""
         self._claimed_s = -math.inf
+        """The time of the last heartbeat."""
         self._collecting = trio.lowlevel.ParkingLot()
         """The sender of batches waits here while more results gather (`_collect_results`)."""
         self._has_actor_answers = False
         """True if the current leader has told a task here something that may depend on an actor."""
         self._relays = Relays(data, self._relay, self._end_worker)
+        """Takes the leader's answers to nested calls, and downloads their bodies if needed."""
 
     def attach(self, runner: TaskRunner) -> None:
         """Connect this object to its runner. Call this before any other method."""
@@ -250,6 +270,10 @@ class RemoteScheduler:
         self.runner.slots.fill()
 
     def _renew_session(self) -> None:
+        """Start a new session, which is a series of batches of results that is numbered from 1.
+
+        The leader sees all workspaces here as one helper, so the session must differ from theirs.
+        """
         sibling_sessions = [each.completions.session for each in self._siblings]
         self.completions.renew(self.epoch, max(sibling_sessions, default=0))
 
@@ -265,8 +289,8 @@ class RemoteScheduler:
     def forget_answers(self) -> None:
         """Drop everything that may depend on answers of actors. Call this when the leader changes.
 
-        The old leader gave those answers before they were committed, so the new one may lack them.
-        The tasks run again, and then get the answers that the log has.
+        The old leader passed on those answers before its Raft log had committed them, so the new
+        leader may lack them. The tasks run again, and then get the answers that the log has.
         """
         if self._has_actor_answers:
             self._has_actor_answers = False
@@ -297,7 +321,8 @@ class RemoteScheduler:
 
     def reconnected(self) -> None:
         """Resend all unacknowledged messages. Call this after reconnecting to the leader."""
-        # The lost connection may have caused those failures. A new session drops them.
+        # Tasks may have failed only because the connection was lost. A new session drops the
+        # failures that the leader has not acknowledged.
         if self.completions.has_failures:
             self._renew_session()
         # `Have` messages get no acknowledgement, so we repeat those of all tasks that we still
@@ -339,7 +364,8 @@ class RemoteScheduler:
         if self._verified and granter != self.leader:
             raise RefusedError("with --verify, only the job's leader may grant tasks")
         grant, task_ranges = await self.intake.accept(granter, give)
-        # Tasks that we gave away may have come back. Our own grant must not requeue them too.
+        # These may be tasks that we granted away, without an acknowledgement so far. Forget that
+        # grant, or its timeout would queue them a second time.
         self.granter.forget(task_ranges)
         # A new leader may grant tasks that this peer already holds. They must not be queued twice.
         held_tasks = by_stage(self.completions.offered(), self._with_siblings(self._unfinished()))
@@ -352,9 +378,11 @@ class RemoteScheduler:
             )
         ]
         self.runner.push(new_ranges)
+        # The grant has brought arguments for the duplicates too, which may be needless.
         if new_ranges != task_ranges:
             self._release_segments(task_ranges)
         if granter != self.leader:
+            # The leader doesn't know of this transfer, so send it the chain of signed grants.
             for proof in self.intake.proofs(latest=True):
                 self._post(proof)
             # The other helper stops claiming these tasks when it gets the acknowledgement. Claim
@@ -362,6 +390,7 @@ class RemoteScheduler:
             self._claim()
         self._outgoing.post(granter, GrantTaken(self.job, grant.number))
         count = sum(work.size for work in task_ranges)
+        # Record the transfer in this machine's part of the job's timeline.
         self._data.lane.mark(trace.STEAL, granter, count)
         self._forget_old_stages()
         return count
@@ -518,6 +547,7 @@ class RemoteScheduler:
                     max(interval_ms / 1e3, limits.HEARTBEAT_S), limits.JOB_FORGET_S
                 )
             case Drop(ranges=ranges):
+                # These tasks were cancelled, or have finished elsewhere.
                 stages = self.runner.store.stages
                 task_ranges = [
                     TaskRange(stage, lo, hi)
@@ -535,6 +565,7 @@ class RemoteScheduler:
             case Release():
                 self._on_script_checkpoint(message)
             case Discard(blobs=blobs):
+                # The script has released these blobs with `grid.discard`.
                 self._data.delete(blobs)
                 gone = set(blobs)
                 self._stored_blobs = deque(
@@ -600,6 +631,7 @@ class RemoteScheduler:
                 return
 
     def _end_worker(self, peer: PeerId, token: int, why: str) -> None:
+        """Kill the worker that `token` identifies, because its nested calls can't be answered."""
         for worker in self.runner.workers:
             if worker.token == token and worker.has_nested_calls:
                 worker.end(why or "dropped")
@@ -625,6 +657,7 @@ class RemoteScheduler:
         """Take back expired grants, resend overdue results, and renew the allowance for output."""
         now_s = trio.current_time()
         self.granter.expire(now_s)
+        # Resume the tasks that were waiting for disk space, if there is some again.
         self.runner.room.look()
         unacknowledged = self.completions.unacknowledged()
         if unacknowledged and now_s - self.completions.last_exchange_s > limits.RESEND_S:
@@ -708,11 +741,11 @@ class RemoteScheduler:
             self._post(batch)
 
     async def _collect_results(self) -> None:
-        """Let more results gather while tasks are queued here, so that they share a signature.
+        """Pause between batches, so that more results share one message and one signature.
 
-        The stage can't end before those tasks, so the pause does not delay its end. A script may
-        wait for results before it makes more calls, so the pause is also short beside the queued
-        work, unless the leader has many helpers.
+        The pause ends early if the queue is empty or the batch is full, so it doesn't delay the end
+        of a stage. A script may wait for results before it makes more calls, so the pause is only a
+        fraction of the queued work, unless the leader has many helpers (see `COLLECTING_SHARE`).
         """
         pause_s = self._interval_s
         if not self.is_crowded:

@@ -36,7 +36,9 @@ class _Source:
     leader: PeerId
     epoch: int
     hints: list[PeerId] = field(default_factory=list)
+    """The peers to ask, in order, before the leader is asked again."""
     not_before_s: float = 0.0
+    """The earliest time for the next request."""
     away_until_s: float = 0.0
     """Until this time, neighbours are asked in place of the leader."""
     backoff: Backoff = field(
@@ -94,7 +96,9 @@ class StealPolicy:
     ) -> None:
         """Record a running job's announcement. `work` means that its leader has tasks to give.
 
-        With `greet`, each leader of the job gets at least one request, if need be for no slots.
+        With `greet`, each leader of the job gets at least one request, even if this machine has no
+        free slot. A job with `--verify` fails unless its leader knows of machines that could check
+        its results, so a busy machine must make itself known.
 
         The search starts afresh in each epoch (a leader's term of office), even if the same peer
         was elected again. The outcome of a request from an earlier epoch is never reported, so
@@ -173,7 +177,8 @@ class StealPolicy:
         if source is None:
             return
         source.asking = False
-        # A leader that is still starting the job refuses without parking, and has not listened.
+        # A parked refusal shows that the leader has taken note of us. A leader that is still
+        # starting the job refuses without parking, and must be greeted again.
         source.must_greet &= not parked
         # Only the leader's hints are followed, because other peers' hints could form a cycle.
         if source.asked_leader:
@@ -181,12 +186,14 @@ class StealPolicy:
                 hint for hint in dict.fromkeys([*source.hints, *hints]) if hint != source.leader
             ]
             source.hints = named[: limits.HINTS_MAX]
+        # Ask again at once if another peer remains to be tried, or the refusal may be outdated.
         if source.hints or source.again:
             source.again = False
             source.not_before_s = now_s
             return
         if parked:
             source.backoff.pause_s = max(source.backoff.pause_s, limits.STEAL_PARKED_S)
+        # The jitter makes the pause 0.5 to 1.5 times the backoff.
         source.not_before_s = now_s + source.backoff.take() * (0.5 + self._rng.random())
 
     def next(self, now_s: float, wanted: Callable[[JobId], int]) -> Ask | Wait:
@@ -206,6 +213,7 @@ class StealPolicy:
             if source.not_before_s > now_s:
                 wake_s = min(wake_s, source.not_before_s)
                 continue
+            # While the leader has sent us away, random neighbours take the place of its hints.
             if not source.hints and now_s < source.away_until_s:
                 others = [peer for peer in self._neighbours() if peer != source.leader]
                 source.hints = self._rng.sample(others, min(len(others), limits.HINTS_MAX))

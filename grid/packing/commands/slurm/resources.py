@@ -35,9 +35,10 @@ def request(
 ) -> tuple[OptionValues, dict[str, Any]]:
     """Return the job's options for the script's resources, and the variables that describe them.
 
-    The options in `given` win over the script's. `machines` are those that may run the job. If none
-    is known, no request is dropped. The variables lack the prefix "SLURM_", and those that are None
-    are not to be set.
+    `lines` has the script's #SBATCH options, and collects warnings about them. `given` has the
+    options of `grid submit`, which win over the script's. `machines` are those that may run the
+    job. If none is known, no request is dropped. The variables lack the prefix "SLURM_", and those
+    that are None are not to be set.
     """
     sbatch_values = lines.values
     ntasks = sbatch_values.get("ntasks") or sbatch_values.get("ntasks-per-node")

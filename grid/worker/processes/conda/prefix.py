@@ -3,8 +3,14 @@
 A prefix can't be moved, because its path is written into its files. It is therefore built in its
 final place, beside the job's virtual environment, and counts as complete once that exists.
 
-- Downloading needs this machine's credentials. It unpacks nothing, and names each file by its
-  verified hash. All prefixes share these files by hard links, so each is downloaded once.
+The work is done by py-rattler, a library that implements conda. It runs in a child process
+(`tool.py`), from a virtual environment of its own, whose path is the parameter `rattler`. Each run
+of that process is one *step*: "solve", "download", "link" (conda's word for installing) or "adopt"
+(moving pip packages into the prefix). The steps are separate because only some of them are given
+this machine's credentials for conda channels:
+
+- Downloading needs those credentials. It unpacks nothing, and names each file by its verified hash.
+  All prefixes share these files by hard links, so each is downloaded once.
 - Unpacking, post-link scripts and activation scripts run in a sandbox that can write only to the
   prefix. It has a network only if this machine trusts the submitter or has `--allow-network`.
   Without a sandbox, post-link scripts are skipped.
@@ -43,7 +49,11 @@ _START: Final = f"import asyncio, runpy; asyncio.run(runpy.run_path({_TOOL!r})['
 
 
 class _Linked(msgspec.Struct):
-    """The result of the step `link`. It is untrusted, because that step runs packages' code."""
+    """The result of the step `link`. It is untrusted, because that step runs packages' code.
+
+    `variables` are the environment variables that activate the prefix. `skipped` names the packages
+    whose post-link scripts were not run.
+    """
 
     variables: dict[
         Annotated[str, msgspec.Meta(pattern=r"\A[^=\0]+\Z")],
@@ -79,11 +89,12 @@ async def install(
 ) -> Prefix:
     """Install conda packages into a prefix in the new `folder`, and return that prefix.
 
-    `store` holds the downloads of all prefixes, and `work` is a temporary folder. Raises
-    EnvironmentFailed or OSError.
+    `solution` lists the exact packages. `store` holds the downloads of all prefixes, and `work` is
+    a temporary folder. Raises EnvironmentFailed or OSError.
     """
     channels = await trio.to_thread.run_sync(Channels.configured)
     path = folder / "env"
+    # 1. Download the packages that `store` lacks, and link all of them into `folder`.
     missing_urls = {
         pkg.sha256: f"{channels.locate(pkg.channel, installer.builds)}/{pkg.subdir}/{pkg.file}"
         for pkg in solution.packages
@@ -95,6 +106,7 @@ async def install(
     await ask(rattler, channels, store.parent, "download", installer.build_limits, **download)
     for pkg in solution.packages:
         os.link(store / pkg.sha256, folder / pkg.file)
+    # 2. Unpack them in the sandbox. `installer.builds` is True if packages may use the network.
     prefix = Prefix(str(path), solution.python)
     arguments = {
         "archives": [str(folder / pkg.file) for pkg in solution.packages],
@@ -148,6 +160,7 @@ async def add_packages(
     )
     installer = replace(installer, prefix=prefix, members=None)
     await installer.install(lock_text, wheels, staging_venv)
+    # Move the files from the staging environment's site-packages to the prefix's.
     source = staging_venv / Path(sysconfig.get_path("purelib", "venv", {"base": "."}))
     argv = _command(rattler, work, "adopt", {"source": str(source), "site": prefix.site})
     await installer.in_sandbox(argv, work, [staging_venv], python, readable=[rattler, _TOOL])
