@@ -204,8 +204,8 @@ class FileCollector:
         group = self.groups.get(path)
         if group is None:
             group = self.groups[path] = self._build_group(path, is_input)
-            # The next line calls `take` in turn. The group is registered first, so that
-            # files which mention each other don't recurse forever.
+            # The file may mention further files, which leads back here. The group is registered
+            # first, so that files which mention each other don't recurse forever.
             self._take_mentioned_files(path)
         return group
 

@@ -20,6 +20,15 @@ imports of a module that only it leads to. A package is sought for it, but the j
 The *search folders* are the script's folder and the source's additions to `sys.path`. The *import
 path* is the rest of Python's path. Searching it starts interpreters, so names are looked up there
 in batches. A module's *place* is the path of its folder, or that of its file without the suffix.
+
+For example, take these two files in the folder /p:
+
+    job.py:   import util, numpy           util.py:   def plot(): import matplotlib
+              try: import ujson
+              except ImportError: pass
+
+`util` is local, with the place /p/util, and is packed. `numpy` is foreign and required, and
+`matplotlib` is foreign and conditional. `ujson` is *optional*, because its import may fail.
 """
 
 from __future__ import annotations
@@ -109,8 +118,9 @@ def walk(
         search = [module.tool.parent]
         module = None
     packages = {*map(name_of, declared)}
-    # If a declared package may supply a module (`candidates`), the job gets that package, and the
-    # import path is not searched. The exception is the user's own module that `-m` names.
+    # The lambda tells `ImportPath` which names not to search for. If a declared package may supply
+    # a module (`candidates`), the job gets that package instead of a copy from the import path. The
+    # exception is the user's own module that `-m` names.
     main_module = top_level(module.name) if module and not module.is_installed else ""
     import_path = ImportPath(
         collector.script,
@@ -287,6 +297,7 @@ class _Walk:
                     self._import(name, site)
                 else:
                     self._conditional.setdefault(name, site)
+            # `mentioned` collects even optional imports. `run` removes the local ones at the end.
             self._found.mentioned.update(_top_level_imports(tree) if strict else ())
             self._follow_strings(path, tree, strict)
 
@@ -430,6 +441,7 @@ class _Walk:
             folder = Path(os.path.normpath(self._collector.cwd / text.lstrip(path_literals.ROOTED)))
             if folder.is_dir() and folder not in self._found.search:
                 self._found.search.append(folder)
+            # Only code that surely runs can be trusted to add the folder in the job (see `added`).
             if strict and not self._collector.module and path not in self._import_path_files:
                 self.added.add(folder)
         for text in literals.modules:

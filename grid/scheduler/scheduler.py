@@ -1,16 +1,23 @@
 """Connects a job's dispatcher to its workers, and serves tasks that make grid calls themselves.
 
-A `Scheduler` exists on the job's leader. It inherits the tracking of tasks from `Dispatcher`, and
-adds three things:
+A `Scheduler` exists on the job's leader. Its base class `Dispatcher` queues the tasks that the
+script submits, and *settles* each of them once, as done, failed or cancelled. The inherited
+`ledger` has the state of all stages, `runner` has this machine's workers, and `recorder` writes the
+job's replicated log. This class adds four things:
 
-- It implements `SchedulerLink`, through which this machine's workers report results, failures and
-  printed text. Reports from helpers (the other peers that run the job's tasks) arrive through
-  `grid.scheduler.helpers.helpers`.
+- It takes results, failures and printed text from this machine's workers (`SchedulerLink`). Those
+  of helpers, the other peers that run the job's tasks, arrive through `helpers/helpers.py`. A
+  result from here travels: worker -> `result` -> `gate` -> `complete` -> the stage's opener.
 - It serves tasks that make grid calls of their own. Each such task's process gets a `Producer`,
-  which handles the frames (messages) that the process sends.
+  which handles the frames (messages) that the process sends, as for the script.
+- It ties in the job's actors and any *replay*. In a replay, a new leader runs the script again, and
+  the `Replayer` answers its calls from the log.
 - It removes finished stages, so that a job's memory and the cost of a call don't grow with the
-  number of earlier calls. The latest ones are kept for display, but without their functions. A
-  checkpoint *retires* the stages that led to it, and these are removed as soon as they are unused.
+  number of earlier calls. The latest ones are kept for display, but without their functions.
+
+When the script saves a checkpoint, no later replay needs the stages that led to it. They are then
+*retired*: they leave `ledger.opened`, and are removed as soon as they are unused. Of all removed
+stages, only `ledger.dropped` remains, which is (first removed index or -1, tasks done, failed).
 """
 
 from __future__ import annotations
@@ -45,7 +52,9 @@ if TYPE_CHECKING:
     from grid.scheduler.tasks.own_work import OwnWork
 
 KEPT_US_MIN = 100_000
-"""`OwnWork` keeps the results of commands, and those that took this long. Others are cheap."""
+"""Results that took this many microseconds are kept in `Scheduler.own_work`, as are those of
+commands. Faster tasks are cheap to repeat.
+"""
 
 
 class Scheduler(Dispatcher):
@@ -81,12 +90,15 @@ class Scheduler(Dispatcher):
         back after `self.replayer` is cleared, so `start_replay` stores this function separately.
         """
         self.exposure: Callable[[], int] = lambda: 0
-        """A function that returns what this machine's tasks could reach (`JobData.exposure`).
+        """A function that returns flags for what this machine's tasks could reach outside the job.
 
+        The flags are logged with the results, so that a later job with `--reuse` can judge them.
         `JobRun` assigns it once the workspace, which needs this scheduler, is open.
         """
         self.own_work: OwnWork | None = None
-        """`JobRun` assigns this if the job has a log, and so may get another leader."""
+        """The results of this machine's workers that the log has not committed yet. If another peer
+        becomes the leader, they are sent to it. `JobRun` assigns this if the job has a log.
+        """
         self._printed = printed
         self._children: dict[WorkerHandle | tuple[PeerId, int], Producer] = {}
         """The producer of each task that makes calls. See `relay_from` for the keys."""
@@ -117,7 +129,9 @@ class Scheduler(Dispatcher):
         """
         self.replayer = self.actors.replayer = replayer
         self._replay_holds = replayer.held
-        # Compacted tasks are counted when the replay reaches them.
+        # A long job moves old tasks from its log into blobs, which is called compaction. The totals
+        # that `record_to` has restored include those tasks. The replay counts them again when it
+        # reaches them, so subtract them here.
         compacted = replayer.record.compacted_counts
         (first, done, failed) = self.ledger.dropped
         first = first if self.ledger.has_retired else -1
@@ -128,8 +142,8 @@ class Scheduler(Dispatcher):
     def in_transit(self) -> list[TaskRange]:
         """Return the unfinished tasks that no queue or worker has, but that must not count as lost.
 
-        These are the tasks that `Dispatcher.in_transit` returns, plus those that a replay or the
-        gate holds back.
+        These are the tasks that `Dispatcher.in_transit` returns, plus those that are held back by a
+        replay, by the gate, or by `reuser`, which takes results from an earlier job (`--reuse`).
         """
         reused = self.reuser.held() if self.reuser is not None else []
         return [*self._replay_holds(), *reused, *super().in_transit(), *self.gate.held()]
@@ -144,7 +158,11 @@ class Scheduler(Dispatcher):
         return super().sweep(now_s)
 
     def deliver(self, index: int, lo: int, hi: int, item: Item) -> None:
-        """Deliver an outcome, or an actor's answer, that a replay has held back until its turn."""
+        """Deliver the outcome of tasks [lo, hi) of stage `index`, which a replay has held back.
+
+        A replay delivers outcomes in the order of the earlier run. Actors' answers are part of that
+        order, under the pseudo-stage `wire.ACTOR_CALLS`.
+        """
         if index == wire.ACTOR_CALLS:
             self.actors.deliver(lo, hi)
         elif index in self.ledger:
@@ -165,7 +183,11 @@ class Scheduler(Dispatcher):
         elapsed_us: int = 0,
         stored: Stored | None = None,
     ) -> int:
-        """Settle tasks with their results, unless a rerun has left out calls to actors."""
+        """Settle tasks [lo, hi) with their results, as `Dispatcher.complete` does.
+
+        A task that runs again must repeat the calls to actors that its earlier run made, because
+        those have taken effect. If it has left some out, the job fails and the results are dropped.
+        """
         if self.actors.exist and not self.actors.may_complete(peer, index, lo, hi):
             payloads.release(body)
             return 0
@@ -181,6 +203,7 @@ class Scheduler(Dispatcher):
     @property
     def is_idle(self) -> bool:
         """True if no task and no call to an actor is unfinished."""
+        # Each live actor runs as one task, which stays unsettled.
         return self.unsettled == len(self.actors.hosts) and not self.actors.is_busy
 
     def awaited_stages(self) -> set[int]:
@@ -192,8 +215,9 @@ class Scheduler(Dispatcher):
         }
 
     def retire(self, kept: RangeSet, calls: Range = (0, 0)) -> None:
-        """End any replay, and mark all stages except `kept` as obsolete, as well as the script's
-        `calls` to actors. Call this when the script saves a checkpoint.
+        """Retire all stages except `kept`, and end any replay. Call this at a checkpoint.
+
+        `calls` is the range of the script's calls to actors that the checkpoint makes obsolete.
         """
         if self.replayer is not None:
             self.replayer.stop()
@@ -207,6 +231,8 @@ class Scheduler(Dispatcher):
     def is_dropped(self, stage: int) -> bool:
         """Return True if the stage is gone, and a replay will not open it again either."""
         recorded = self.replayer is not None and self.replayer.knows(stage)
+        # A stage of the earlier run is absent from the ledger until the replay opens it again. It
+        # has only been removed if this run has opened it already.
         return super().is_dropped(stage) and (stage in self.ledger.opened or not recorded)
 
     def _remove_finished(self) -> None:
@@ -232,12 +258,14 @@ class Scheduler(Dispatcher):
             *succeeded[-limits.FINISHED_STAGES_KEPT :],
             *failed[-limits.FINISHED_STAGES_KEPT :],
         }
+        # A stage must also stay until its opener (in `_owners`) has been sent all of its results.
         removable = [
             stage.index
             for stage in unused_stages
             if stage.index not in kept_for_display
             and not self._owners[stage.index].owes(stage.index)
         ]
+        # The runner skips the stages that its workers still have, and returns the removed ones.
         for index in self.runner.remove(
             removable, finished=[stage.index for stage in unused_stages]
         ):
@@ -265,11 +293,20 @@ class Scheduler(Dispatcher):
 
     @property
     def results_outlast_term(self) -> bool:
-        """False if results and checkpoints may rest on answers of actors that the log lacks."""
+        """True if this machine's results and checkpoints stay valid under the next leader.
+
+        They don't in a job with actors. A task may have used an answer that the log has not
+        committed, and the next leader would not know that answer.
+        """
         return not self.actors.exist
 
     def check_call(self, stage: int, task: int, name: bytes) -> None:
-        """Do what `check_segment` does, but accept a call that a replay has merely regrouped."""
+        """Raise RefusedError unless a task was run with the arguments that it has in this run.
+
+        Arguments travel in batches called segments, and `name` identifies the one from which the
+        task was run, possibly under an earlier leader. `check_segment` demands that very segment.
+        But timing decides which calls share one, so this also accepts an equal call in another.
+        """
         try:
             self.check_segment(stage, task, name)
         except RefusedError:
@@ -296,8 +333,9 @@ class Scheduler(Dispatcher):
 
     def print_from(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
         """Take the output that task `index` of `stage` wrote on `peer`."""
-        # These are no real file descriptors. They mark a machine's notices about its limits, which
-        # go to the script's stderr once each.
+        # The values of `fd` in this range are no real file descriptors. They mark a machine's
+        # notices about its limits. If the job has a log (`keeps`), `tell` prints each notice to
+        # the script's stderr only once, by its key.
         if wire.FEWER_TASKS_FD <= fd <= wire.WAITING_TASKS_FD and self.recorder.keeps:
             text = data[: limits.TEXT_MAX].decode(errors="replace").removeprefix("grid: ")
             self.recorder.tell(f"memory {fd} {peer.hex()}", "".join(filter(str.isprintable, text)))
@@ -340,6 +378,8 @@ class Scheduler(Dispatcher):
             if isinstance(key, tuple):
                 producer.link.peer = key[0]
         producer.handle(message, body)
+        # An actor has submitted tasks. They need slots, which the actor's waiting callers may be
+        # holding, so `stall` asks those callers to give theirs up.
         if producer.link.serves and isinstance(message, wire.Page):
             self.actors.stall()
 

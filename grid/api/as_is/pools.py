@@ -3,9 +3,22 @@
 This is how `grid submit --as-is` intercepts the calls of an unedited program. Each pool's router
 decides whether a call runs on the grid or in the pool's own processes.
 
-A `Pool` has one thread that writes every call to its processes, through the attribute `_quick_put`.
-We replace that attribute, and give each result to the object that waits in the pool's `_cache`. An
-executor makes every call through `submit`.
+The program keeps its real pool, and we patch the one place through which all of its calls pass. For
+a `ProcessPoolExecutor`, that is `submit`. A `Pool` has many methods, so we go below them, and rely
+on these private parts of it:
+
+- Each `apply` or `map` is a *job*. Its result object waits in the pool's `_cache`, under the job's
+  number. `_set(index, (success, value))` gives that object the outcome of one chunk.
+- One thread passes each chunk to `_quick_put`, as (job, index, function, args, kwargs). That
+  normally writes it to the pool's processes, and we replace it with `_Sender.put`.
+
+For example, `pool.map(f, items)` makes its chunks as usual. `_Sender.put` gives each to the router.
+If the router sends it to the grid, `_Sender._deliver` later calls `_set` with the outcome. If it
+stays local, it goes to the original `_quick_put`, and the pool collects the result by itself.
+
+In both kinds of pool, `Router.submit` gets the call and two functions that use the pool's own
+processes. The first runs the call there, if it must stay local. The second asks one of them a
+question, such as what its global variables are, and returns a function that waits for the answer.
 """
 
 from __future__ import annotations
@@ -42,7 +55,11 @@ _SIZE, _ROUTER = "_grid_size", "_grid_router"
 
 
 def patch(module: ModuleType) -> None:
-    """Patch the class of pools in `module`."""
+    """Patch the class of pools in `module`.
+
+    `observe` adds a hook to a method, and gives it a `Call` whose `args[0]` is the pool. `replace`
+    substitutes a function of ours, which gets the original method as `standard`.
+    """
     if hasattr(module, "Pool"):
         name = f"{module.__name__}.Pool"
         patches.observe(f"{name}.__init__", before=partial(_note_size, "processes"))
@@ -60,7 +77,11 @@ def _note_size(parameter: str, call: patches.Call) -> None:
 
 
 def _attach_router(pool: Any, context: Any, processes: int, calls_max: int | None) -> Router | None:
-    """Give a router to a pool whose processes have not started, unless it must stay local."""
+    """Give a router to a pool whose processes have not started, unless it must stay local.
+
+    `context` is the pool's multiprocessing context, and `calls_max` its `maxtasksperchild`. If the
+    pool stays local, `say_local` tells the user why, and None is returned.
+    """
     size = getattr(pool, _SIZE, None)
     forks = context.get_start_method() == "fork"
     uses_dill = type(context).__module__.startswith("multiprocess.")
@@ -89,6 +110,7 @@ def _attach_router(pool: Any, context: Any, processes: int, calls_max: int | Non
 
 
 def _is_redirected(stream: Any) -> bool:
+    """Return True if `stream` writes to a string, or to a file other than descriptor 1."""
     is_file = isinstance(stream, io.TextIOWrapper) and getattr(stream, "name", None) != 1
     return is_file or isinstance(stream, io.StringIO)
 
@@ -118,7 +140,11 @@ def _map_async(
     *args: Any,
     **kwargs: Any,
 ) -> Any:
-    """Make smaller chunks, unless the calls of a chunk could share an object that they change."""
+    """Replace `Pool._map_async`, to make enough chunks for the slots of many machines.
+
+    The calls of one chunk share their copy of `func` and of any repeated item. If they could change
+    such an object, other chunks would give other results, so the standard size is then kept.
+    """
     from grid.api.pool import _has_objects, _is_immutable
 
     if chunksize is None and hasattr(pool, _ROUTER) and not _has_objects(func):
@@ -129,10 +155,10 @@ def _map_async(
 
 
 class _Sender:
-    """Sends the calls of one `Pool`. It doesn't refer to the pool, which ends when it is unused.
+    """Passes the calls of one `Pool` to its router.
 
-    In `Pool`'s terms, a `job` numbers one `apply` or `map`, and an `index` one of its chunks.
-    `waiting` is the pool's `_cache`, which has the result object of each unfinished job.
+    `waiting` is the pool's `_cache`, and `put` is its original `_quick_put`. This object must not
+    refer to the pool itself, because a pool ends when the program drops its last reference.
     """
 
     def __init__(self, module: Any, router: Router, waiting: Any, put: Function) -> None:
@@ -141,6 +167,7 @@ class _Sender:
         self._result_objects = waiting
         self._put_locally = put
         self._send_permits = threading.Semaphore(AHEAD_MAX)
+        """`put` takes a permit for each call to the grid, and `_deliver` returns it."""
 
     def put(self, task: tuple[Any, ...] | None) -> None:
         """Send a task. The pool sends None when all its calls have ended, or are unwanted."""
@@ -150,7 +177,8 @@ class _Sender:
             return
         job, index = task[:2]
         call = task[2:]  # This is (function, args, kwargs).
-        # The pool raises the errors of an input by a call of this function.
+        # If iterating over a map's input fails, the pool sends a call of this helper, which only
+        # raises that error again. It needs no router.
         if call[0] is self._module._helper_reraises_exception:
             self._put_locally(task)
             return
@@ -161,6 +189,7 @@ class _Sender:
             self._router.submit(
                 call, run_locally, self._ask_pool, partial(self._deliver, job, index)
             )
+        # The router has refused the call, so `_deliver` won't return the permit.
         except LostStateError:
             self._send_permits.release()
             raise
@@ -190,6 +219,7 @@ class _Sender:
                 raise InterruptedError("the pool was terminated")
 
     def _deliver(self, job: int, index: int, future: Future[Any]) -> None:
+        """Give the outcome of a call on the grid to the pool's result object for `job`."""
         self._send_permits.release()
         if not future.cancelled() and (result := self._result_objects.get(job)) is not None:
             error = future.exception()
@@ -216,6 +246,7 @@ def _submit(standard: Function, pool: Any, function: Any, /, *args: Any, **kwarg
     future = router.submit((function, args, kwargs), start, lambda *call: start(*call).result)
     # If the call went to the grid, make its future behave like the standard executor's.
     if isinstance(future, GridFuture):
+        # The grid already refers to this future, so its class is changed in place.
         vars(future).update(executor=router.executor, size=pool._max_workers)
         future.__class__ = _ExecutorFuture
         if is_first:
@@ -233,7 +264,10 @@ def _end_if_broken(manager: threading.Thread, pool: Callable[[], Any], router: R
 
 
 class _ExecutorFuture(GridFuture):
-    """A future of the grid that is cancelled and fails like those of `ProcessPoolExecutor`."""
+    """A future of the grid that is cancelled and fails like those of `ProcessPoolExecutor`.
+
+    `executor` is the router's executor on the grid, and `size` is the pool's number of processes.
+    """
 
     executor: Executor
     size: int
@@ -247,6 +281,7 @@ class _ExecutorFuture(GridFuture):
         return not self.running() and super().cancel()
 
     def load(self) -> BaseException | None:
+        """Load the outcome, and report a dead worker with the standard executor's exception."""
         if isinstance(error := super().load(), WorkerDied):
             from concurrent.futures.process import BrokenProcessPool
 

@@ -19,9 +19,14 @@ The list has these forms of entry:
     "data/"      The folder's contents are unknown. The user may have any path that is missing here.
     "./big.bin"  With this prefix, either form causes at most a warning. It marks, for example, a
                  file that was too large to send, of which the user has already been told.
+    ".//a.csv"   This file was sent, but it is a link on the user's machine. Only `linked` uses it.
 
-Errors are raised at once, by the hooks of `_Unsent`. For warnings, the hooks only record the lookup
-in `opens.py`, since the job may yet create the file. `review` examines those records afterwards.
+`observer.py` intercepts the process's operations on files, and passes them to subscribers as
+events. The hooks of `_Unsent` raise errors at once. For warnings, they only record the lookup in
+`opens.py`, since the job may yet create the file. `review` examines those records afterwards.
+
+For example, the list has "a.csv". The script's own `os.path.exists("a.csv")` raises an error that
+says how to send the file. The same call in a library returns False, and the user is warned later.
 
 Each process of a job calls `guard` at startup. That function also makes this package's other
 modules subscribe to the events of `observer.py`.
@@ -70,11 +75,14 @@ _unsent: _Unsent | None = None
 def guard(setup: wire.Setup) -> None:
     """Subscribe to all events on files that this process needs according to `setup`."""
     global _unsent
-    # `base_snapshot` means that the process works in a copy of the submitted files. A worker needs
-    # the hooks even if nothing is unsent, because merging its files depends on its lookups.
+    # `base_snapshot` means that the process works in a copy of the submitted files, whose root is
+    # `setup.code`. The files that a worker writes there are later merged into the script's copy.
+    # That merge depends on the worker's lookups, so it needs the hooks even if nothing is unsent.
     if setup.base_snapshot and (setup.unsent or setup.role == "worker"):
         _unsent = _Unsent(setup)
         _unsent.guard()
+    # The driver is the script's process. It does the merging, and warns of a task that has read
+    # what other tasks of its stage (its siblings) wrote, provided that results list their reads.
     if setup.base_snapshot and setup.role == "driver":
         temporary.watch_script()
         siblings.are_unreported = not setup.notes_reads
@@ -227,7 +235,12 @@ class _Names:
 
 
 class _Unsent:
-    """Records Python's lookups for `opens`, and checks all lookups against the unsent files."""
+    """Records Python's lookups for `opens`, and checks all lookups against the unsent files.
+
+    There is one hook for tests such as `exists`, one for listings, and one for glob patterns. Each
+    raises if the job's own code asks for one of `_error_names`, and otherwise may record the
+    lookup. `review` later compares the records with `_all_names`.
+    """
 
     def __init__(self, setup: wire.Setup) -> None:
         self._setup = setup
@@ -273,6 +286,7 @@ class _Unsent:
             return
         matches = names.matching(name) if is_pattern else [name]
         unsent_names = [names.outermost(match.rstrip("/")) for match in matches if names.has(match)]
+        # Either the user certainly has the files, or the path lies in a folder of unknown contents.
         if unsent_names:
             missed_paths = [
                 os.path.join(self._setup.code, match) for match in dict.fromkeys(unsent_names)
@@ -298,6 +312,7 @@ class _Unsent:
         observer.subscribe(Action.MATCH, before=self._before_matching)
         if self._setup.unsent:
             observer.subscribe(Action.REMOVE_TREE, before=self._before_rmtree)
+            # Watching other programs' listings is costly, so it begins when the job starts one.
             observer.subscribe(Action.START, before=lambda _: observer.follow_listings())
 
     def _after_stat(self, event: Event) -> None:

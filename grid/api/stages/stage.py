@@ -2,7 +2,11 @@
 
 A stage (`map_stage.py` or `submit_stage.py`) lives in the calling process. The pickled arguments of
 consecutive tasks are collected in a segment. To cut a segment means to end it and begin the next.
-One or more segments are sent in one message, called a page.
+One or more segments are sent in one message, called a page. A task's arguments thus move like this:
+
+    subclass adds a task -> `_writer` (open segment) -> `_cut` -> `_segments` -> `_send_page`
+
+`sent` counts the tasks that have entered this pipeline, and `flushed` those that have left it.
 
 - Pages must arrive in the order of their tasks, so they are sent under the stage's lock.
 - A segment is normally cut once it reaches `SEGMENT_BYTES`. A task's arguments are never split.
@@ -50,7 +54,9 @@ A read hint says which stored data a task reads, so that the task can run near t
 without a hint can be placed on any machine.
 """
 PAGE_INPUT_READS_MAX = 24_576
-"""The maximum number of further hints for input files. They name no holders, so they take 2 MB."""
+"""The maximum number of further hints in one page, for the job's input files. These hints don't
+list the peers that have the data, so this many take only 2 MB.
+"""
 SEGMENT_BYTES = 64 << 10
 """The size at which a segment is cut. It is small because another machine must fetch a whole
 segment to run any of its tasks.
@@ -89,11 +95,14 @@ class Stage(open_stages.Stage):
         `segment_format` that says how the arguments are packed. `capture` is passed to the
         stage's `ClassTable`.
         """
+        # 1. Send the function. `need` declares a protocol feature that the job's peers must have.
         if options.gpus:
             session.need("gpus")
         definition = session.functions.define(function, given, pool=options.pool)
         self._lease = definition.lease
+        """While this is held, the function's number stays valid at the peer."""
         self._function_refs = definition.refs
+        """The blobs that a worker needs in order to load the function."""
         description = definition.described
         self.session = session
         self.name = name
@@ -107,9 +116,13 @@ class Stage(open_stages.Stage):
         """True while the peer has asked for a pause in sending."""
         self.over = False
         """True once the stage has finished, failed or been cancelled."""
+        # 2. Prepare to pickle arguments. The table `classes` pickles each of the script's classes
+        # once. A call of a standard pool under `--as-is` gets a table that also checks whether the
+        # script's globals still equal those that the pool's own processes would see.
         self.classes = ClassTable(definition.script, capture)
         if type(function) is Fixed and hasattr(function, "standard_pool"):
             self.classes = CheckedTable(function.standard_pool.check, definition.script, capture)
+        # Arrays that share memory keep doing so in the user's own calls, but not in a pool's.
         self.classes.joins_arrays = definition.is_direct
         self._lock = RLock()
         self.changed = Condition()
@@ -118,11 +131,14 @@ class Stage(open_stages.Stage):
         """The next page's segments, each as (buffers, bytes, number of tasks, needed blobs)."""
         self._segment_bytes = 0
         self._reads: list[wire.Read] = []
+        """The next page's read hints for the blobs that the arguments refer to."""
         self._input_reads: list[wire.Read] = []
+        """Its hints for the job's input files. The subclasses get these from `_inputs`."""
         self._inputs = None
         setup = session.setup
-        # Read hints help only with large inputs. If this machine could download inputs on first use
-        # (`fills_placeholders`) but has fetched them in advance, they are known to be small.
+        # Hints for input files help only if those are large. A machine that can download files on
+        # first use (`fills_placeholders`) does so for large inputs (`defers_inputs`). If it has
+        # fetched them in advance instead, they are known to be small.
         may_be_large = setup.defers_inputs or not setup.fills_placeholders or self.asks_for_inputs
         if setup.inputs and may_be_large and not session.worker:
             # Imported here because most jobs have no large inputs.
@@ -139,11 +155,14 @@ class Stage(open_stages.Stage):
         """In a replay, the number of tasks that each upcoming segment must have to match the
         earlier run. It is empty if no earlier run was recorded.
         """
+        # 3. Announce the stage. `judge` exists only with `--reuse`, and decides which results of an
+        # earlier job are still valid.
         self._pairing = session.judge and session.judge.pair(name, description)
         """The earlier job's counterpart of this stage, if the job has `--reuse`."""
+        # A replay needs the files that the script has written, to match the stage with its record.
         files = definition.files if setup.replay else ()
         self.parameters = _parameters_of(function) if setup.replay else ()
-        """In a replay, the names by which a message refers to the tasks' arguments."""
+        """In a replay, the function's parameter names, to tell the user which argument differs."""
         self.number = session.open_stage(
             self, self._lease.number, name, ordered, options, kind, definition.key, files
         )
@@ -156,6 +175,8 @@ class Stage(open_stages.Stage):
         if writer.count:
             parts, length = writer.finish()
             if writer.reads and len(self._reads) < PAGE_READS_MAX:
+                # A hint begins with its task's number. The writer counts from the start of its
+                # segment, but the peer counts from the start of the stage.
                 first = self.flushed + sum(count for _, _, count, _ in self._segments)
                 self._reads += [
                     (first + read[0], *read[1:])
@@ -164,6 +185,8 @@ class Stage(open_stages.Stage):
             self._segments.append((parts, length, writer.count, writer.refs))
             self._segment_bytes += length
             self._writer = serialize.SegmentWriter(writer.kind, self.classes)
+            # In a replay, deduct this segment's tasks from the recorded sizes. A segment of 5 tasks
+            # turns [3, 4, 4] into [2, 4].
             cuts = self._cuts
             count = writer.count
             while cuts and count >= cuts[0]:
@@ -192,6 +215,7 @@ class Stage(open_stages.Stage):
         )
         parts = [*chain.from_iterable(buffers)]
         function_refs = self._function_refs
+        # Each segment lists the blobs that its tasks need, including those of the function.
         refs: tuple[BlobNames, ...] = ()
         if function_refs or any(segment_refs):
             refs = tuple((*function_refs, *blobs) for blobs in segment_refs)
@@ -199,11 +223,14 @@ class Stage(open_stages.Stage):
         self._reads = []
         self._input_reads = []
         first_task = self.flushed
+        # With `--reuse`, first tell the peer which of these tasks may take an earlier job's result.
         if self._pairing:
             verdict = self._pairing.verdict(first_task, zip(buffers, counts, strict=True))
             self.session.send(wire.Reusable(self.number), verdict)
         self.flushed += sum(counts)
         self._flushed_at = time.monotonic()
+        # A small page follows its message on the socket. A large one is passed by its path: in
+        # shared memory if that has room, or else in a file (`spool`).
         path = ""
         is_shared = False
         if size > wire.INLINE_BYTES_MAX:
@@ -227,6 +254,7 @@ class Stage(open_stages.Stage):
 
     def _send_cancel(self, reason: str) -> None:
         """Ask the peer to cancel all tasks of the stage."""
+        # The range from 0 to -1 stands for all tasks.
         self.session.send(wire.Cancel(self.number, 0, -1, reason))
 
     def flush(self) -> None:

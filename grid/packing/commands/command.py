@@ -1,7 +1,10 @@
 """Defines `Command`, which describes a batch job as the user has typed it.
 
 A batch job runs a program once, or once for each item, like a Slurm job array. An item is a row of
-values from an option such as `--each` or `--array`.
+values from an option such as `--each` or `--array`. For example, `--array 1-3 fit.py {}` has the
+program `fit.py {}` and three items of one value each, which replace the *placeholder* `{}`.
+
+The fields `adjust`, `sent` and `logs` are set only for a Slurm script (see `slurm/`).
 """
 
 from __future__ import annotations
@@ -42,20 +45,24 @@ class Command(NamedTuple):
     lines_file: str = ""
     """This names the file of `--commands`, if there is one. Each item is then a shell command."""
     sent: Sequence[str] = ()
-    """Describes the files that were added to the option "files" for a Slurm script."""
+    """Labels for the input files that a Slurm script sends without `--file`, to tell the user."""
     logs: str = ""
-    """A regular expression for the absolute paths of a Slurm script's logs, from any run."""
+    """A regular expression for the absolute paths of a Slurm script's logs, from any run. They are
+    not reported as files that the job lacks.
+    """
     sources: Sequence[tuple[Source, Items]] = ()
-    """The options that list the items, each with those that it has listed."""
+    """Each option that supplies items, such as one `--each`, paired with its own items."""
 
     @property
     def name(self) -> str:
         """The job's default name: that of the script or program, or else the whole command."""
+        # Quote only the words that are empty or contain white space.
         words = [
             word if word.split() == [word] else shlex.quote(word) for word in self.program.words
         ]
         file = self.lines_file or self.program.file
         text = os.path.basename(file) or " ".join(" ".join(words).split())
+        # A file's name may have bytes that aren't UTF-8.
         text = os.fsencode(text).decode(errors="replace")
         return text if len(text) <= NAME_CHARS_MAX else text[: NAME_CHARS_MAX - 1] + "…"
 
@@ -70,6 +77,7 @@ class Command(NamedTuple):
         paths, even above the working folder.
         """
         values = [value for row in self.items or () for value in row if "../" in value]
+        # With `--commands`, each item is a whole shell line, and has no folder to be reduced to.
         if self.lines_file:
             return values
         outside_paths = (value for value in values if value.startswith("../"))

@@ -1,10 +1,17 @@
 """Chooses the source of a job's packages.
 
 Users declare packages in many places, or nowhere. The aim is that a job gets the versions with
-which its script runs locally. A script's *header* is its `# /// script` comment (PEP 723). The
-*named* packages are those of the header, `--with` and `-r`. An imported module is *absent* while no
-chosen package provides it. A *private* package comes from somewhere other than PyPI or this
-machine's default index. The script's *surroundings* are its project and the user's environments.
+which its script runs locally. uv resolves the requirements, and this module decides what to ask it.
+
+- A script's *header* is its `# /// script` comment (PEP 723).
+- The *named* packages are those of the header, `--with` and `-r`.
+- A *foreign* module is an imported one that is neither the user's own nor in the standard library.
+  It is *absent* while no chosen package provides it.
+- An import is *conditional* if the job may never run it, as inside a function of a local module.
+- A *private* package comes from somewhere other than PyPI or this machine's default index.
+- The script's *surroundings* are its project and the user's virtual or conda environments.
+
+The rules are:
 
 1. A script with a header gets the packages in its header, and those of `--with` and `-r`.
 2. A script without a header gets those of `--with` and `-r`, at the versions that its project pins.
@@ -15,6 +22,10 @@ machine's default index. The script's *surroundings* are its project and the use
    libraries import each other in ways that the script's text doesn't show.
 4. If none of these files does, the imported packages and their dependencies are taken from the
    environment in which the user works.
+
+For example, a script without a header imports numpy and pandas, beside a `uv.lock` that has both.
+With `--with numpy`, rule 2 gives it the locked numpy. pandas is still absent, so rule 3 adds all of
+the lock. With `--with pandas`, which depends on numpy, rule 2 is enough.
 
 With `--as-is`, nothing shows what a command or a tool will import. Unless it has `-r`, it gets all
 packages of the environment in which the user works.
@@ -131,6 +142,10 @@ class _Chooser:
 
     The methods set the resolver's Python and settings as they go. The resolver is returned in the
     `Choice`, so that wheels are later built under the same conditions.
+
+    The named packages are in `_declared` and `_requirement_files`. `_named` is `_declared` plus the
+    requirements of `grid.sql`. An `Installed` is one environment: its `owners` are the packages
+    that provide given modules, and `private` picks the private ones among given packages.
     """
 
     def __init__(self, wanted: Wanted, resolver: Resolver) -> None:
@@ -145,6 +160,7 @@ class _Chooser:
             *_requirements(in_header, self._script.parent),
             *_requirements(wanted.options.get("with") or (), Path.cwd()),
         ]
+        # The files of `-r`, from the header and from the command line.
         self._requirement_files = [
             *(self._script.parent / file for file in header.options.get("requirements", ())),
             *(Path(file).absolute() for file in wanted.options.get("requirements") or ()),
@@ -187,7 +203,10 @@ class _Chooser:
         return replace(choice, conda=solved, variables=declared.variables)
 
     def _for_conda(self, solved: Solved, files: str) -> Choice:
-        """Return the packages that conda's Python needs in addition to conda's own."""
+        """Return the packages that conda's Python needs in addition to conda's own.
+
+        `solved` is conda's solution, and `files` names its environment files for messages.
+        """
         wanted = self._wanted
         resolver = self._resolver
         requires = wanted.header.requires_python
@@ -245,6 +264,7 @@ class _Chooser:
         # Fail early if a requirements file is unreadable.
         for file in self._requirement_files:
             settings.text_of(file)
+        # `--as-is` without `-r` takes the user's whole environment.
         if (
             wanted.whole_environment
             and not self._requirement_files
@@ -257,6 +277,7 @@ class _Chooser:
         resolver.settings = self._settings()
         # Rules 1 and 2: resolve the named packages.
         packages = self._resolve_named(self._pins_for_named()) if has_named_packages else []
+        # The user may have installed a package of `-r` from a private source. That one then wins.
         if self._requirement_files and not header.exists:
             environment = next(filter(_is_users_environment, self._environments), None)
             if environment:
@@ -377,6 +398,7 @@ class _Chooser:
         for name in [name for name in pins if uv_sources.get(name)]:
             if not any(self._allows(name, pin.version) for pin in pins[name]):
                 del pins[name]
+        # A requirement of the form `name @ URL` has its own source already.
         names_with_url = {name_of(text) for text in self._declared if "@" in text}
         self._resolver.settings = {
             **self._resolver.settings,
@@ -674,6 +696,7 @@ class _Chooser:
 def _is_users_environment(installed: Installed) -> bool:
     """Return whether the user works in an environment, which is not just peergrid's own."""
     prefix = installed.environment.prefix
+    # The environment that runs peergrid counts only if it is activated, or is the project's .venv.
     active = (os.environ.get("VIRTUAL_ENV"), os.environ.get("CONDA_PREFIX"))
     is_near = Path.cwd().is_relative_to(prefix.parent) and prefix.name == ".venv"
     return str(prefix) != sys.prefix or sys.prefix in active or is_near

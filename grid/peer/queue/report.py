@@ -3,8 +3,12 @@
 A detached job has nobody watching its output. The command therefore waits a few seconds, and prints
 a status such as "is running on desk" or "is queued behind 2 jobs", with any warnings.
 
-`held` is this peer's record of the job. `placer` knows which machines may start the job's script.
-`script_on` is the value of `--script-on`, or "" if the user gave none.
+A detached script queues until a machine reserves resources for it. Its *placement* limits the
+machines on which it may start, for example to those with the submitter's shared folders. The user
+can lift that limit with `--script-on any`, and the warnings say when that would help.
+
+`held` is this peer's record of the job. `placer.fitting(spec)` lists the machines that meet a job's
+placement and are large enough. `script_on` is the value of `--script-on`, or "" if there was none.
 """
 
 from __future__ import annotations
@@ -59,6 +63,7 @@ class Report(NamedTuple):
 
 async def report(held: HostedJob, script_on: str, placer: Placer, queries: JobQueries) -> Report:
     """Wait briefly until a new job has started or has found its place, and describe it."""
+    # `park` returns at the job's next change.
     with trio.move_on_after(START_S):
         while held.life.phase is Phase.STARTING:
             await held.output.updated.park()
@@ -90,6 +95,7 @@ def _status(held: HostedJob, placer: Placer) -> str:
             return "waits for a machine that can start it"
         case Phase.STARTING:
             return "is starting"
+    # The job runs. The queue's note in the job's log names its machine, or else the leader has it.
     machine = queueing.read_note(held.notes).machine or (held.replica and held.replica.leader)
     return f"is running on {placer.services.name_of(PeerId(machine))}" if machine else "is running"
 
@@ -103,9 +109,8 @@ def _ending(held: HostedJob, outcome: Outcome) -> str:
     with suppress(OSError):
         tail = stderr.read(max(0, stderr.length - TAIL_BYTES_MAX), TAIL_BYTES_MAX)
         lines = tail.decode(errors="replace").strip().splitlines()
-    # The grid's own remarks may follow the script's error, and only their prefix marks them. The
-    # log records the positions of the leader's (`JobState.told`), but most are printed by the
-    # script's own process, such as the note on an exception that names the failed task.
+    # The grid's own remarks may follow the script's error, so skip them. Only their prefix marks
+    # them all: `JobState.told` lists the leader's remarks, but the script's process prints most.
     lines = [line for line in lines if not line.startswith("grid: ")] or lines
     last_line = [line[:ERROR_CHARS_MAX] for line in lines[-1:]]
     why = outcome.error or ": ".join([f"exit status {outcome.exit_code}", *last_line])
@@ -122,6 +127,7 @@ def _placement_notes(placer: Placer, spec: JobSpec, script_on: str, *, waits: bo
     fitting_if_unrestricted = (
         [] if script_on or spec.options.replicas == 1 else placer.fitting(unrestricted_spec)
     )
+    # A script gets no placement if no permitted machine is large enough. It then skips the queue.
     if spec.placement is None:
         resources = in_words(queueing.needs_of(spec)) or "a working slot"
         text = (
@@ -131,8 +137,10 @@ def _placement_notes(placer: Placer, spec: JobSpec, script_on: str, *, waits: bo
         )
         has_choice = any(peer != first_leader(spec) for peer in fitting_if_unrestricted)
         return [warning_note(f"{text}. {ANYWHERE}" if has_choice else text)]
+    # Otherwise, explain the placement only if the script is queued and more machines would fit.
     if not waits or len(fitting_if_unrestricted) <= len(placer.fitting(spec)):
         return []
+    # `on` pins the script to one machine.
     if spec.placement.on:
         why = (
             "the job has --verify"

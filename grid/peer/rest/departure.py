@@ -2,8 +2,9 @@
 
 The departure has two steps. With `--until 17:00`:
 
-1. At 16:58 the machine begins to rest, but lets its running tasks finish. Its scripts move to other
-   machines. Its copies of blobs and of files in grid:// stop counting, so that others are made.
+1. At 16:58 the machine begins to *rest*, which means that it takes no new tasks. It lets its
+   running tasks finish, and its scripts move to other machines. Its copies of blobs and of files in
+   grid:// stop counting as replicas, so that other machines make new ones.
 2. At 16:59:30 it ends the remaining tasks, and leaves as `grid leave` does.
 
 Slurm and cloud providers announce an early end with SIGTERM. Both steps then follow at once.
@@ -38,7 +39,9 @@ CHECK_S: Final = 1.0
 """The interval between readings of the Unix time. Trio's clock stops during a suspend."""
 
 Leave: TypeAlias = Callable[[SendNote, bool], Awaitable[None]]
-"""A step of `grid leave`. See `Leaving.hand_over_files` and `Leaving.leave`."""
+"""A part of `grid leave`: `Leaving.hand_over_files(note, strict)` or `Leaving.leave(note, forget)`.
+`note` shows progress, `strict` refuses to lose files, and `forget` gives up the membership.
+"""
 log = logging.getLogger(__name__)
 
 
@@ -69,10 +72,15 @@ class Departure:
         leave_files: Leave,
         leave_jobs: Leave,
     ) -> None:
-        """Take both steps when they are due, and return when the peer may stop."""
+        """Take both steps when they are due, and return when the peer may stop.
+
+        `rest` stops this machine from taking tasks, and `has_jobs` says whether it works on any
+        job. `leave_files` hands its files to other machines, and `leave_jobs` hands over its jobs.
+        """
         # The machine leaves even if files would be lost, and it stays a member.
         strict = forget = False
         await self._until(self.drains_s)
+        # Step 1. The files are handed over in the background until step 2 is due.
         if not self.hurry.is_set():
             rest(
                 Reason(
@@ -83,6 +91,7 @@ class Departure:
                 nursery.start_soon(leave_files, _note, strict)
                 await self._until(self.closes_s)
                 nursery.cancel_scope.cancel()
+        # Step 2. A reason without `lets_tasks_finish` ends the running tasks.
         log.warning(
             "this machine leaves the grid, because it was only borrowed (--until). "
             "No action is needed"
@@ -90,6 +99,7 @@ class Departure:
         rest(Reason("it is leaving"))
         # Files get about half of the remaining time at most, so that the jobs get the rest.
         with trio.move_on_after(min(FILES_S, max(CHECK_S, (self.until_s - self.wall_s()) / 2))):
+            # After SIGTERM, others may have had no time to copy the blobs, so stay for `BLOBS_S`.
             copy_until_s = trio.current_time()
             if self.hurry.is_set() and has_jobs():
                 copy_until_s += BLOBS_S

@@ -7,6 +7,15 @@ quickly. The snapshot of a job with a million tasks takes a few MB.
 Equal states give equal bytes, whatever the layout of their tables in memory. A snapshot may come
 from another machine, so decoding checks it and raises CodecError if it describes an impossible
 state. This module does no I/O.
+
+Each stage has two main tables: `Segments` for its tasks' arguments, and `Results`. A row covers a
+range of tasks [lo, hi) with seven integers, and has its data either inline or in a blob:
+
+    Segments   first task, count, size, blob, offset, two halves of the digest
+    Results    first task, blob, offset, size, peer, elapsed_us, turn - lo
+
+`blob` and `peer` are indexes into the job's lists of names, and `blob` is `NOWHERE` for a row
+without one. A *turn* is a result's place in the order in which the script received results.
 """
 
 from __future__ import annotations
@@ -65,8 +74,10 @@ class _Stage(msgspec.Struct, array_like=True, frozen=True):
     results: tuple[_Row, ...]
     failures: tuple[TaskFailed, ...]
     lost: tuple[_Row, ...]
+    """The rows of `Results` whose data was lost."""
     left_segments: tuple[_Row, ...]
     left_results: tuple[_Row, ...]
+    """These two hold the remains of segments that a rerun of the script has replaced in part."""
     blobs: TaskBlobs = ()
 
 
@@ -81,8 +92,10 @@ class _Snapshot(msgspec.Struct, array_like=True, frozen=True):
     next_stage: int
     next_turn: int
     lengths: tuple[int, ...]
+    """The bytes written to stdout and to stderr so far. `output` has the part that is kept."""
     outcome: bytes | None
     told: tuple[tuple[str, int, int], ...]
+    """The key of each notice that the grid has written to stderr, and its range of bytes there."""
     blobs: tuple[NamedBlob, ...]
     peers: tuple[bytes, ...]
     stages: tuple[_Stage, ...]
@@ -263,6 +276,7 @@ def _restore_stage(job_state: JobState, names: Names, packed: _Stage) -> None:
         _fill(stage.left_results, packed.left_results)
     stage.blobs = dict(packed.blobs)
     _check(stage)
+    # A snapshot omits two totals, so add this stage to them: tasks by peer, and inline bytes.
     for row in stage.results:
         peer = names.peers[row.columns[PEER]]
         job_state.tallies[peer] = job_state.tallies.get(peer, 0) + row.hi - row.lo

@@ -14,6 +14,23 @@ large result or exception, the batch has only the hash of a blob, which the lead
   rest of its batch still counts.
 - Receiving a batch never blocks. Large results are fetched in the background, a few at a time from
   each peer.
+
+A batch takes these steps:
+
+1. `take` checks it, and adds its number to the session's `received`.
+2. `_pass_on_result` gives each result to the scheduler, at once or after `_fetch` has fetched it.
+3. When all have arrived, the batch's number joins the session's `complete`.
+4. `run` waits for the log's commit, and sends an acknowledgement, which is cumulative as in TCP. If
+   batches 1, 2 and 4 are complete, it acknowledges everything through 2.
+
+A change of leader adds one case. The new leader runs the script again (a *replay*), while helpers
+still report the tasks that the old leader gave them. A result may thus arrive before its task is
+declared. It is then *undeclared*, and waits in step 2 until `redeclared` is called. Its batch stays
+unacknowledged meanwhile. The new run may also pass other arguments, so a result names the *segment*
+(the group of pickled arguments) from which it was computed, and is refused if that has changed.
+
+A helper *claims* a task by listing it in its heartbeats, which it does until the task's batch is
+acknowledged. The leader runs an unfinished task again only once nobody claims it.
 """
 
 from __future__ import annotations
@@ -97,10 +114,13 @@ class Completions:
         on_fetched: Callable[[PeerId, bytes], None],
         on_timed: Timed,
     ) -> None:
-        """`epoch` is the number of this leader's term. If a result can't be fetched from a peer,
-        `on_missing` is called with the peer and the reason. `on_fetched` is called with the peer
-        and the blob of each large result, so that a call that depends on it can run there.
-        `on_timed` is called as soon as a result is announced.
+        """`epoch` is the number of this leader's Raft term. The callbacks all get the peer first:
+
+        - `on_missing` gets the reason why a result can't be fetched.
+        - `on_fetched` gets the blob of each large result, so that a call that depends on it can run
+          on that peer.
+        - `on_timed` gets the stage, and the seconds and bytes per task, as soon as a result is
+          announced.
         """
         self._scheduler = scheduler
         self._data = data
@@ -111,7 +131,7 @@ class Completions:
         self._on_fetched = on_fetched
         self._on_timed = on_timed
         self._rate_bounds: BoundedTable[PeerId, float] = BoundedTable(SESSIONS_MAX)
-        """The most bytes per second that a peer can be sending, if no chunk has arrived yet."""
+        """An upper bound on each peer's bytes per second, which stands in until one is measured."""
         self._transfers: dict[_Transfer, None] = {}
         """The large results that are being fetched or are queued for fetching, oldest first."""
         self._sessions: BoundedTable[_SessionKey, _Session] = BoundedTable(SESSIONS_MAX)
@@ -137,8 +157,8 @@ class Completions:
                 f"the batch is for epoch {completion.epoch}, but the leader's is {self._epoch}"
             )
         if completion.epoch < self._epoch and self._scheduler.actors.exist:
-            # The results may rest on answers of actors that the log lacks. The helper sends the
-            # sound ones again when it learns of this epoch.
+            # These tasks may have used answers of actors that the old leader never committed. The
+            # helper sends the unaffected results again when it learns of this epoch.
             return
         key = (peer, completion.session)
         session = self._sessions.setdefault(key, _Session())
@@ -240,6 +260,7 @@ class Completions:
             return
         scheduler = self._scheduler
         try:
+            # `body` has the values from task `first` on, of which tasks [lo, hi) are reported.
             if not 0 <= result.first <= result.lo:
                 raise RefusedError(
                     f"results that start at task {result.first} can't include task {result.lo}"
@@ -264,9 +285,10 @@ class Completions:
         # enough, because all tasks of a result share a segment.
         awaited = scheduler.ledger.stage(result.stage).settled.gaps(result.lo, result.hi)
         task = awaited[0][0] if awaited else result.lo
-        # `check_call` also accepts a task that a replay has merely put into another segment. It
-        # checks one task, which suffices to save long tasks, as those are reported singly. It can't
-        # be used with a receipt of `--verify`, which holds only for the original segment.
+        # `check_segment` demands the very same segment. `check_call` also accepts an equal call
+        # that a replay has put into another segment, but it compares only one task. That is enough
+        # to save the results of long tasks, which are reported singly. A receipt (the helper's
+        # signature for `--verify`) holds only for the original segment, so it needs the strict one.
         if result.hi - result.lo > 1 or result.receipt:
             scheduler.check_segment(result.stage, task, result.segment)
         else:
@@ -288,6 +310,7 @@ class Completions:
         try:
             stage = self._scheduler.ledger.stage(result.stage)
         except RefusedError:
+            # The stage is not open. Wait for it, unless it has come and gone already.
             return not self._scheduler.is_dropped(result.stage)
         return 0 <= result.lo < result.hi and not stage.has(result.lo, result.lo + 1)
 
@@ -310,11 +333,12 @@ class Completions:
             self._acknowledge(entry.batch.key, entry.batch.session)
 
     def _stop_withholding(self) -> None:
-        """Acknowledge the undeclared results of each helper that claims a task which is awaited.
+        """Acknowledge a helper's undeclared results early if waiting could cause a deadlock.
 
         A helper should keep such results, because they are in no log yet. But an acknowledgement
         covers all batches up to a number, so the helper's later batches wait too, and it keeps
-        claiming their tasks. That is harmless only while the script waits for none of those.
+        claiming their tasks. That is harmless only while the script waits for none of those. Once
+        it does, the session stops withholding acknowledgements.
 
         Suppose that a helper offers results for tasks 7 and 9. The restarted script declares task 7
         with other arguments, so that result is refused, and it will declare task 9 only when 7 is
@@ -342,6 +366,7 @@ class Completions:
         )
 
     def _pass_on_failure(self, peer: PeerId, failure: TaskFailure, epoch: int) -> None:
+        """Pass a failure to the scheduler, unless the task may have run with other arguments."""
         failed = wire.Failed(
             0,
             failure.index,
@@ -420,6 +445,7 @@ class Completions:
             if peer not in pending_bytes and result.size > 0:
                 waited_s = max(trio.current_time() - download.since_s, 1e-6)
                 self._rate_bounds[peer] = min(result.size, CHUNK_BYTES) / waited_s
+            # A peer's transfers end in order, so each waits for the missing bytes of those before.
             writer = self._data.store.writing.get(BlobId(result.blob))
             pending_bytes[peer] += result.size - (writer.have.count * CHUNK_BYTES if writer else 0)
             work = TaskRange(result.stage, result.lo, result.hi)
@@ -489,6 +515,7 @@ class _Session:
     """True while batches with `_Undeclared` results, and all later ones, stay unacknowledged."""
     fetches: trio.Semaphore = field(default_factory=lambda: trio.Semaphore(FETCHES_MAX))
     huge_fetch: trio.Lock = field(default_factory=trio.Lock)
+    """A batch whose first transfer exceeds `ALONE_BYTES` takes this instead of `fetches`."""
     fetching: int = 0
     """The number of batches whose large results are not all fetched yet."""
 

@@ -2,8 +2,11 @@
 
 After a leader has died, the new leader runs the script again and reuses the results in the
 *record*, which is the job's log. The script declares its calls as stages and *segments*. A segment
-holds the pickled arguments of consecutive tasks. The `Replayer` passes each stage and segment to
-`RecordMatcher`, which applies these rules:
+holds the pickled arguments of consecutive tasks: the items of a `map`, or *submitted calls*, which
+were made one by one with `submit`. A task's *position* is its stage and its number in that stage.
+
+The `Replayer` calls `RecordMatcher.open` for each stage, `segment` for each of its segments, and
+`forget` when the stage has ended. Start reading at `segment`. The rules are:
 
 1. A new stage *continues* (is paired with) a recorded stage that has the same function, the same
    parent task, and the same choice of ordered or unordered results. The parent is the task that
@@ -36,6 +39,9 @@ again in the last two cases:
 
 A long job moves finished tasks from its state into blobs called *volumes*. Such tasks are
 *compacted*. `record.live` has only what is still in the state, while `record.view` covers both.
+
+`record.view(stage, lo, hi)` returns a `StageRecord`, from which `entries` gives the outcomes of
+tasks, and `pieces` the parts of recorded segments that hold their arguments.
 
 The matcher reads the record through `record.py`, and does no I/O of its own.
 Some recorded arguments are in blobs, outside the log. `needed` lists them, and the caller reads
@@ -112,7 +118,19 @@ class Verdict:
 
 
 class RecordMatcher:
-    """Hands out the recorded results to one rerun of the script, and remembers which are used."""
+    """Hands out the recorded results to one rerun of the script, and remembers which are used.
+
+    The attributes serve four purposes:
+
+    - Finding a match: `_kinds` and `_functions_by_loose_id` for stages, and `_arguments` and
+      `_pools` for calls. A *pool* is an index of unused calls by the hashes of their arguments.
+    - Using each result once: `_used` and `_used_turns`, which `_mark_used` updates together.
+    - Knowing when rule 2 would miss a result: `_moved_tasks` and `_functions_with_skips`.
+    - Telling the user at the end how many results were wasted (see `unused`): `diverged`,
+      `_submit_stages`, `_cancelled_stages` and `_accounted`.
+
+    The matcher also fills `order`, which holds each result back until its turn has come.
+    """
 
     def __init__(self, job_state: JobState, record: JobRecord | None = None) -> None:
         """`record` must be given if the job has volumes (blobs of compacted history)."""
@@ -124,7 +142,7 @@ class RecordMatcher:
         """The (function, ordered, parent) of each stage, which rule 1 compares."""
         self._arguments = Arguments()
         self._functions_by_loose_id: dict[tuple[bytes, bool], deque[bytes]] = {}
-        """The recorded functions that may have an unpaired stage, by (loose identity, ordered)."""
+        """The recorded functions that `open_alike` has yet to try, by (loose identity, ordered)."""
         self.diverged: set[int] = set()
         """The stages in which a call's pickled arguments were not found in the record."""
         self._pools = BoundedTable[tuple[bytes, Parent], Pool](POOLS_MAX)
@@ -155,6 +173,7 @@ class RecordMatcher:
         """The blobs that each task has stored, by stage and task. They include the blobs stored by
         the tasks that it started.
         """
+        # Fill that table from the compacted stages and from the live ones.
         stored = {
             index: blobs for index, (_, blobs) in job_state.compacted_history.task_blobs.items()
         }
@@ -167,6 +186,7 @@ class RecordMatcher:
         # because `_lost_turns` compares them with the outcomes of all stages.
         turns = RangeSet()
         for stage in record.live.values():
+            # `queues` is true for the stages that have turns: the script's unordered ones.
             for entry in entries(stage) if stage.queues else ():
                 if entry.what is not None:
                     turns.add(*entry.turns)
@@ -210,6 +230,7 @@ class RecordMatcher:
                     break
                 turns.add(*compacted)
             lost_turns += turns.gaps(lost.turn, end)
+            # Turns [a, b) were recorded again. Convert them to the tasks [lo, hi) of this stage.
             for a, b in turns.intersect(lost.turn, end):
                 lo = lost.lo + a - lost.turn
                 hi = lost.lo + b - lost.turn
@@ -235,8 +256,10 @@ class RecordMatcher:
     def open_alike(self, loose: bytes, ordered: bool, first: First) -> int | None:
         """Do what `open` does for one of the script's stages, but ignore the script's files.
 
-        `loose` is the function's identity without those files (see `changed_files.py`). A job with
-        actors gets no such match, because calls to actors are recorded by their callers' places.
+        A function's identity is a hash that also covers the files that the script has written. A
+        script that writes the time to a log file would thus never match its earlier stages. `loose`
+        is the identity without those files (see `changed_files.py`). A job with actors gets no such
+        match, because calls to actors are recorded by their callers' positions.
         """
         if self._has_actors:
             return None
@@ -263,17 +286,20 @@ class RecordMatcher:
     def forget(self, stage: int, is_cancelled: bool) -> None:
         """Note that a stage has ended in this run, and free what the matcher knows about it.
 
-        Nothing is freed for the few stages that were in the job's state, or for a stage with unused
-        results of submitted calls, which the script may still make at another position.
+        This keeps the replay of a long job from using ever more memory. Nothing is freed for the
+        few stages in `record.live`, or for a stage with unused results of submitted calls, which
+        the script may still make at another position.
         """
         if is_cancelled:
             self._cancelled_stages.add(stage)
+        # This is the number of the stage's results and failures that the record can supply.
         usable = self.record.usable(stage)
         if stage in self.record.live or (
             stage in self._submit_stages and self._used_in(stage) < usable
         ):
             return
         self._accounted += self._accounted_in(stage, usable)
+        # `spend` marks the whole stage as used, which replaces its entry in `_used`.
         self.record.spend(stage)
         self._submit_stages.discard(stage)
         self.diverged.discard(stage)
@@ -286,8 +312,9 @@ class RecordMatcher:
         """Yield up to `count` stages that the script's next ordered maps of `function` would
         continue. The script prefetches these to save a round trip per map (`wire.Preview`).
 
-        This stops at the first stage that needs a blob or has tasks to run. Each yielded stage has
-        a single segment, its arguments and all its results are inline, and it has stored no blob.
+        A `Fragment` holds a stage's compacted tasks. This stops at the first stage that needs a
+        blob or has tasks to run. Each yielded stage has a single segment, its arguments and all its
+        results are inline, and it has stored no blob.
         """
         for fragment in self.record.upcoming((function, True, None), count):
             piece = fragment.segments[0]
@@ -372,6 +399,7 @@ class RecordMatcher:
             recorded_count = sum(entry.hi - entry.lo for entry in recorded_entries)
             if is_unchanged and in_place_count == reused_count == recorded_count:
                 return Verdict(same=True, reuse=reuse, cancelled=cancelled)
+            # A recorded call at these positions is left over, so later calls should search for it.
             if not all(map(self._is_used, recorded_entries)):
                 function, _, parent = self._kinds[stage]
                 self._functions_with_skips.add((function, parent))
@@ -407,6 +435,7 @@ class RecordMatcher:
         for piece in pieces(record, lo, hi):
             a = max(lo, piece.lo)
             b = min(hi, piece.hi)
+            # Comparing is worthwhile only for a failure or a stored value, not a bare or lost one.
             if any(
                 isinstance(entry.what, TaskFailed) or (entry.what and entry.what[1] is not None)
                 for entry in self._unused_in(record, covered.gaps(a, b))
@@ -425,7 +454,9 @@ class RecordMatcher:
     ) -> bool:
         """Return True if a submitted call is the same in `segment` as in the recorded one `name`.
 
-        The segments themselves may differ, because timing decides which calls share one.
+        A helper may report a call that it ran from the earlier run's segment `name`. `segment` is
+        this run's, with its `digest` and `data`. The two may differ even if the call doesn't,
+        because timing decides which calls share a segment.
         """
         record = self.record.view(stage, task, task + 1)
         if record is None or self._has_actors or not self._is_call(stage, segment.count, data):
@@ -518,7 +549,7 @@ class RecordMatcher:
         stages don't count, because timing decides how far a script gets before it cancels.
         Submitted calls don't count either, because a leader that died during its own rerun may
         have recorded one call at two positions. One of those two results then stays unused, even if
-        the script has not diverged. Both do count in the stages of `diverged`.
+        the script has not diverged. Neither exemption applies to the stages in `diverged`.
         """
         stages = {*self._used, *self._submit_stages, *self._cancelled_stages}
         explained = sum(self._accounted_in(stage, self.record.usable(stage)) for stage in stages)
@@ -574,6 +605,7 @@ class RecordMatcher:
         streak: tuple[int, Entry] | None = None
         for task, call_keys in enumerate(keys, first):
             recorded_keys, entry = recorded_by_task.get(task, ((), None))
+            # Search elsewhere unless an equal, unused call was recorded at this very position.
             if entry is None or set(call_keys).isdisjoint(recorded_keys) or self._is_used(entry):
                 entry = self._find_at_any_position(stage, call_keys)
                 if entry is None:

@@ -1,7 +1,7 @@
 """Keeps a job with `--in-place` from running a task, or its script, on two machines at once.
 
-Such a job writes straight into a shared folder. A machine that has lost contact with the leader may
-still be writing there, so its tasks can't simply be started elsewhere.
+Such a job writes straight into a shared folder. A helper (a peer that runs tasks for the leader)
+that has lost contact may still be writing there, so its tasks can't simply be started elsewhere.
 
 A machine may write to the folder only while it holds a *folder lease* (see `grid.worker.in_place`).
 The leader regularly checks on all lease holders, which is called a *roll call*. A roll call ends
@@ -48,7 +48,8 @@ class Fence:
             await trio.sleep(limits.HEARTBEAT_S)
             await self.roll_call()
             lost = self._scheduler.requeue_lost(trio.current_time())
-            # A late result of the lost run would end the new run in the middle of its files.
+            # Refuse late results of the lost runs. Such a result would finish the task, and so stop
+            # its new run while that is still writing its files.
             self._scheduler.granted.withdraw(lost)
 
     async def roll_call(self, stops_all: bool = False) -> None:
@@ -99,6 +100,8 @@ class Fence:
         """Return True for a helper whose claims are recent, and cover all that it runs."""
         claims = self._scheduler.claims
         now_s = trio.current_time()
+        # `doubts` means that the helper claims tasks that it is not known to have been given.
         if holder.leads or holder.is_revoked or self._scheduler.granted.doubts(holder.peer):
             return False
+        # Its last heartbeat must have come after `since_s`, and its claims must not have expired.
         return claims.silent_s(holder.peer, now_s) <= min(now_s - since_s, claims.lease_s)

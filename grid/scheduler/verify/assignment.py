@@ -9,10 +9,18 @@ A check is a second run of a task. The `Validator` (see `validator.py`) decides 
 checked, and by which peer. A peer gets its checks before any new tasks, because finished results
 are waiting for those checks.
 
-Checks wait in `Validator.due`, which has a queue for each peer. New tasks wait in the leader's own
-queue. The leader's checks are moved into that queue too, because its workers read no other.
-`Validator.open` tells the two kinds apart. It has the tasks with an open *ballot*, which means that
-they have run but no result is accepted yet. A helper must never get one of those as a new task.
+A task has an open *ballot* from its first result until one of its results is accepted. The state is
+in three places:
+
+- `Validator.due` has a queue of checks for each peer.
+- The leader's queue has all new tasks. The leader's own checks are moved there too, because its
+  workers read no other queue.
+- `Validator.open` has the tasks with an open ballot, as a set of ranges for each stage. It tells
+  the two kinds in the leader's queue apart, so that no helper gets a check as a new task.
+
+For example, the leader's queue has tasks [4, 10), of which 4 is open, and `due` has task 2 for the
+helper B. B's grant then has its check 2, followed by new tasks from 5 on. Task 4 stays for the
+leader. In the code, `open[stage].intersect` finds the checks in a range, and `gaps` the new tasks.
 """
 
 from __future__ import annotations
@@ -50,7 +58,9 @@ UNANSWERED_MAX: Final = 3
 class Assignment:
     """Chooses the tasks for each peer of one job, including the leader itself.
 
-    The job fails if it waits more than `wait_s` seconds for a suitable machine.
+    A helper's request goes to `give`, and the leader's workers reach `_choose_for_leader` through
+    their queue. `verifier` knows who owns each peer, and which peers are *quarantined* (barred for
+    a false result). The job fails if it waits more than `wait_s` seconds for a suitable machine.
     """
 
     def __init__(self, context: GateContext, verifier: Verifier, wait_s: float) -> None:
@@ -70,9 +80,11 @@ class Assignment:
 
     def _new_task_quota(self, peer: PeerId, stage: int, slots: int) -> int:
         """Return how many new tasks of the stage the peer may start."""
+        # A peer's results don't count if its owner is unknown, or if it is quarantined.
         if not self.verifier.counts(peer):
             return 0
         # Tasks that can't be checked run only on the leader and on the machines of the job's owner.
+        # `why_own` gives the reason, such as "must not run twice", or "" for all other stages.
         if self.verifier.why_own(self._scheduler.ledger.stage(stage)):
             return limits.TASKS_MAX if self.verifier.is_own(peer) else 0
         return self._validator.room(peer, stage, slots)
@@ -83,6 +95,7 @@ class Assignment:
         for checks in self._validator.open[stage]:
             for lo, hi in queued.intersect(*checks):
                 return lo, min(hi, lo + count)
+        # No check is queued, so take new tasks from the front, within the leader's own quota.
         lo, hi = next(iter(queued))
         count = min(
             count,
@@ -93,7 +106,10 @@ class Assignment:
     async def give(
         self, granter: Granter, peer: PeerId, steal: Steal
     ) -> tuple[Give, list[TaskRange]] | None:
-        """Return a grant for a helper and the tasks in it, or None if there are no tasks for it."""
+        """Return a grant for a helper and the tasks in it, or None if there are no tasks for it.
+
+        `granter` builds the message, and may leave out some of the chosen tasks.
+        """
         ranges = self._take_for_helper(peer, steal)
         grant = await granter.give(peer, steal, ranges)
         # `grant` is the pair of the message and the ranges of tasks in it.
@@ -119,7 +135,8 @@ class Assignment:
             *self._new_tasks_for(peer, steal),
         ]
         for queue, (stage, lo, hi) in candidates[:STEAL_RANGES_MAX]:
-            # Fill each slot for `GRANT_S`, or with one task while the duration is unknown.
+            # Fill each slot for `GRANT_S`, or with one task while the duration is unknown. With
+            # tasks of 0.1 s, a slot takes 5, and a range of 2 tasks uses up 0.4 of `free_slots`.
             tasks_per_slot = max(1.0, GRANT_S / (speculator.typical_s(stage) or GRANT_S))
             if free_slots > 0:
                 ranges.append(
@@ -128,7 +145,8 @@ class Assignment:
                 queue.remove(*ranges[-1])
                 free_slots -= ranges[-1].size / tasks_per_slot
         if not ranges:
-            # Tasks with an open ballot are left out, because the validator picks their peers.
+            # The speculator finds the overdue tasks. Those with an open ballot are left out,
+            # because the validator picks their peers.
             overdue_ranges = speculator.copies(peer, steal.offer)
             overdue_ranges = [
                 work
@@ -151,10 +169,12 @@ class Assignment:
         """
         for stage, lo, hi in works:
             if stage in self._scheduler.ledger:
+                # The checks, one by one, because each may have a different checker.
                 for task in RangeSet(self._validator.open[stage].intersect(lo, hi)).indexes():
                     self._leader_queue.remove(stage, task, task + 1)
                     if checker := self._validator.ballots[stage][task].checker:
                         self._validator.due[checker].push(TaskRange(stage, task, task + 1))
+                # The other tasks are new, and return to the leader's queue.
                 for part in self._validator.open[stage].gaps(lo, hi):
                     self._scheduler.run_again(TaskRange(stage, *part))
 
@@ -162,7 +182,8 @@ class Assignment:
         """Yield the ranges of new tasks that the peer may start, each with its queue."""
         for stage in self._leader_queue.stages():
             if steal.offer.covers(self._scheduler.ledger.stage(stage).options.needs):
-                # One helper gets at most half of the stage's queue, so that others get some too.
+                # `claims.total` counts the tasks that the helper holds already. It gets at most
+                # half of the stage's queue, so that others get some too.
                 spare_capacity = AHEAD_TASKS_MAX - self._scheduler.claims.total(peer)
                 count = min(
                     self._new_task_quota(peer, stage, steal.slots),
@@ -185,7 +206,8 @@ class Assignment:
         """Queue the leader's own checks, and notify each idle helper for which there is work."""
         runner = self._scheduler.runner
         due_checks = self._validator.due
-        # The leader's workers must probe tasks whose results differ (see `decision.py`).
+        # A task whose results differ is disputed. The leader's workers must run it as a *probe*,
+        # which watches whether it reads the clock, random numbers and the like (see `decision.py`).
         for stage, tasks in self._validator.disputed.items():
             if stage in runner.store.stages:
                 runner.store.stages[stage].probed = tasks
@@ -229,12 +251,14 @@ class Assignment:
                 else None
             )
             if why := self.verifier.why_own(stage):
+                # Only the leader or a machine of the job's owner will do, and none of them can.
                 if capable_peers is not None and not any(map(self.verifier.is_own, capable_peers)):
                     yield (
                         f"tasks of {stage.name} {why}, "
                         "so --verify needs a machine of yours that can run them"
                     )
             elif any(ballot.checker is None and not ballot.decision for ballot in ballots):
+                # A result needs a check, but the validator has found no peer to make it.
                 yield (
                     f"too few owners: results of {stage.name} can't be verified "
                     "without a machine of another owner"

@@ -1,8 +1,14 @@
 """Holds the lease under which this machine may run the processes of a job with `--in-place`.
 
-The lease is an empty file in the shared folder, which this machine touches every second. If that
-fails or the leader revokes the lease, the processes are killed, so that another machine can repeat
-their tasks safely. `grid.worker.in_place` describes the protocol.
+Such a job writes straight into a folder that its machines share, as over NFS. A task must therefore
+never run on two machines at once, even if one of them is cut off from the leader.
+
+The lease is an empty file in the *marker*, a subfolder of the shared folder. This machine touches
+the file every second. If that fails or the leader revokes the lease, the processes are killed, so
+that another machine can repeat their tasks safely. `grid.worker.in_place` describes the protocol.
+
+The file is named ROLE.PEER.RANDOM. The role is "leader" on the job's leader, and "helper" on a
+machine that only runs tasks. Call `take`, then run `keep` beside the job, and end with `give_back`.
 """
 
 from __future__ import annotations
@@ -34,18 +40,24 @@ class LeaseLost(Interruption):
 
 
 class FolderLease:
-    """This machine's lease for one workspace."""
+    """One lease of the peer `me`. A peer may hold several for a job, so `id` has a random part."""
 
     def __init__(self, marker: Marker, me: PeerId, leads: bool) -> None:
         self.marker = marker
         self.id = f"{me.hex()}.{secrets.token_hex(4)}"
         self.name = self._wanted_name = f"{'leader' if leads else 'helper'}.{self.id}"
+        """`name` is the file's present name. `_wanted_name` differs from it only between
+        `step_down` and the renewal that replaces the file.
+        """
         self._me = me
         self._expires_s = 0.0
         self._renewing = trio.CancelScope()
 
     async def take(self, in_use: Sequence[str] = ()) -> None:
-        """Create the lease. `in_use` has the ids of this peer's other ones. Raises FolderError."""
+        """Create the lease, after removing this peer's stale ones. Raises FolderError.
+
+        `in_use` has the ids of the other leases that this peer still holds.
+        """
         for holder in await self.marker.holders():
             # This peer has crashed since it took that lease, and its processes died with it.
             if holder.peer == self._me and not holder.name.endswith(tuple(in_use)):
@@ -56,8 +68,8 @@ class FolderLease:
     async def keep(self, allow: Callable[[float], None]) -> None:
         """Renew the lease until `give_back` is called. Raises LeaseLost.
 
-        `allow` gets the seconds for which the job's processes may run. They must then end even if
-        this peer is frozen.
+        `allow` is called at the start and after each renewal, with the seconds for which the job's
+        processes may still run. It must ensure that they then end, even if this peer is frozen.
         """
         with self._renewing:
             stop_reason = f"the file server {SILENT} {LEASE_S:g} s, or this machine was asleep"
@@ -69,6 +81,7 @@ class FolderLease:
                     if renewal_error := await self._renew():
                         stop_reason = renewal_error
                         break
+                    # The file was touched at some moment of the renewal, so assume the earliest.
                     expiry.deadline = began_s + LEASE_S
             raise LeaseLost(f"the job's processes were stopped: {stop_reason}")
 

@@ -139,6 +139,8 @@ def on_path() -> Iterator[str]:
     """Yield the paths that the programs on this process's PATH need in order to run."""
     folders = [os.path.normpath(folder) for folder in os.get_exec_path() if os.path.isabs(folder)]
     folders = [folder for folder in dict.fromkeys(folders) if not is_shims(folder)]
+    # A program may be a link into another installation, such as ~/bin/tool to /opt/tool/bin/tool.
+    # Collect the folders to which such links lead, but don't scan system folders such as /usr/bin.
     target_folders: dict[str, None] = {}
     for folder in folders:
         if os.path.dirname(folder) not in ("/", "/usr"):
