@@ -328,16 +328,16 @@ class FileService:
             await trio.sleep(POLL_S)
 
 
-def _row(row: Row, there: set[PeerId], asked: str, grid: bytes) -> tuple[Any, ...]:
+def _row(row: Row, reachable: set[PeerId], requested_path: str, grid: bytes) -> tuple[Any, ...]:
     """Convert a row of the catalogue to the tuple that answers `file_requests.List`.
 
     A folder is (path,), and a file is (path, size, blob, time, holders, is a signed view). A file
     that shares its blob with others also has its offset and the blob's size. Only the holders in
-    `there`, the reachable peers, are listed. `asked` is the path in the request.
+    `reachable`, the reachable peers, are listed. `requested_path` is the path in the request.
     """
     if (content := row.content) is None:
         return (row.path,)
-    holders = [peer.hex() for peer in content.holders if peer in there]
+    holders = [peer.hex() for peer in content.holders if peer in reachable]
     if row.part is not None:
         offset, size = row.part
         return (
@@ -350,5 +350,7 @@ def _row(row: Row, there: set[PeerId], asked: str, grid: bytes) -> tuple[Any, ..
             offset,
             content.size,
         )
-    signed = bool(row.signature) and views.is_signed(asked, content.blob, row.signature, grid)
+    signed = bool(row.signature) and views.is_signed(
+        requested_path, content.blob, row.signature, grid
+    )
     return row.path, content.size, content.blob.hex(), row.modified_s, holders, signed

@@ -149,7 +149,7 @@ def walk(
     """
     skip = skipped or (lambda path, reason: None)
     # Each entry has a folder's path, its relative path, and the inodes of it and its ancestors.
-    stack: list[tuple[str, str, frozenset[tuple[int, int]]]] = [(folder, "", _key(folder))]
+    stack: list[tuple[str, str, frozenset[tuple[int, int]]]] = [(folder, "", _inode_set(folder))]
     while stack:
         path, prefix, ancestor_inodes = stack.pop()
         try:
@@ -168,11 +168,13 @@ def walk(
                 continue
             try:
                 if entry.is_dir():
-                    key = _key(entry.path)
-                    if key and key <= ancestor_inodes:
+                    inode = _inode_set(entry.path)
+                    if inode and inode <= ancestor_inodes:
                         skip(prefix + entry.name, "the link leads back to a parent folder")
                     else:
-                        stack.append((entry.path, f"{prefix}{entry.name}/", ancestor_inodes | key))
+                        stack.append(
+                            (entry.path, f"{prefix}{entry.name}/", ancestor_inodes | inode)
+                        )
                 elif entry.is_file():
                     yield prefix + entry.name, entry
                 else:
@@ -181,7 +183,7 @@ def walk(
                 skip(prefix + entry.name, error.strerror or "it can't be read")
 
 
-def _key(folder: str) -> frozenset[tuple[int, int]]:
+def _inode_set(folder: str) -> frozenset[tuple[int, int]]:
     """Return a set with the folder's device and inode numbers, or an empty set on an error."""
     try:
         stat = os.stat(folder)

@@ -145,7 +145,7 @@ def unpack_outcome(data: bytes) -> Outcome:
         raise CodecError(f"the job's stored outcome can't be decompressed: {error}") from None
 
 
-def _dropped(first: int, done: int, failed: int, has_retired: bool) -> list[Stage]:
+def _removed_stages(first: int, done: int, failed: int, has_retired: bool) -> list[Stage]:
     """Return a list with one entry that sums up all removed stages, or [] if there are none.
 
     `has_retired` is True if a checkpoint has removed some of them.
@@ -162,14 +162,14 @@ def _with_commands(stages: list[Stage], counts: CommandCounts | None) -> list[St
     task yet. There are two stages if a part of the job's one stage has been compacted.
     """
     if counts and stages and min(counts.failed, counts.done_max) >= 0:
-        failed = counts.failed
-        done = counts.done_max
+        failed_left = counts.failed
+        done_left = counts.done_max
         for stage in stages:
-            failed_commands = min(failed, stage.done)
+            failed_commands = min(failed_left, stage.done)
             stage.failed += failed_commands
-            stage.done = min(done, stage.done - failed_commands)
-            failed = failed - failed_commands
-            done = done - stage.done
+            stage.done = min(done_left, stage.done - failed_commands)
+            failed_left = failed_left - failed_commands
+            done_left = done_left - stage.done
         stages[-1].total += max(0, counts.total - sum(stage.total for stage in stages))
         stages[-1].open = False
     return stages
@@ -180,7 +180,7 @@ def logged_progress(job_state: JobState) -> Description:
     # The compacted part of a stage is counted among the removed stages.
     dropped = job_state.dropped
     is_compacted = bool(job_state.compacted_history.volumes)
-    stages = _dropped(dropped.first, dropped.done, dropped.failed, job_state.has_retired) + [
+    stages = _removed_stages(dropped.first, dropped.done, dropped.failed, job_state.has_retired) + [
         Stage(
             index=index,
             name=stage.name,
@@ -206,7 +206,7 @@ def progress_of(scheduler: Dispatcher, stages_max: int | None = None) -> Descrip
     If `stages_max` is given, only that many of the latest stages are listed.
     """
     latest = [*islice(reversed(scheduler.ledger.stages), stages_max)]
-    stages = _dropped(*scheduler.ledger.dropped, scheduler.ledger.has_retired) + [
+    stages = _removed_stages(*scheduler.ledger.dropped, scheduler.ledger.has_retired) + [
         Stage(
             index=stage.index,
             name=stage.name,

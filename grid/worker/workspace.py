@@ -147,7 +147,7 @@ class Services:
 
     def folder_leases_of(self, job: JobId) -> list[str]:
         """Return the ids of the folder leases under which the job's processes run here."""
-        return [place.lease.id for place in self.workspaces_of(job) if place.lease]
+        return [workspace.lease.id for workspace in self.workspaces_of(job) if workspace.lease]
 
     def new_folder(self) -> Path:
         """Return an unused path for a workspace's folder, without creating the folder."""

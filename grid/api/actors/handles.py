@@ -117,12 +117,12 @@ def create(
     session.need("actors")
     if options.gpus:
         session.need("gpus")
-    # An actor is one long task that runs `serving.serve`. `item` has its remaining arguments.
+    # An actor is one long task that runs `serving.serve`.
     task = functools.partial(serving.serve, factory)
     vars(task)["__qualname__"] = name
     definition = session.functions.define(task, inline_bytes_max=parcels.ARGUMENT_BYTES_MAX)
-    item = parcel.data, parcel.blobs, stateless, options.cpus is not None
-    arguments = b"".join(serialize.dump_segment([item], segment_format.MANY)[0])
+    serve_arguments = parcel.data, parcel.blobs, stateless, options.cpus is not None
+    arguments = b"".join(serialize.dump_segment([serve_arguments], segment_format.MANY)[0])
     calls = calls_of(session)
     calls.flush()
     session.enlist(calls)

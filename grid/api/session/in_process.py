@@ -129,10 +129,12 @@ class InProcess(Session):
         self.attempt = self._attempt.get
         cache.running_task = self._running.get
         self._retries: int = options.get("retries", 0)
-        self._numbers = itertools.count()
-        self._submitted: defaultdict[Any, list[int]] = defaultdict(lambda: [next(self._numbers), 0])
+        self._stage_numbers = itertools.count()
+        self._submitted: defaultdict[Any, list[int]] = defaultdict(
+            lambda: [next(self._stage_numbers), 0]
+        )
         """Maps (function name, submitting task) to [stage number, number of calls so far]."""
-        self._maps: dict[InProcessMap, None] = {}
+        self._unfinished_maps: dict[InProcessMap, None] = {}
 
     @property
     def task(self) -> Task:
@@ -188,8 +190,8 @@ class InProcess(Session):
         """Return a map whose calls run later. If `safe` is true, the map yields a call's exception
         as that call's result, instead of raising it.
         """
-        new_map = InProcessMap(self, next(self._numbers), function, options, iterables, safe)
-        self._maps[new_map] = None
+        new_map = InProcessMap(self, next(self._stage_numbers), function, options, iterables, safe)
+        self._unfinished_maps[new_map] = None
         return new_map
 
     def run(
@@ -237,17 +239,17 @@ class InProcess(Session):
 
     def forget(self, opened: InProcessMap) -> None:
         """Stop tracking a map that has no calls left to run."""
-        self._maps.pop(opened, None)
+        self._unfinished_maps.pop(opened, None)
 
     def finish(self) -> None:
         """Run the calls of the maps that the script never began to read."""
-        while self._maps:
-            next(iter(self._maps)).finish()
+        while self._unfinished_maps:
+            next(iter(self._unfinished_maps)).finish()
         refusals.report()
 
     def cancel_all(self, reason: str) -> None:
         """Drop all maps, so that their remaining calls don't run at exit."""
-        self._maps.clear()
+        self._unfinished_maps.clear()
 
     def close(self) -> None:
         """Remove the temporary folder with the stored data."""

@@ -41,9 +41,11 @@ PLACES: Final = ("path", "url", "index-url", "extra-index-url", "find-links", "c
 INDEX_SETTINGS: Final = ("index", "index-url", "extra-index-url", "find-links", "no-index")
 INCLUDED_MAX: Final = 100
 """The number of requirements files that are searched for an index. Files may include each other."""
-_OPTION: Final = re.compile(r"(?m)^\s*(-i|--index-url|-r|--requirement|-c|--constraint)[\s=]*(\S+)")
-_FURTHER_PLACE: Final = re.compile(r"(?m)^\s*(-f|--find-links|--extra-index-url)")
-_HASHED: Final = re.compile(r"(?m)^(\w[\w.-]*)\S* *==(.*--hash.*)")
+_INDEX_OR_INCLUDE: Final = re.compile(
+    r"(?m)^\s*(-i|--index-url|-r|--requirement|-c|--constraint)[\s=]*(\S+)"
+)
+_EXTRA_SOURCE: Final = re.compile(r"(?m)^\s*(-f|--find-links|--extra-index-url)")
+_PIN_WITH_HASHES: Final = re.compile(r"(?m)^(\w[\w.-]*)\S* *==(.*--hash.*)")
 Settings: TypeAlias = Mapping[str, Any]
 """The settings of uv by their names, or those of one of its indexes."""
 
@@ -137,7 +139,7 @@ def default_index_in(files: Iterable[Path]) -> str:
     install a private package's public namesake. pip obeys the file, and so do we.
     """
     for file, text in with_included(files):
-        for option, value in _OPTION.findall(text):
+        for option, value in _INDEX_OR_INCLUDE.findall(text):
             if option in ("-i", "--index-url"):
                 return str(_absolute(value.strip("'\""), file.parent, "url"))
     return ""
@@ -153,7 +155,7 @@ def hashes_in(files: Iterable[Path]) -> dict[str, set[str]]:
     """Return the SHA-256 hashes that these requirements files allow, by the packages' names."""
     hashes: dict[str, set[str]] = {}
     for _, text in with_included(files):
-        for name, rest in _HASHED.findall(re.sub(r"\\\r?\n", " ", text)):
+        for name, rest in _PIN_WITH_HASHES.findall(re.sub(r"\\\r?\n", " ", text)):
             for digest in re.findall(r"sha256:(\w+)", rest):
                 hashes.setdefault(canonicalize_name(name), set()).add(digest)
     return hashes
@@ -166,9 +168,9 @@ def are_self_contained(files: Iterable[Path]) -> bool:
     includes a URL, or names a further place in which a private package may appear.
     """
     for file, text in with_included(files):
-        if file.suffix in (".toml", ".py", ".cfg") or _FURTHER_PLACE.search(text):
+        if file.suffix in (".toml", ".py", ".cfg") or _EXTRA_SOURCE.search(text):
             return False
-        for option, value in _OPTION.findall(text):
+        for option, value in _INDEX_OR_INCLUDE.findall(text):
             if option not in ("-i", "--index-url") and not os.path.isfile(file.parent / value):
                 return False
     return True
@@ -180,7 +182,7 @@ def with_included(files: Iterable[Path]) -> Iterator[tuple[Path, str]]:
     for file in islice(queue, INCLUDED_MAX):
         text = os.path.expandvars(text_of(file))
         yield file, text
-        included = (file.parent / value for _, value in _OPTION.findall(text))
+        included = (file.parent / value for _, value in _INDEX_OR_INCLUDE.findall(text))
         queue += filter(os.path.isfile, included)
 
 

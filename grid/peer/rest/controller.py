@@ -63,7 +63,7 @@ class RestController:
         self._supervisor = supervisor
         self._reason = Reason()
         """The reason that is in effect. `_reasons` computes the next one, and `apply` sets it."""
-        self._changed = trio.lowlevel.ParkingLot()
+        self._watcher_wakeup = trio.lowlevel.ParkingLot()
         until_s = profile.options.until_s
         self._departure = Departure(profile.started_s, until_s, machine.wall_s) if until_s else None
         """The schedule by which a borrowed machine leaves, or None for any other machine."""
@@ -79,7 +79,7 @@ class RestController:
 
         def rest(reason: Reason) -> None:
             self._reasons.departure = reason
-            self._update()
+            self._apply_and_wake_watcher()
 
         async def depart(departure: Departure) -> None:
             try:
@@ -101,13 +101,13 @@ class RestController:
         while True:
             must_poll = self._reasons.can_change or self._departure or self.neighbours.states
             with trio.move_on_after(CHECK_S if must_poll else math.inf):
-                await self._changed.park()
+                await self._watcher_wakeup.park()
             await self._reasons.look()
             self.apply()
 
-    def _update(self) -> None:
+    def _apply_and_wake_watcher(self) -> None:
         self.apply()
-        self._changed.unpark_all()
+        self._watcher_wakeup.unpark_all()
 
     def apply(self) -> None:
         """Start or stop resting as needed, and tell the connected peers and the jobs led here."""
@@ -141,7 +141,7 @@ class RestController:
     def heard(self, peer: PeerId, message: Resting) -> None:
         """Handle another machine's report that it rests, or works again."""
         self.neighbours.note(peer, message)
-        self._update()
+        self._apply_and_wake_watcher()
 
     # ---- commands ----
 
@@ -183,7 +183,7 @@ class RestController:
         try:
             self._reasons.set_pause(pause)
         finally:
-            self._update()
+            self._apply_and_wake_watcher()
 
     def _describe(self) -> Rest:
         pause = self._reasons.pause

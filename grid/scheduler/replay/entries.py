@@ -87,15 +87,15 @@ def entries(record: StageRecord, lo: int = 0, hi: int = limits.TASKS_MAX) -> lis
         results += record.left_results.of(lo, hi)
     stage = record.index
     outcomes = [
-        Entry(stage, a, b, turn, (first, result, peer, elapsed_us))
-        for a, b, first, result, peer, elapsed_us, turn in results
+        Entry(stage, row_lo, row_hi, turn, (first, result, peer, elapsed_us))
+        for row_lo, row_hi, first, result, peer, elapsed_us, turn in results
     ]
     if record.lost is not None:
         outcomes += [
             Entry(stage, done.lo, done.hi, done.turn, None) for done in record.lost.of(lo, hi)
         ]
-    for a, b in record.failed.intersect(lo, hi) if record.failed else ():
-        events = map(record.failures.__getitem__, range(a, b))
+    for failed_lo, failed_hi in record.failed.intersect(lo, hi) if record.failed else ():
+        events = map(record.failures.__getitem__, range(failed_lo, failed_hi))
         outcomes += [
             Entry(stage, event.index, event.index + 1, event.turn, event) for event in events
         ]

@@ -60,7 +60,7 @@ class Reruns:
         """The runs from an earlier leader's note that no machine has listed since."""
         self._is_noted = True
         """False while `_begun` has a run that is newer than the log's note."""
-        self._early_notes = Buckets(limits.STARTS_PER_S, limits.STARTS_BURST)
+        self._urgent_note_limit = Buckets(limits.STARTS_PER_S, limits.STARTS_BURST)
         """The rate limit for notes that are written at once, ahead of the next `sweep`."""
 
     def inherit(self, notes: Notes) -> None:
@@ -75,15 +75,15 @@ class Reruns:
         """Count the inherited runs of a stage that the replayed script has opened again."""
         for task, attempt in self._begun.get(stage, {}).items():
             is_lost = (stage, task, attempt) in self._presumed_lost
-            self._count(stage, task, attempt + 1 if is_lost else attempt)
+            self._raise_attempt(stage, task, attempt + 1 if is_lost else attempt)
 
     def running(self, runs: Iterable[Run]) -> None:
         """Take a machine's list of its running tasks."""
-        self._add(runs)
-        if not self._is_noted and self._early_notes.allows(NOTE, trio.current_time()):
-            self._note(is_urgent=True)
+        self._record_begun(runs)
+        if not self._is_noted and self._urgent_note_limit.allows(NOTE, trio.current_time()):
+            self._write_note(is_urgent=True)
 
-    def _add(self, runs: Iterable[Run]) -> None:
+    def _record_begun(self, runs: Iterable[Run]) -> None:
         """Record runs that have begun. One that was presumed lost gets its attempt number back."""
         ledger = self._scheduler.ledger
         for run in runs:
@@ -93,37 +93,37 @@ class Reruns:
                 attempt_by_task[task], self._is_noted = attempt, False
                 if stage in ledger:
                     # The machine may have restarted the task by itself, as after a pause.
-                    self._count(stage, task, attempt)
+                    self._raise_attempt(stage, task, attempt)
             elif run in self._presumed_lost:
                 self._presumed_lost.remove(run)
                 if stage in ledger and ledger.stage(stage).reruns.get(task) == attempt + 1:
                     ledger.stage(stage).reruns[task] = attempt
                     self._scheduler.runner.store.stages[stage].attempts[task] = attempt
 
-    def lost(self, works: Iterable[TaskRange]) -> None:
-        """Count a run for each task in `works` that has begun. They are about to be queued."""
-        for stage, lo, hi in works:
+    def lost(self, ranges: Iterable[TaskRange]) -> None:
+        """Count a run for each task in `ranges` that has begun. They are about to be queued."""
+        for stage, lo, hi in ranges:
             for task, attempt in self._begun.get(stage, {}).items():
                 if lo <= task < hi:
                     self._presumed_lost.discard((stage, task, attempt))
-                    self._count(stage, task, attempt + 1)
+                    self._raise_attempt(stage, task, attempt + 1)
 
-    def _count(self, index: int, task: int, attempt: int) -> None:
+    def _raise_attempt(self, stage_index: int, task: int, attempt: int) -> None:
         """Make sure that the task's next run has at least the number `attempt`."""
         ledger = self._scheduler.ledger
-        stage = ledger.stage(index)
-        uncounted_runs = attempt - ledger.attempt(index, task)
+        stage = ledger.stage(stage_index)
+        uncounted_runs = attempt - ledger.attempt(stage_index, task)
         if uncounted_runs > 0 and task not in stage.settled:
             stage.reruns[task] = stage.reruns.get(task, 0) + uncounted_runs
-            self._scheduler.runner.store.stages[index].attempts[task] = attempt
+            self._scheduler.runner.store.stages[stage_index].attempts[task] = attempt
 
     def sweep(self) -> None:
         """Note all runs in the log, including those on this machine, if there are new ones."""
-        self._add(self._scheduler.runner.running())
+        self._record_begun(self._scheduler.runner.running())
         if not self._is_noted:
-            self._note(is_urgent=False)
+            self._write_note(is_urgent=False)
 
-    def _note(self, is_urgent: bool) -> None:
+    def _write_note(self, is_urgent: bool) -> None:
         """Forget the settled tasks, and write the runs of the others to the job's log."""
         is_over = self._scheduler.is_over
         self._begun = {

@@ -54,26 +54,26 @@ from grid.worker.child.prints import Prints
 class WorkerAttempt(Attempt):
     """One run of a task, which gets its checkpoints from the peer and sends new ones there.
 
-    If `is_kept` is false, the task starts from its beginning, and no checkpoint is sent.
+    If `may_save` is false, the task starts from its beginning, and no checkpoint is sent.
     """
 
-    def __init__(self, session: Session, prints: Prints, files: OpenFiles, is_kept: bool) -> None:
+    def __init__(self, session: Session, prints: Prints, files: OpenFiles, may_save: bool) -> None:
         super().__init__({})
         self.caller = session.caller
         self._session = session
         self._requests = session.requests
         self._prints = prints
-        self._open = files
+        self._open_files = files
         self._task = session.task
-        self._printed = 0
+        self._stdout_at_resume = 0
         """The position in the task's stdout at `grid.resume`."""
-        self._files: _LoopFiles | None = None
-        self._is_kept = False
+        self._loop_files: _LoopFiles | None = None
+        self._is_saving = False
         if not session.setup.resumes_tasks:
             _warn("this machine's peer is of an earlier release; restart it: grid set --restart")
-        elif is_kept:
+        elif may_save:
             reply = session.requests.ask(lambda id_: wire.ResumeTask(id_, *self._task[:2]))
-            self._is_kept = reply.text == wire.SAVES
+            self._is_saving = reply.text == wire.SAVES
             _warn(reply.warning)
             if reply.path:
                 # The earlier attempt may have read any file, and this worker has not seen which.
@@ -84,27 +84,31 @@ class WorkerAttempt(Attempt):
                 session.requests.unlink(reply.path)
 
     def resume(self, place: str, state: Any) -> Any:
-        self._printed = self._prints.mark()
-        self._files = _LoopFiles(self._open) if self._is_kept else None
+        self._stdout_at_resume = self._prints.mark()
+        self._loop_files = _LoopFiles(self._open_files) if self._is_saving else None
         return super().resume(place, state)
 
     def obstacle(self) -> str:
-        return super().obstacle() or (self._files.obstacle() if self._files is not None else "")
+        return super().obstacle() or (
+            self._loop_files.obstacle() if self._loop_files is not None else ""
+        )
 
     def _effects(self) -> Any:
         """Return (printed text, changed files) since `grid.resume`, or None if nothing is kept."""
-        if self._files is None:
+        if self._loop_files is None:
             return None
-        return paths.relocatable_text(self._prints.since(self._printed)), self._files.save()
+        return paths.relocatable_text(
+            self._prints.since(self._stdout_at_resume)
+        ), self._loop_files.save()
 
     def _restore(self, effects: Any) -> None:
-        assert self._files is not None, f"task {self._task} has a checkpoint that wasn't kept"
+        assert self._loop_files is not None, f"task {self._task} has a checkpoint that wasn't kept"
         text, files = effects
         self._prints.repeat(text.encode("utf-8", "surrogateescape") if type(text) is str else text)
-        self._files.restore(*files)
+        self._loop_files.restore(*files)
 
     def _send(self) -> None:
-        if not self._is_kept:
+        if not self._is_saving:
             return
         interruptions.exit_if_interrupted(self._session)
         loops = [(number, tuple(loop)) for number, loop in self.saved.items()]
@@ -140,7 +144,7 @@ class _LoopFiles:
 
     def __init__(self, files: OpenFiles) -> None:
         files.flush()
-        self._open = files
+        self._open_files = files
         self._folder = folder.current
         self._root = self._folder.copy.root if self._folder is not None else ""
         self._written_paths = files.of_task()
@@ -150,11 +154,11 @@ class _LoopFiles:
         ]
         self._streams_before_resume = set(files.files)
         """The streams that were opened before `grid.resume`. The next attempt opens them again."""
-        self._before = self._changed()
+        self._states_at_resume = self._changed_states()
         """The states of the files that had already changed at `grid.resume`, by name."""
-        self._began_ns = changes.now_ns()
+        self._resumed_ns = changes.now_ns()
 
-    def _changed(self) -> dict[str, State | None]:
+    def _changed_states(self) -> dict[str, State | None]:
         return self._folder.changed() if self._folder is not None else {}
 
     def _streams(self) -> dict[str, IO[Any]]:
@@ -164,11 +168,11 @@ class _LoopFiles:
             for path in (*self._outside_paths(), *self._open_inside_paths())
             if (state := changes.state_of(path)) is not None
         }
-        inodes = {os.fstat(stream.fileno()).st_ino: stream for stream in self._open.files}
+        inodes = {os.fstat(stream.fileno()).st_ino: stream for stream in self._open_files.files}
         return {path: inodes[inode] for inode, path in paths.items() if inode in inodes}
 
     def _open_inside_paths(self) -> list[str]:
-        if self._folder is None or not (self._open.files or self._folder.touched()):
+        if self._folder is None or not (self._open_files.files or self._folder.touched()):
             return []
         return [os.path.join(self._root, name) for name in open_inodes(self._root).values()]
 
@@ -192,7 +196,7 @@ class _LoopFiles:
 
     def obstacle(self) -> str:
         """Flush the task's files. Return why they can't be saved at the moment, or ""."""
-        self._open.flush()
+        self._open_files.flush()
         streams = self._streams()
         for path in (*self._open_inside_paths(), *streams):
             stream = streams.get(path)
@@ -211,20 +215,20 @@ class _LoopFiles:
         3. The position of each open stream, by path.
         """
         streams = self._streams()
-        current_states = self._changed()
+        current_states = self._changed_states()
         inside = []
         opens.complete()
-        for name in sorted(current_states.keys() | self._before.keys()):
+        for name in sorted(current_states.keys() | self._states_at_resume.keys()):
             assert self._folder is not None
             path = self._folder.copy.path(name)
             # Both tables list only changed files, so a name that one lacks had its `base` state
             # at that time. A state of None means that there is no such file.
             base = self._folder.base_state(name)
             state = current_states.get(name, base)
-            state_at_resume = self._before.get(name, base)
+            state_at_resume = self._states_at_resume.get(name, base)
             # Skip a file that is as it was at `resume`. Equal states prove that only if its time is
             # older, because a write in the same clock tick may leave the state unchanged.
-            if state == state_at_resume and (state is None or state.changed_ns < self._began_ns):
+            if state == state_at_resume and (state is None or state.changed_ns < self._resumed_ns):
                 continue
             flags = opens.opened.get(path)
             # If the task has only appended to the file, saving the new bytes is enough. The flags
@@ -243,7 +247,7 @@ class _LoopFiles:
         outside = [
             (path, self._written_paths[path], changes.read(path))
             for path in self._outside_paths()
-            if os.stat(path).st_mtime_ns >= self._began_ns
+            if os.stat(path).st_mtime_ns >= self._resumed_ns
         ]
         positions = {
             path: os.lseek(stream.fileno(), 0, os.SEEK_CUR) for path, stream in streams.items()
@@ -286,7 +290,7 @@ class _LoopFiles:
                     os.makedirs(os.path.dirname(path), exist_ok=True)
                     with open(path, "wb" if empties else "ab") as file:
                         file.write(data)
-        self._open.flush()
+        self._open_files.flush()
         # The code before `grid.resume` has opened its streams again. Move them to where the earlier
         # attempt was, or their next write would overwrite the restored text.
         for path, stream in self._streams().items():

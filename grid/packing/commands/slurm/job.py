@@ -50,7 +50,7 @@ FIXED: Final = {
 
 def as_batch(
     command: Command,
-    lines: Directives,
+    directives: Directives,
     array: str | None,
     options: OptionValues,
     machines: list[Machine],
@@ -60,7 +60,7 @@ def as_batch(
     """Return the command that runs the script as Slurm would, and add its needs to `options`.
 
     `array` is the value of `--array` on the command line, and `machines` are those that may run the
-    job. The output is also written to files if `has_files`. Notes go to `lines.notes`.
+    job. The output is also written to files if `has_files`. Notes go to `directives.notes`.
 
     1. Turn `#SBATCH --array` into items.
     2. Turn the job's name and resources into options, and build the `SLURM_*` variables.
@@ -71,21 +71,21 @@ def as_batch(
     job is packed.
     """
     program = command.program
-    sbatch_values = lines.values
+    sbatch_values = directives.values
     text = inputs.text_of(program.file)
     header = script_header.read(Path(program.file), text).options if program.is_python else {}
     # Step 1. `#SBATCH --array` applies only if the command line has listed no items.
-    if has_own_array := command.items is None and "array" in sbatch_values:
+    if uses_sbatch_array := command.items is None and "array" in sbatch_values:
         array, limit = items.split_limit(sbatch_values["array"])
         indexes = sorted({*map(int, items.numbers(array))})
         command = command._replace(items=[(str(index),) for index in indexes], limit=limit)
     elif "array" in sbatch_values and array is None:
-        lines.ignored.append(f"--array={sbatch_values['array']}")
+        directives.ignored.append(f"--array={sbatch_values['array']}")
     # Step 2. `sbatch_values` is keyed by sbatch's options, and `slurm_values` by the names of
     # environment variables without "SLURM_". `header | options` is what overrides the lines.
     if "job-name" in sbatch_values and "name" not in header:
         options.setdefault("name", sbatch_values["job-name"])
-    resource_options, slurm_values = resources.request(lines, header | options, machines)
+    resource_options, slurm_values = resources.request(directives, header | options, machines)
     options |= {
         key: value for key, value in resource_options.items() if key not in header | options
     }
@@ -108,10 +108,12 @@ def as_batch(
     batch = Batch(variables)
     in_place = "in-place" in options
     if has_files:
-        batch = _with_files(batch, lines, bool(array), in_place)
+        batch = _with_files(batch, directives, bool(array), in_place)
     if "signal" in sbatch_values:
         if not (header | options).get("task-timeout"):
-            lines.warn("signal", "is ignored, because the script has no time limit: add --time")
+            directives.warn(
+                "signal", "is ignored, because the script has no time limit: add --time"
+            )
         else:
             batch = batch._replace(notice=sbatch_values["signal"])
     # Step 4. The run reads its stdin and the files that it appends to, so these are inputs too. Of
@@ -128,10 +130,10 @@ def as_batch(
     named_paths, sent_descriptions = (
         ([], [])
         if in_place
-        else inputs.find(program, input_paths, batch.directory, options, lines.notes)
+        else inputs.find(program, input_paths, batch.directory, options, directives.notes)
     )
     if not program.is_python and "requirements" not in options and LOADS_MODULE.search(text):
-        lines.notes.append(
+        directives.notes.append(
             "`module load` does nothing on the grid: each machine needs the programs on its PATH. "
             "To send them with the job, add -r environment.yml"
         )
@@ -140,7 +142,7 @@ def as_batch(
         """Give one command the Slurm settings, and the script's path as seen from `--chdir`."""
         argv = list(call.argv)
         # The index was added to the arguments, as any item is. sbatch does not do that, so undo it.
-        if has_own_array:
+        if uses_sbatch_array:
             argv = [*program.interpreter, *program.words]
         if batch.directory != ".":
             argv[len(program.interpreter)] = f"./{os.path.relpath(program.file, batch.directory)}"
@@ -193,41 +195,41 @@ def _array_variables(array: str | None) -> dict[str, int]:
     }
 
 
-def _with_files(batch: Batch, lines: Directives, is_array: bool, in_place: bool) -> Batch:
+def _with_files(batch: Batch, directives: Directives, is_array: bool, in_place: bool) -> Batch:
     """Return `batch` with the script's folder and files.
 
     Unless the job works `in_place`, they must lie below the working folder.
     """
-    directory = os.path.relpath(os.path.realpath(lines.values.get("chdir", ".")))
+    directory = os.path.relpath(os.path.realpath(directives.values.get("chdir", ".")))
     if in_place and directory.startswith(".."):
         directory = os.path.abspath(directory)
     elif not inputs.is_inside(directory):
-        lines.warn(
+        directives.warn(
             "chdir", "is ignored, because it leads out of this folder: submit the script from there"
         )
         directory = "."
     paths = {"output": "slurm-%A_%a.out" if is_array else "slurm-%j.out", "error": "", "input": ""}
-    for name in [name for name in paths if name in lines.values]:
-        pattern = lines.values[name]
+    for name in [name for name in paths if name in directives.values]:
+        pattern = directives.values[name]
         path = os.path.join(directory, pattern)
         if pattern.lower() == "none" or pattern.startswith("/dev/"):
             paths[name] = os.devnull
         elif pattern.endswith("/") or os.path.isdir(path):
-            lines.warn(name, "is ignored, because it names a folder: add a file's name")
+            directives.warn(name, "is ignored, because it names a folder: add a file's name")
         elif in_place:
             paths[name] = pattern
         elif name == "input" and "%" not in pattern and not os.path.exists(path):
-            lines.warn(name, "is ignored, because there is no such file: correct its name")
+            directives.warn(name, "is ignored, because there is no such file: correct its name")
         elif inputs.is_inside(path):
             paths[name] = os.path.relpath(os.path.realpath(path), directory)
         else:
             paths[name] = os.path.basename(path)
-            lines.warn(
+            directives.warn(
                 name,
                 f"lies outside this folder, so the job uses {paths[name]} here: "
                 "write a path in this folder",
             )
     # An empty `error` sends stderr to the same file as stdout.
     error = "" if paths["error"] == paths["output"] else paths["error"]
-    appends = lines.values.get("open-mode", False)
+    appends = directives.values.get("open-mode", False)
     return Batch(batch.variables, directory, paths["output"], error, paths["input"], appends)
