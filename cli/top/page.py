@@ -93,7 +93,8 @@ class Page(Screen[None]):
     # ---- polling ----
 
     def on_mount(self) -> None:
-        # Textual would wait for a worker of its own, and a stopped peer must not delay the exit.
+        # This is a daemon thread and not one of Textual's workers. Textual waits for those at exit,
+        # so a peer that doesn't answer would delay it.
         threading.Thread(target=self._poll, daemon=True).start()
 
     def on_unmount(self) -> None:

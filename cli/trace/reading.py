@@ -216,8 +216,9 @@ def _joined(rows: list[TaskRun]) -> list[TaskRun]:
     and whether it ran again. Each later leader repeats the record of a final failure.
     """
     joined: dict[object, TaskRun] = {}
-    # The order is raised, retried, failed. A failure's first record supplies the measurements, and
-    # its last one the state and the error. Any other row gets a key of its own.
+    # The sort puts "raised" (from the machine) before "retried" and "failed" (from the leader). A
+    # failure's first record supplies the measurements, and its last one the state and the error.
+    # Any other row gets a key of its own, so it is not combined.
     for row in sorted(rows, key=lambda row: (row.state == trace.FAILED, row.state)):
         is_failure = row.state in (trace.RAISED, trace.RETRIED, trace.FAILED)
         key = (*row.key, row.peer) if is_failure else len(joined)

@@ -5,6 +5,11 @@ through a staging folder, which the requesting process shares with the peer. A r
 local file outside that folder. A failure is returned as the arguments of an OSError, which the
 requesting process raises.
 
+The contents of files are blobs, of which several peers keep copies. Their names are in the
+*catalogue*, a table that a few peers replicate in a Raft group. `FileNode` is this peer's part of
+both: `node.catalogue` queries and changes the catalogue, `node.holdings` has this peer's copies,
+and `node.peers.survey()` asks all reachable peers for their status.
+
 When this machine leaves the grid, the service also waits until other peers have taken over the
 machine's files.
 """
@@ -51,6 +56,7 @@ REASONS: Final = {
         "or store small ones a whole folder at a time with grid put, which packs them"
     ),
 }
+"""The texts that replace `os.strerror` for these error numbers."""
 
 
 class FileService:
@@ -145,6 +151,7 @@ class FileService:
             case file_requests.Rename():
                 return await self._commit(Rename(*msgspec.structs.astuple(request)), job)
             case file_requests.Check(scrub, accept_loss, create):
+                # Only this machine's user may force the creation of a catalogue. A job may not.
                 if (accept_loss or create) and not job:
                     await self._go_on_without_others(accept_loss)
                 return msgspec.to_builtins(await self._report(scrub))
@@ -160,6 +167,7 @@ class FileService:
         """
         peers = self.node.peers
         self._check_role(b"")
+        # Find out afresh which members are *cut off*: they are running, but can't be reached.
         await peers.members.test()
         if peers.cut_off():
             raise OSError(
@@ -172,6 +180,7 @@ class FileService:
             await self._commit(Confirmed(), b"")
 
     def _unreachable(self) -> list[CutOff]:
+        """Return the members that are running but can't be reached, each with the reason."""
         peers = self.node.peers
         rows = [
             CutOff(peer.hex(), peers.members.name(peer), why)
@@ -223,6 +232,7 @@ class FileService:
             Store(
                 id=peer.hex(),
                 name=self._name(peer),
+                # Only a replica of the catalogue has a `standing`, its view of the Raft group.
                 keeps_names=status.standing is not None,
                 used_bytes=status.used_bytes,
                 quota_bytes=status.quota_bytes,
@@ -250,6 +260,7 @@ class FileService:
         system.
         """
         node = self.node
+        # A node sleeps until this peer first takes part in the file system, so it holds nothing.
         if not node.awake:
             return
         node.leaving = True
@@ -333,7 +344,8 @@ def _row(row: Row, reachable: set[PeerId], requested_path: str, grid: bytes) -> 
 
     A folder is (path,), and a file is (path, size, blob, time, holders, is a signed view). A file
     that shares its blob with others also has its offset and the blob's size. Only the holders in
-    `reachable`, the reachable peers, are listed. `requested_path` is the path in the request.
+    `reachable` are listed. A view is the definition of an SQL view, which its author signs together
+    with its path (see `views.py`).
     """
     if (content := row.content) is None:
         return (row.path,)

@@ -4,7 +4,14 @@ The command line uses this module when it packs a job, and the job's processes u
 inputs. A job's inputs are listed in its manifest, a JSON list of [name, size, blob, offset, ...].
 `blob` is the hash under which the input's content is stored. Names in the manifest must be relative
 and free of "..", so `manifest_name` encodes paths that are absolute or contain "..". The path
-before encoding is called the plain name.
+before encoding is called the plain name:
+
+    plain name   data/a.csv   /data/a    ../../a
+    manifest     data/a.csv   @/data/a   @up2/a
+
+The constants are names and limits on which the command line and the job's processes must agree. A
+*batch job* runs a list of commands instead of a Python script. A job with `--in-place` works
+directly in a folder that the machines share, instead of in a copy.
 """
 
 from __future__ import annotations
@@ -39,13 +46,16 @@ secret key, so it is never sent as an input.
 RECOVERY_KEY = "gridkey1"
 """The first line of a key file from `grid keys export`. Such a file is never sent as an input."""
 ZARR_METADATA = frozenset({".zarray", ".zattrs", ".zgroup", ".zmetadata"})
-"""The only dotfiles that are sent unasked. A Zarr store can't be read without them."""
+"""The only dotfiles that are sent without being named. A Zarr store is unreadable without them."""
 MARKER_PREFIX = ".grid-"
 """A job with `--in-place` has a hidden subfolder, its *marker*, whose name begins like this."""
 RECORDS = "commands"
 """The marker's subfolder that records finished commands (see `grid.api.commands.records`)."""
 LINKED = ".//"
-"""The prefix of a linked file in the list of unsent names (see `grid.packing.unsent`)."""
+"""A job gets a list of the files in the user's folder that were not sent. In that list, this prefix
+marks an exception: a file that was sent, but is linked to another name on the user's machine (see
+`grid.packing.unsent`).
+"""
 _INSTALLED = frozenset({"site-packages", "dist-packages"})
 """The folders inside the standard library's folder that hold third-party packages."""
 
@@ -87,6 +97,7 @@ def matcher(pattern: str, whole: bool = False) -> Callable[[str], bool]:
     text = pattern if pattern.startswith("/") else posixpath.normpath(pattern)
     if text == ".":
         return lambda name: not name.startswith(("/", "../"))
+    # The shell accepts "[^a]" for "any character but a", whereas `fnmatch` knows only "[!a]".
     parts = text.replace("[^", "[!").split("/")
     return lambda name: _fits(name.split("/"), parts, whole)
 
@@ -94,6 +105,7 @@ def matcher(pattern: str, whole: bool = False) -> Callable[[str], bool]:
 def _fits(names: Sequence[str], parts: Sequence[str], whole: bool) -> bool:
     """Return whether the components of a path, `names`, match those of a pattern, `parts`."""
     if not parts:
+        # The pattern is used up. Any remaining names lie below a folder that has matched.
         return not (whole and names)
     if parts[0] == "**":
         # An empty component is the root of an absolute path, which `**` must not cross.
@@ -119,7 +131,7 @@ def split(pattern: str) -> tuple[str, str]:
 
 
 def is_hidden(path: str, is_file: bool) -> bool:
-    """Return whether a dot at the start of one of its parts keeps `path` from being sent unasked.
+    """Return whether `path` is a dotfile or in a dot folder, which is sent only if it is named.
 
     `is_file` says whether the path leads to a regular file. Only that can be Zarr's metadata.
     """
@@ -184,7 +196,7 @@ def walk(
 
 
 def _inode_set(folder: str) -> frozenset[tuple[int, int]]:
-    """Return a set with the folder's device and inode numbers, or an empty set on an error."""
+    """Return a set with one pair, the folder's (device, inode), or an empty set on an error."""
     try:
         stat = os.stat(folder)
     except OSError:

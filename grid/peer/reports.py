@@ -1,6 +1,11 @@
 """The events that a running peer reports to the user who started it.
 
-An event is a dictionary whose key "event" has the value "ready", "invite" or "news".
+An event is a dictionary whose key "event" has one of these values:
+
+- "ready" is sent once, when the peer has started. It describes the machine and its grid, and may
+  have an invite, the word with which another machine can join.
+- "invite" has a new invite, after the previous one has been used.
+- "news" has a line about the grid's machines or jobs.
 """
 
 from __future__ import annotations
@@ -44,6 +49,7 @@ class Reports:
     options: JoinOptions
     _ready: Ready = field(init=False)
     _members: Members = field(init=False)
+    """`ready` sets `_ready` and `_members`. Other methods first check or await `_is_ready`."""
     _is_ready: trio.Event = field(default_factory=trio.Event)
 
     def news(self, text: str, is_loss: bool) -> None:
@@ -58,6 +64,7 @@ class Reports:
         notes = [port_note(self.options, profile.listening[1]), metrics_note(profile.metrics)]
         if reason := profile.slots.rests_because:
             notes.append(f"This machine runs no tasks at the moment: {reason}")
+        # This machine waits for a member to dial it. Give that member some time to do so.
         if self.options.wait:
             until_s = trio.current_time() + COMPANY_S
             while not node.contacts():
@@ -69,6 +76,7 @@ class Reports:
         membership = profile.membership
         me = profile.membership.identity.id
         roles = members.directory.roles()
+        # `members.out` has the machines that were revoked.
         others = [peer for peer in roles if peer != me and peer not in members.out]
         self._ready = Ready(
             event="ready",
@@ -109,9 +117,11 @@ class Reports:
     async def _invite(self, when: str) -> str:
         """Return a new invite, or "" if none is wanted or this machine may not invite.
 
-        While the grid has no other member, the invite gives this machine's owner, because people
-        add their own machines first. Its role is member and not admin, so that a stolen laptop
-        can't revoke the workstation.
+        `when` is `ALWAYS`, `IF_ALONE` or `NEVER`. The invite can be used once, within a day.
+
+        While the grid has no other member, the invited machine gets the same owner as this one,
+        because people add their own machines first. Its role is member and not admin, so that a
+        stolen laptop can't revoke the workstation.
         """
         is_alone = not self._ready.members
         if when == ALWAYS or (when == IF_ALONE and is_alone):

@@ -16,6 +16,11 @@ All processes of a job on one machine share a `Table` of these handles. The tabl
 the job's files, with one symbolic link for each stub. The link's name is the handle, and its target
 is the stub's `Content` as text. Each change of the table is thus atomic, and no process has to keep
 the table in memory.
+
+A worker may see the job's files through an overlayfs mount, with a lower layer that all workers
+share, and an upper layer of its own. The table has the handles of the files in those layers, and
+not those of the mount. A file that is seen through the mount is recognized by its other device
+number. `overlays.py` finds the layer's file for it.
 """
 
 from __future__ import annotations
@@ -33,8 +38,10 @@ from grid.platform.files import path_of
 from grid.platform.overlays import Overlays
 
 _CONTENT: Final = struct.Struct("=32sQQI")
+"""The fields of a `Content`. In hex, they are the target of a link in the table."""
 _HANDLE_BYTES_MAX: Final = 100
 _HANDLE: Final = struct.Struct(f"=Ii{_HANDLE_BYTES_MAX}s")
+"""The kernel's `struct file_handle`: the handle's size, its type and its bytes."""
 _AT_FDCWD, _AT_EMPTY_PATH = -100, 0x1000
 _FILE_SYSTEMS: Final = {
     0xEF53: "ext4",
@@ -57,7 +64,7 @@ class Content(NamedTuple):
     blob_size: int
     offset: int = 0
     origin: int = 0
-    """The `origin_of` an input file, which shows whether the file still has its own name."""
+    """For an input file, the checksum of its first name (`origin_of`), which reveals a rename."""
 
 
 def origin_of(name: str) -> int:
@@ -70,6 +77,7 @@ def can_exist_in(folder: os.PathLike[str]) -> bool:
     import ctypes
 
     statfs = c_function("statfs")
+    # This buffer is larger than `struct statfs`, whose first field is the file system's type.
     statfs_result = (ctypes.c_long * 32)()
     if (
         statfs is None
@@ -138,11 +146,16 @@ class Table:
             os.unlink(self._entry(file))
 
     def adopt(self, file: int | str) -> None:
-        """Separate a stub in an overlay from the lower one, which all workers share."""
+        """Give a stub in an overlay an entry of its own, by copying it into the upper layer.
+
+        Until then it uses the entry of the lower stub. Removing that entry would make the stub's
+        zeros look like content to all other workers. Files outside overlays are left alone.
+        """
         if os.stat(file).st_dev != self._device:
             self.overlays.adopt(_real_path(file))
 
     def _mark_copy(self, source: str, copy: str) -> None:
+        """Make `copy` a stub too if `source` is one. `Overlays` calls this for its copies."""
         with contextlib.suppress(FileNotFoundError):
             os.link(self._entry(source), self._entry(copy), follow_symlinks=False)
 
@@ -162,7 +175,10 @@ class Table:
             os.ftruncate(file, status.st_size)
 
     def _entry(self, file: int | str) -> str:
-        """Return the path of a file's entry. Raises FileNotFoundError if it can't have one."""
+        """Return the path of the link in the table that the file has if it is a stub.
+
+        Raises FileNotFoundError unless the file is a regular one.
+        """
         status = os.fstat(file) if isinstance(file, int) else os.lstat(file)
         if not stat.S_ISREG(status.st_mode):
             raise FileNotFoundError(file)

@@ -79,7 +79,7 @@ class Occupancy(codec.Struct, frozen=True):
     tags: Annotated[tuple[Text, ...], msgspec.Meta(max_length=TAGS_MAX)] = ()
     holders: Annotated[tuple[Holder, ...], msgspec.Meta(max_length=HOLDERS_MAX)] = ()
     rests_because: Text = ""
-    """The reason why the machine starts no tasks, such as "paused", or "" if it does."""
+    """The reason why the machine starts no tasks, such as "paused", or "" if it starts them."""
     is_shared: bool = True
     """False if the machine runs only its own jobs."""
     is_whole: bool = True

@@ -4,6 +4,18 @@ A job's log is copied to several peers. Each copy is called a replica, and the r
 group. This module is the sending side of the protocol between them, and `replicas.py` is the
 receiving side. Both run in the peer.
 
+Besides Raft's own messages, which travel as `Mail`, there are four:
+
+    Enlist      asks a peer to create an empty replica, so that it can join the group
+    Dismissed   tells a replica that it is not a member
+    Survey      asks a peer about its replica of a job, without changing anything
+    Endorse     asks a voter to sign that it accepts a newly elected leader
+
+Two things differ from plain Raft. A member (a `NodeId`) is a peer together with an *incarnation*, a
+random number that tells a new replica from an earlier one on the same peer. And if a group loses
+its majority, the survivors may start a new group from a copy of the log. Each such history is a
+*branch* (see `grid.protocol.branches`). The original one has an empty name.
+
 Every request has a timeout. A timeout, a refusal and a malformed reply all yield None, because
 callers react to all three in the same way.
 """
@@ -123,8 +135,8 @@ class ReplicaClient:
         """Keep connections to a replica's members open, until cancelled.
 
         This is necessary because `mail` only uses connections that already exist. A connection
-        must also outlast the election timeout, because a follower takes its end for the leader's
-        death.
+        to a silent member must also stay open for longer than the election timeout (`patience_s`),
+        because a follower that loses its connection concludes that the leader has died.
         """
         while True:
             connected = {self._me, *self._links.connected()}
@@ -206,10 +218,11 @@ class ReplicaClient:
     async def holders(self, replica: Replica, timeout_s: float) -> list[PeerId]:
         """Return the connected peers that have the outcome of a replica's job, or have removed it.
 
-        An ended job moves on when its machines leave, so any peer may be among them.
+        A machine that leaves hands its ended jobs to others, so we don't ask only the members.
         """
         survey = Survey(replica.job, *replica.position)
         connected = list(self._links.connected())[:HOLDERS_ASKED_MAX]
+        # These peers need not be members. The incarnation 0 is a dummy, which is never sent.
         answers = await self.survey_all({NodeId(peer, 0): survey for peer in connected}, timeout_s)
         return [PeerId(node.peer) for node, answer in answers.items() if answer.final]
 

@@ -1,8 +1,18 @@
 """Builds the answers that describe a job, for `grid show`, `grid jobs` and similar commands.
 
 The facts come from the scheduler on the job's leader, or from the job's replicated log on any other
-peer. This module also compresses a job's outcome and its final description for that log. It does no
-I/O.
+peer. A `Description` is built in two steps:
+
+1. `progress_of` (from the scheduler) or `logged_progress` (from the log) counts the tasks of each
+   stage and machine. The caller adds whatever else it knows. That partial description is `known`.
+2. `describe` completes it from the job's spec and outcome. The result is called `shown`, because
+   `grid show` prints it. `summary` shortens it to a row of `grid jobs`.
+
+A long job can't keep all of its stages in memory. Finished ones are removed, for example when the
+script's checkpoint makes them obsolete (*retires* them), or when they are moved to disk
+(*compacted*). Only their counts remain, under the name `dropped`, and are shown as one stage.
+
+This module also compresses a job's outcome and its final description for the log. It does no I/O.
 """
 
 from __future__ import annotations
@@ -50,7 +60,8 @@ def describe(
     """Return a job's description.
 
     `known` holds the facts that only the job's leader or its log has, such as the stages and the
-    replicas. Those of its fields that follow from the other arguments are ignored.
+    replicas. Those of its fields that follow from the other arguments are ignored. `outcome` is
+    None until the job has ended. A field that is `UNSET` is left out of the JSON.
     """
     mode = spec.options.verify
     return Description(
@@ -63,8 +74,11 @@ def describe(
         epoch=known.epoch,
         leader=known.leader,
         replicas=known.replicas or ([known.leader] if known.leader else []),
+        # A job is "recovered" if it has lost most of its replicas, and the rest have continued in a
+        # new history (a branch). It has "failed alone" if it then failed in a minority partition.
         recovered=bool(known.branch or (outcome and outcome.recovered)),
         failed_alone=bool(outcome and outcome.alone_in and outcome.recovered) or UNSET,
+        # These are the protocol features that a machine must support to run the job.
         needs=sorted({*spec.needs, *known.needs} - {features.MINIMUM_VERSION}),
         stages=known.stages,
         peers=known.peers,
@@ -148,7 +162,8 @@ def unpack_outcome(data: bytes) -> Outcome:
 def _removed_stages(first: int, done: int, failed: int, has_retired: bool) -> list[Stage]:
     """Return a list with one entry that sums up all removed stages, or [] if there are none.
 
-    `has_retired` is True if a checkpoint has removed some of them.
+    `first` is the index of the first removed stage, or -1 if there is none. `done` and `failed`
+    count their tasks. `has_retired` is True if a checkpoint has removed some of them.
     """
     name = "(checkpointed)" if has_retired else "(earlier stages)"
     stage = Stage(index=first, name=name, total=done + failed, done=done, failed=failed)
@@ -156,13 +171,21 @@ def _removed_stages(first: int, done: int, failed: int, has_retired: bool) -> li
 
 
 def _with_commands(stages: list[Stage], counts: CommandCounts | None) -> list[Stage]:
-    """Correct the stages of a batch job by what only its script knows, and return them.
+    """Change the stages of a batch job to count commands instead of tasks, and return them.
 
-    A failed command is a task that is done, and a command that waits for the job's limit is not a
-    task yet. There are two stages if a part of the job's one stage has been compacted.
+    A batch job runs each command as a task. The scheduler counts that task as done even if the
+    command has failed, and doesn't know the commands that have yet to be submitted. The job's
+    script therefore reports the true `counts`. They are None for any other job.
+
+    For example, the scheduler has 12 tasks, of which 10 are done. The script reports 100 commands
+    and 3 failures. The stage then shows a total of 100, with 7 done and 3 failed.
+
+    A batch job has one stage, but its compacted part is listed as another. The counts are therefore
+    handed out to the stages in order.
     """
     if counts and stages and min(counts.failed, counts.done_max) >= 0:
         failed_left = counts.failed
+        # Once a failure has stopped the job, later results are ignored. `done_max` leaves them out.
         done_left = counts.done_max
         for stage in stages:
             failed_commands = min(failed_left, stage.done)
@@ -177,7 +200,9 @@ def _with_commands(stages: list[Stage], counts: CommandCounts | None) -> list[St
 
 def logged_progress(job_state: JobState) -> Description:
     """Return a description with only the stages and the peers, computed from a job's log."""
-    # The compacted part of a stage is counted among the removed stages.
+    # A stage's `total` is its final number of tasks, or None while more may be added. `declared`
+    # has the tasks that the log lists now. The compacted part of a stage is already counted in
+    # `dropped`, so after a compaction `total` would count that part twice.
     dropped = job_state.dropped
     is_compacted = bool(job_state.compacted_history.volumes)
     stages = _removed_stages(dropped.first, dropped.done, dropped.failed, job_state.has_retired) + [
@@ -225,7 +250,11 @@ def progress_of(scheduler: Dispatcher, stages_max: int | None = None) -> Descrip
 
 
 def add_time_left(known: Description, scheduler: Scheduler) -> None:
-    """Set `left_s` in the stages that have an estimate, and in the job if all of them have one."""
+    """Add estimates of the remaining time (`left_s`) to the unfinished stages in `known`.
+
+    The job gets the longest of them, but only if each such stage has one. A stage to which the
+    script may still add tasks has none.
+    """
     awaited = scheduler.awaited_stages()
     times_s = []
     for stage in known.stages:

@@ -6,6 +6,10 @@ creates and removes it.
 
 A job usually has one workspace on a machine. After a change of leader, it may also have *retired*
 ones, which only finish their running tasks (see `stealing/helper.py`).
+
+A *share* is a folder that this machine shows to jobs with `--share`, usually from a file server. A
+job with `--in-place` works directly in a share. Each machine then needs a *folder lease*, a
+permission to work there that expires, so that a machine that is cut off stops writing.
 """
 
 from __future__ import annotations
@@ -73,8 +77,10 @@ class Services:
     jobs: Path
     workspaces: Path
     environments: Path
+    """`jobs`, `workspaces` and `environments` are folders in the peer's home."""
     store: BlobStore
     fetcher: Fetcher | None
+    """The object that downloads blobs from other peers."""
     slots: Slots
     nursery: Nursery
     """The peer's own nursery, for background work that may outlive the job that started it."""
@@ -96,12 +102,14 @@ class Services:
     trusts: Callable[[JobSpec], bool] = lambda spec: False
     """A function that returns True if a job may read this peer's secrets."""
     members: Callable[[JobId, JobSpec], Members | None] = lambda job, spec: None
-    """A function that returns the source of a job's packages for when the index fails, if any."""
+    """A function that returns an object which fetches a job's packages from other members of the
+    grid, or None. That object is used if the package index fails.
+    """
     installing: dict[JobId, str] = field(default_factory=dict)
     """The names of the jobs whose packages are being installed here."""
     sandbox: Sandbox | None = None
     shares: tuple[Share, ...] = ()
-    """The shared folders. A job with `--in-place` needs one even if there is no sandbox."""
+    """The shares. A job with `--in-place` needs one even if there is no sandbox."""
     limits: Limits = field(default=Limits(""))
     allows_network: bool = False
     is_local_grid: bool = False
@@ -127,6 +135,8 @@ class Services:
 
     def lane(self, job: JobId) -> LaneRecorder:
         """Return the recorder of this machine's part of a job's trace."""
+        # Move the job's lane to the end. Then drop the oldest lanes beyond the limit, except those
+        # to which a runner still writes.
         self.lanes[job] = lane = self.lanes.pop(job, None) or LaneRecorder(self.wall_s)
         in_use = [runner.tracer.lane for runner in self.slots.runners]
         for old_job in list(self.lanes)[:-LANES_KEPT_MAX]:
@@ -177,6 +187,9 @@ class Services:
             # later.
             secrets_folder.mkdir(mode=0o700, exist_ok=True)
             readable += (str(secrets_folder),)
+        # A sandbox may be started ahead of its job. `identities` records which files its mounted
+        # paths lead to now, so that it isn't used once one has been replaced. Looking at a share
+        # whose server is `silent` would hang, so those are left out.
         silent = await self.unanswered_shares()
         identities: tuple[object, ...] = ()
         with trio.move_on_after(STAT_S_MAX):
@@ -216,10 +229,13 @@ class Workspace:
     job: JobId
     folder: Path
     spool: payloads.Spool
+    """The folder for arguments and results that are passed as files."""
     data: JobData
+    """The job's blobs and input files."""
     processes: JobProcesses
     runner: TaskRunner
     setup: wire.Setup
+    """The description of the job that each of its processes gets as its first message."""
     stubs: Table | None = None
     """The placeholders for files that are downloaded when opened, if this machine can do that."""
     lease: FolderLease | None = None
@@ -227,7 +243,10 @@ class Workspace:
     family: list[Workspace] = field(default_factory=list, repr=False)
     """The job's open workspaces here, including this one and those that are retired."""
     snapshot: dict[tuple[Path, tuple[str, int, int, int]], OutputFile] = field(default_factory=dict)
-    """The files of the latest snapshot, by folder and state (`grid.scheduler.output.snapshots`)."""
+    """The files in the latest snapshot of the running job's output. The key is a process's folder
+    with a file's name and metadata, so that an unchanged file is not stored again (see
+    `grid.scheduler.output.snapshots`).
+    """
 
 
 @dataclass(frozen=True)

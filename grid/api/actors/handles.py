@@ -1,5 +1,17 @@
 """`grid.actor`, and the handle through which the script and its tasks call an actor's methods.
 
+An actor is an object that lives in a worker of its own, as in Dask or Ray:
+
+    counter = grid.actor(Counter, 10)   # `create` returns an `Actor`, the handle
+    future = counter.add(1)             # `counter.add` is a `Method`, which goes through `_call`
+
+The job's log records each call and its answer. If a task is retried or the script is restarted, it
+repeats its calls, and gets the recorded answers. A call is recognized by who makes it (the
+*caller*), by its *position* among that caller's calls to actors, and by a hash of its content (the
+*digest*). Its pickled arguments, with the list of the blobs that they need, are called a *parcel*.
+
+Under `GRID_IN_PROCESS` there is no grid, and `local.py` keeps the object in the script's process.
+
 A handle holds only the actor's identity and the names of its methods, so it is cheap to pickle and
 has the same bytes in every run of the script.
 """
@@ -35,6 +47,7 @@ class Actor:
         self._identity = identity
         self._name = name
         self._methods = methods
+        """The names of the public methods, or None if the class doesn't tell (`_methods_of`)."""
 
     def __getattr__(self, method: str) -> Callable[..., Future[Any]]:
         # If only the object knows its methods, any public name is accepted.
@@ -97,7 +110,11 @@ def create(
     args: Args,
     kwargs: Kwargs,
 ) -> Actor:
-    """Make an actor as `grid.api.calls.Options.actor` describes, and return its handle."""
+    """Make an actor whose object is `factory(*args, **kwargs)`, and return its handle.
+
+    No snapshots are taken of a `stateless` actor. If an argument is a future, this waits for it,
+    and raises its error if it fails. `grid.api.calls.Options.actor` has the user's view.
+    """
     if not callable(factory):
         raise TypeError(
             f"actor needs a class as its first argument, not a {type(factory).__name__}: "
@@ -114,21 +131,27 @@ def create(
         raise failure.error from None
     if session.in_process is not None:
         return Actor(local.create(factory, parcel), name, methods)
+    # Declare the protocol features that a machine must support to run this job.
     session.need("actors")
     if options.gpus:
         session.need("gpus")
-    # An actor is one long task that runs `serving.serve`.
+    # An actor is one long task that runs `serving.serve`. Send that function under the factory's
+    # name, and pickle its remaining arguments. The last one is `keeps_slot`: an actor occupies a
+    # slot only if it has asked for cores.
     task = functools.partial(serving.serve, factory)
     vars(task)["__qualname__"] = name
     definition = session.functions.define(task, inline_bytes_max=parcels.ARGUMENT_BYTES_MAX)
     serve_arguments = parcel.data, parcel.blobs, stateless, options.cpus is not None
     arguments = b"".join(serialize.dump_segment([serve_arguments], segment_format.MANY)[0])
+    # The creation takes a position like any call, so send this process's buffered calls first.
+    # `enlist` registers `calls` with the session, and raises GridError if the session has failed.
     calls = calls_of(session)
     calls.flush()
     session.enlist(calls)
     caller = session.begin_call()
     position = session.caller.next_call()
     blobs = (*definition.blobs, *parcel.blobs)
+    # `number` is the request's id, and `lease.number` is the function's. The reply is the identity.
     reply = session.requests.ask(
         lambda number: wire.ActorCreate(
             number,
@@ -146,8 +169,13 @@ def create(
 
 
 def _call(actor: bytes, method: str, args: Args, kwargs: Kwargs) -> Future[Any]:
+    """Call a method of the actor with this identity, and return the future of its answer.
+
+    If an argument is a future that fails, no call is made, and the returned future has its error.
+    """
     session = current()
     calls: ActorCalls | None = session.actor_calls
+    # A fast path for a caller that repeats its calls: the recorded answer may be here already.
     if calls is not None and not kwargs and (future := calls.repeat(actor, (*args, method))):
         return future
     try:

@@ -1,5 +1,8 @@
 """Reads the source of a loop that saves checkpoints, for `loop_state.py`.
 
+`loop_state.py` warns about variables that a loop changes but doesn't save, and that a restart would
+therefore lose. For that, it must know what the loop's code does with each variable.
+
 This module only looks at syntax trees. It finds the loop that follows a call of `grid.resume`,
 lists the variables that the loop uses, and finds the statements that load and save the state.
 
@@ -9,8 +12,14 @@ lists the variables that the loop uses, and finds the statements that load and s
         train(model)
         grid.checkpoint(model.state_dict())          # `saving`
 
-A loop over a stream saves its checkpoints automatically, so it needs neither call. Functions are
-matched by name alone, so all findings are approximate.
+A loop over a data stream saves its checkpoints automatically, so it needs neither call. Functions
+are matched by name alone, so all findings are approximate.
+
+Three functions list what a piece of code mentions. For `loss = model.step(batch)`, they give:
+
+    words   {"loss", "model", "step", "batch"}: all names of variables and attributes
+    named   the same, but without the variables that occur only inside `resume(...)`
+    uses    a read of `batch`, a read of `model`, and then an assignment to `loss`
 """
 
 from __future__ import annotations
@@ -103,11 +112,13 @@ def _parse(source: str) -> ast.Module:
 def find_loop(file: str, place: Position, is_stream: bool) -> LoopSource | None:
     """Return the first loop with checkpoints that runs after `place`, a line and a column.
 
-    For a stream, return the loop whose head is at that place.
+    `place` is the call of `grid.resume` in `file`. If `is_stream`, it is instead the head of a loop
+    over a stream, and that loop is returned. The result is None if no loop is found.
     """
     modules = (module for name, module in list(sys.modules.items()) if is_user_code(name))
     files = sorted({getattr(module, "__file__", None) or file for module in modules} - {file})
-    # Parsing all modules of a large project would take seconds.
+    # The loop may save through a function in another of the user's modules. Parsing all modules of
+    # a large project would take seconds, so we take only those that have one of the two words.
     texts = ("".join(linecache.getlines(path)) for path in files)
     other_trees = [_parse(text) for text in texts if "checkpoint" in text or "resume" in text]
     return _find_loop(place, is_stream, _parse("".join(linecache.getlines(file))), *other_trees)
@@ -135,7 +146,8 @@ def _find_loop(place: Position, is_stream: bool, *trees: ast.Module) -> LoopSour
             if isinstance(statement, ast.For | ast.While) and (
                 is_stream or program.saves(statement)
             ):
-                # The uses are reversed so that each variable's first use wins.
+                # This is the loop. The code after it depends on a variable if its first use there
+                # is a read. The uses are reversed so that the first one wins in the dictionary.
                 first_use_binds = {
                     use.path[0]: use.binds for use in reversed(uses(*statements[index + 1 :]))
                 }
@@ -143,6 +155,7 @@ def _find_loop(place: Position, is_stream: bool, *trees: ast.Module) -> LoopSour
                 return LoopSource(
                     program, name_of(scope) or "<module>", statement, preamble, read_after
                 )
+            # Queue each function that the statement mentions and that may save, but only once.
             pending += [
                 (function, [*preamble, statement])
                 for name in sorted(words(statement))
@@ -222,6 +235,7 @@ def _uses_in_branches(node: ast.If) -> list[Use]:
     An assignment is certain if every branch makes it. A branch that ends in a jump, such as
     `continue`, need not, because it never reaches the code after the `if`.
     """
+    # Each branch is (its uses, a list with its last statement). That is empty if `else` is missing.
     branches = [(uses(*block), block[-1:]) for block in (node.body, node.orelse)]
     assigned_by_branch = [
         {use.path for use in branch_uses if use.binds and use.is_certain}
@@ -309,6 +323,7 @@ def saving(source: LoopSource) -> list[ast.AST]:
 def starts_over(loop: ast.For | ast.While, restored: set[str], values: Namespace) -> bool:
     """Return True for a `for` loop that would begin at its first item again after a restart.
 
+    `restored` names the variables that `resume` restores, and `values` has the variables' values.
     We assume that a restored variable decides which iterations run if any condition, comparison or
     iterable in the loop mentions it.
     """

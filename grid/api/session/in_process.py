@@ -10,6 +10,10 @@ pass their calls to it.
   therefore fails here too, and a task's change to an argument doesn't reach the caller.
 - `submit` runs its call at once. A map runs each call when its result is requested. If the script
   never begins to read a map, its calls run when the script ends.
+
+Tasks are numbered in stages, as on a grid, because a task's random seed depends on its stage and
+index. Each map is one stage. So are all calls of `submit` with the same function from one caller.
+Pickled arguments and results are called *segments* (see `grid.ipc.segment_format`).
 """
 
 from __future__ import annotations
@@ -63,7 +67,10 @@ class _LocalRequests(Requests):
         self._folder = folder
 
     def ask(self, make: Callable[[int], wire.Message], *buffers: wire.Buffer) -> wire.Reply:
-        """Answer a request at once. Raises GridError if the request needs a real peer."""
+        """Answer a request at once. Raises GridError if the request needs a real peer.
+
+        `make` builds the request from its id. Only one is ever open here, so the id is always 0.
+        """
         match make(0):
             case wire.Fetch(ref=name):
                 return wire.Reply(0, path=str(self._folder / name))
@@ -93,7 +100,7 @@ class DoneFuture(awaiting.AwaitableFuture):
     """The future of a call that has run. It can be an argument of later calls."""
 
     segment = b""
-    """The value as the call returned it, whatever the script does to its own copy."""
+    """The pickled result. Later calls get this, even if the script has changed its own copy."""
 
     def __reduce__(self) -> Reduced:
         return placeholders.reduce_future(self)
@@ -118,11 +125,15 @@ class InProcess(Session):
             spool=str(self._folder.path),
             name=os.uname().nodename.split(".")[0],
         )
+        # The rest of the API reads the following attributes on any session. Their values say that
+        # this is an open session of a script, and neither a worker nor `grid.connect`.
         self.worker = self.nested = self.closing = False
         self.error: GridError | None = None
         self.requests = _LocalRequests(self.setup, self._folder.path)
         self.callers = None
         self.in_process = self
+        # `run` sets the running task and its checkpoints (an `Attempt`). They are context variables
+        # because the script may run calls from several threads.
         self._running: contextvars.ContextVar[Task] = contextvars.ContextVar("task", default=_MAIN)
         self._attempt: contextvars.ContextVar[Attempt | None]
         self._attempt = contextvars.ContextVar("attempt", default=None)
@@ -135,6 +146,7 @@ class InProcess(Session):
         )
         """Maps (function name, submitting task) to [stage number, number of calls so far]."""
         self._unfinished_maps: dict[InProcessMap, None] = {}
+        """An ordered set of the maps that may have calls left for `finish` to run."""
 
     @property
     def task(self) -> Task:
@@ -166,6 +178,7 @@ class InProcess(Session):
                 # If an argument's call has failed, this call fails with the same error.
                 for dependency in futures:
                     dependency.result()
+                # Replace each future among the arguments with its result.
                 item = placeholders.filled(item, [dependency.segment for dependency in futures])
                 writer.flags = segment_format.HAS_REFS
             writer.add_pickled(item)
@@ -209,6 +222,7 @@ class InProcess(Session):
         """
         data = b"".join(writer.finish()[0])
         retries = self._retries if options.retries is None else options.retries
+        # All attempts share this table, so that a retry resumes from the last `grid.checkpoint`.
         saved: dict[int, LoopCheckpoint] = {}
         for attempt in range(retries + 1):
             attempt_token = self._attempt.set(Attempt(saved))
@@ -217,6 +231,7 @@ class InProcess(Session):
             self.task = (stage, index, attempt)
             try:
                 with _seeded(task_seed(stage_seed(self.setup.seed, stage), index)):
+                    # The segment has one item, the call's arguments, which `bind` unpacks.
                     value = bind(segment, function)(segment.items[0])
                 break
             except BaseException as error:
@@ -228,6 +243,8 @@ class InProcess(Session):
         try:
             return serialize.load_results(bytearray().join(serialize.dump_results([value])))[0]
         except Exception as error:
+            # The error for a generator already explains itself, and is raised as it is. `refusals`
+            # keeps the reason for a report at the script's end.
             is_generator = isinstance(value, serialize.GENERATORS)
             reason = str(error) if is_generator else unpicklable(value, error)
             refusals.note(function_name(function), reason)
@@ -341,7 +358,8 @@ def _seeded(seed: int) -> contextlib.ExitStack:
     states = generator_states()
     for name in states:
         sys.modules[name].seed(seed if name == "random" else seed & 0xFFFFFFFF)
-    # `contextmanager` would assign to a task's exception, which may be frozen.
+    # We avoid `@contextmanager`, which sets `__traceback__` on an exception that passes through it.
+    # That fails if a task raises an immutable exception, such as a frozen dataclass.
     stack = contextlib.ExitStack()
     stack.callback(restore_generators, states)
     return stack

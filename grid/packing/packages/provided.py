@@ -1,8 +1,9 @@
 """Checks that a job's packages provide the modules that its script imports.
 
-A package's name often differs from those of its modules, and only its files tell for certain. The
-first check therefore goes by names, and is lenient, because a false error would block a valid
-script.
+A package's name often differs from those of its modules: `pillow` provides `PIL`. Only its files
+tell for certain, and those must be downloaded. `missing` therefore guesses from the names first. It
+is lenient, because a false error would block a valid script. If modules remain, the caller can
+fetch the packages and look for them with `modules_in`.
 """
 
 from __future__ import annotations
@@ -137,7 +138,8 @@ def modules_among(paths: Iterable[str]) -> set[str]:
 def undeclared(script: str, absent: ImportSites, private: Collection[str] = ()) -> PackError:
     """Return the error for modules that nothing provides. `absent` maps them to "file:line".
 
-    `private` names those of their packages for which `--with` would fetch a stranger's.
+    `private` names those of their packages that don't come from the public index. For these, the
+    hint avoids `--with`, which would install a stranger's package of the same name.
     """
     modules = list(dict.fromkeys(map(top_level, absent)))
     with_options = " ".join(f"--with {suggestion(top)}" for top in modules)

@@ -1,8 +1,15 @@
 """Collects the settings of uv that a job brings with it: indexes, sources and constraints.
 
-They are in `[tool.uv]` of the script's header, and in the project's `pyproject.toml` or
-`uv.toml`. uv reads them only from a project's folder, so `resolver.py` writes the result into a
-temporary project. Relative paths are made absolute for that reason.
+The grid resolves a job's packages with uv, and the result should be what `uv run` or pip would
+give in the user's folder. But `resolver.py` runs uv in a temporary project, where it can't see the
+user's settings. This module finds them, and makes their relative paths absolute. It reads:
+
+- `[tool.uv]` in the script's PEP 723 header, and in the project's `pyproject.toml` or `uv.toml`.
+  `combined` merges these. For example, if the header and the project each list an index, the job
+  gets both, with the header's first. A single value in the header replaces the project's.
+- Options in requirements files, such as `--index-url` and `--hash` (see `with_included`).
+
+A *project* is a folder that has a `pyproject.toml`, `uv.toml` or `requirements.txt`.
 """
 
 from __future__ import annotations
@@ -31,7 +38,9 @@ settings also to the scripts in the project's folder.
 LIMITS: Final = tuple(
     f"{kind}-dependencies" for kind in ("constraint", "override", "exclude", "build-constraint")
 )
-"""The settings that limit the versions in a project. They hold for its scripts without a header."""
+"""The settings that limit the versions in a project, such as "constraint-dependencies". They match
+`NOT_INHERITED`, but a script without a header gets them all the same.
+"""
 FROM_PIP_TABLE: Final = re.compile(r".*index.*|find-links|keyring-provider|torch-backend")
 """Matches the settings in `[tool.uv.pip]` that say where packages come from. `uv run` ignores that
 table, whose other settings, such as `no-deps`, would change what a job installs.
@@ -39,13 +48,17 @@ table, whose other settings, such as `no-deps`, would change what a job installs
 PLACES: Final = ("path", "url", "index-url", "extra-index-url", "find-links", "cache-dir")
 """The settings whose values may be relative paths."""
 INDEX_SETTINGS: Final = ("index", "index-url", "extra-index-url", "find-links", "no-index")
+"""The settings that choose indexes. The first is a list of tables, and the others follow pip."""
 INCLUDED_MAX: Final = 100
 """The number of requirements files that are searched for an index. Files may include each other."""
 _INDEX_OR_INCLUDE: Final = re.compile(
     r"(?m)^\s*(-i|--index-url|-r|--requirement|-c|--constraint)[\s=]*(\S+)"
 )
+"""Matches (option, value) in a requirements file, for its index or a file that it includes."""
 _EXTRA_SOURCE: Final = re.compile(r"(?m)^\s*(-f|--find-links|--extra-index-url)")
+"""Matches an option in a requirements file that adds a place to look for packages."""
 _PIN_WITH_HASHES: Final = re.compile(r"(?m)^(\w[\w.-]*)\S* *==(.*--hash.*)")
+"""Matches a line such as "numpy==2.1 --hash=sha256:...", as the name and the text after "=="."""
 Settings: TypeAlias = Mapping[str, Any]
 """The settings of uv by their names, or those of one of its indexes."""
 
@@ -76,7 +89,11 @@ def combined(project: Project | None, header: Settings | None, folder: Path) -> 
 
 
 def of_project(project: Project | None) -> TomlTable:
-    """Return the nearest settings at or above a project, or above its workspace if it has one."""
+    """Return the uv settings that apply to a project, with absolute paths.
+
+    The search starts at the project, or at the root of its uv workspace if it is a member of one.
+    It goes up through the enclosing projects, and the first one that has any settings wins.
+    """
     for candidate in workspace(project).outwards if project else ():
         settings = table(candidate)
         if "uv.toml" in candidate.files:
@@ -119,6 +136,7 @@ def workspace(project: Project) -> Project:
 
 def names_index(settings: Settings) -> bool:
     """Return whether the settings name an index that is searched for any package."""
+    # An "explicit" index serves only the packages whose entries in "sources" name it.
     pip = settings.get("pip", {})
     return any(not each.get("explicit") for each in _indexes(settings)) or any(
         name in settings or name in pip for name in INDEX_SETTINGS[1:]
@@ -177,7 +195,11 @@ def are_self_contained(files: Iterable[Path]) -> bool:
 
 
 def with_included(files: Iterable[Path]) -> Iterator[tuple[Path, str]]:
-    """Yield requirements files and those that they include, each with its expanded text."""
+    """Yield requirements files and those that they include, each with its text.
+
+    Environment variables in the text are expanded.
+    """
+    # The queue grows during the loop. The limit ends the loop if files include each other.
     queue = list(files)
     for file in islice(queue, INCLUDED_MAX):
         text = os.path.expandvars(text_of(file))

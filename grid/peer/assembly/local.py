@@ -88,6 +88,7 @@ class Local:
             keep_s=options.keep_s or KEEP_S,
             owners=Owners(home.owners),
         )
+        # This call records the name of this machine's user as that of its owner.
         self.jobs.owners.label(membership.owner.hex(), user(), me.hex())
         trust = TrustList(
             home.trusted,

@@ -22,6 +22,15 @@ announcement or after `RETRY_S`.
 - After `GIVE_UP_S` without an answer, the question fails. The exception is a poll (a request that
   waits for new output) for a job of which this peer has a replica. That replica keeps answering
   polls.
+
+The peer's `JobRegistry`, here called `jobs`, has these tables for deciding whom to ask:
+
+    jobs.board      each job's latest announcement, as an `entry`. A *live* job has not ended.
+    jobs.hosted     the jobs of which this peer has a replica
+    jobs.archived   the ended jobs whose results this peer keeps
+
+A question is a `method`, such as "show", "poll" or "files", with its `params`. A `Reply` is a pair
+of the result and a body of raw bytes.
 """
 
 from __future__ import annotations
@@ -113,8 +122,10 @@ class JobQueries:
     """Asks questions about any job in the grid, on behalf of this peer."""
 
     local: JobAnswers
+    """The object that answers a question from this peer's own data."""
     mesh: Mesh
     grid: bytes
+    """The grid's id, against which a submitter's certificates are verified."""
     announced: trio.lowlevel.ParkingLot = field(
         default_factory=trio.lowlevel.ParkingLot, init=False
     )
@@ -158,6 +169,7 @@ class JobQueries:
         """Return whether the peer presents valid signatures that made it a replica of the job."""
         try:
             _, credentials = await self.request_unproved(peer, job, "credentials", {})
+            # A lineage is a chain of signatures, in which each replica admits the next one.
             signed, lineage = codec.decode(credentials, tuple[SignedSpec, Lineage])
             proven_job, spec = self.open_old_spec(signed)
             prove(lineage, job, spec, peer)
@@ -167,6 +179,7 @@ class JobQueries:
             # sees.
             if error.code == REMOVED:
                 raise
+            # The peer has no replica, but has passed on an announcement that names the replicas.
             if error.code == ANNOUNCED:
                 await self._wait_until_announced(job)
             return False
@@ -560,8 +573,9 @@ class _Search:
         entry = self._entry
         poll, output = answer
         if entry is not None and poll.state == FAILED and recently_live(entry):
-            # A branch that was cut off from the majority may have failed for that reason alone.
-            # While the job is live, only the announced branch's failure counts.
+            # After a partition, a job may have several histories, called branches. One that was cut
+            # off from the majority may have failed for that reason alone. While the job is live, a
+            # failure therefore counts only if it is in the branch that the leader announces.
             return bool(poll.history == entry.announcement.branch.name.hex())
         return bool(output) or poll.state in FINAL or trio.current_time() >= self._poll_until_s
 

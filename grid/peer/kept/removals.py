@@ -15,6 +15,12 @@ are two kinds of notice:
 
 The announcement is also sent for a job that is still kept. A machine that has copies of the job's
 blobs but no replica has no other way to learn of an end that it has missed.
+
+A machine can have three things of a job, and an order removes them all:
+
+    _jobs.hosted         a replica of the job's log, while the job runs
+    _jobs.archived       its results after it has ended. This archive also keeps the tombstones.
+    hosted.copy_holder   copies of its blobs, which the machine may store without having a replica
 """
 
 from __future__ import annotations
@@ -48,6 +54,7 @@ if TYPE_CHECKING:
     from grid.peer.wiring import Wiring
 
 ORDER_DOMAIN: Final = "grid/forget/1"
+"""This text is signed with an order, so that the signature is valid for nothing else."""
 CLOSING_S: Final = 8.0
 """The longest wait for a forgotten job's processes and replicas to end. It is shorter than the
 timeout of the machine that has asked, so that this machine still gets a reply.
@@ -90,9 +97,11 @@ class Removals:
         """Return the notices about the jobs that a peer still has.
 
         For a job that the peer believes to be running, any notice counts. For one that it has
-        archived, only an order does.
+        archived, only an order does. These jobs are `wanted.running` and `wanted.kept`.
         """
         archive = self._jobs.archived
+        # Of the "running" jobs, those that were removed here have a notice in their tombstone. For
+        # those that have ended and are still kept here, we send the announcement of the end.
         ended = filter(archive.__contains__, map(JobId, wanted.running))
         notices = [
             *archive.notices(wanted.running),
@@ -106,6 +115,7 @@ class Removals:
         await self._is_loaded.wait()
         jobs_with_copies = self.hosted.copy_holder.jobs()
         jobs = list(dict.fromkeys([*self._jobs.hosted, *jobs_with_copies, *self._jobs.archived]))
+        # `understands` is False once the peer has disconnected, or if its release is too old.
         while jobs and self.holdings.understands(peer):
             batch = jobs[:PARTS_ASKED_MAX]
             jobs = jobs[PARTS_ASKED_MAX:]
@@ -128,6 +138,7 @@ class Removals:
                 await self.obey(notice)
             elif notice.end is not None and (spec := self._signed_spec(JobId(notice.job))):
                 # A notice leaves the spec out of the announcement, so put our own copy back in.
+                # The announcement is then handled like any that a peer has forwarded.
                 self.hosted.led.gossip.hear(replace(notice.end, spec=spec), peer)
         except (ControlError, *INVALID) as error:
             log.debug("job %s: a notice of its removal fails: %s", short_id(notice.job), error)

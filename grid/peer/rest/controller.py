@@ -1,11 +1,21 @@
 """Stops and resumes this machine's work, and handles `grid pause` and `grid resume`.
 
 A machine *rests*, which means that it runs no tasks, while it is paused, outside its hours, in use,
-on battery or about to leave. Only `RestController.apply` puts that into effect. It is called after
-each command and each message, and every `CHECK_S` while anything depends on the time, or any
-machine rests. A grid in which no machine ever rests polls nothing.
+on battery or about to leave. A *borrowed* machine is one that must leave the grid by a set time
+(`grid join --until`), such as a node of a Slurm allocation. `RestController` connects these parts:
 
-A *borrowed* machine is one that must leave the grid by a set time (`JoinOptions.until_s`).
+    Reasons      decides whether the machine should rest now, and why
+    Departure    is a borrowed machine's schedule: it first drains its tasks, and then leaves
+    Slots        runs this machine's tasks
+    Neighbours   tells connected peers whether this machine rests, and tracks which of them do
+    Scripts      hands the jobs that this machine leads, with their scripts, to other machines
+
+Only `RestController.apply` puts a change into effect. For example, `grid pause` stores a pause in
+`Reasons`. `apply` then finds a new reason, stops the slots, sends `Resting` to the connected peers,
+and looks for other leaders for the jobs that are led here.
+
+`apply` is called after each command and each message, and every `CHECK_S` while anything depends on
+the time, or any machine rests. A grid in which no machine ever rests polls nothing.
 """
 
 from __future__ import annotations
@@ -64,6 +74,7 @@ class RestController:
         self._reason = Reason()
         """The reason that is in effect. `_reasons` computes the next one, and `apply` sets it."""
         self._watcher_wakeup = trio.lowlevel.ParkingLot()
+        """`_watch` waits here between its checks."""
         until_s = profile.options.until_s
         self._departure = Departure(profile.started_s, until_s, machine.wall_s) if until_s else None
         """The schedule by which a borrowed machine leaves, or None for any other machine."""
@@ -71,12 +82,15 @@ class RestController:
     async def start(self, leave_files: Leave, leave_jobs: Leave, stop: Callable[[], None]) -> None:
         """Start the background work. Call this before the peer takes any task.
 
-        The arguments are the steps of `grid leave`, which a borrowed machine takes by itself.
+        The arguments are the steps of `grid leave`, which a borrowed machine takes by itself. They
+        hand over its files in `grid://`, hand over its jobs, and stop the peer.
         """
         await self._reasons.look()
         self.apply()
         self._supervisor.keep(self._watch)
 
+        # `Departure.run` calls `rest` at each of its steps. Its second argument tells it whether
+        # any job still has a task runner on this machine.
         def rest(reason: Reason) -> None:
             self._reasons.departure = reason
             self._apply_and_wake_watcher()
@@ -98,7 +112,9 @@ class RestController:
         return self._reasons.pause is not None
 
     async def _watch(self) -> None:
+        """Call `apply` regularly while something can change without a command or a message."""
         while True:
+            # `neighbours.states` lists only the machines that rest, including this one.
             must_poll = self._reasons.can_change or self._departure or self.neighbours.states
             with trio.move_on_after(CHECK_S if must_poll else math.inf):
                 await self._watcher_wakeup.park()
@@ -106,6 +122,7 @@ class RestController:
             self.apply()
 
     def _apply_and_wake_watcher(self) -> None:
+        """Apply a change now, and have `_watch` decide again whether it must poll."""
         self.apply()
         self._watcher_wakeup.unpark_all()
 
@@ -119,12 +136,14 @@ class RestController:
         if (reason := self._reasons.current()) != self._reason:
             self._reason = reason
             self._slots.rest(*reason)
-        # Leaders still count on a machine that had slots before `grid set --slots 0`.
+        # After `grid set --slots 0`, the machine has no reason to rest, but runs no tasks either.
+        # It reports a rest, because leaders would otherwise still count on its former slots.
         rests = bool(reason.text) or (self._slots.was_resized and not self._slots.total)
         self._profile.is_draining = bool(self._reasons.departure.text)
         self.neighbours.announce(Resting(rests, self._profile.is_draining))
-        # Each job that is led here replaces its copies on departing machines, and learns who rests.
-        # If this machine rests, it also tries to pass the job's script on.
+        # Each `run` is a job that is led here. Its blobs on departing machines are copied to
+        # others. A job with replicas also learns who rests. If this machine does, it offers the
+        # job to one of those replicas.
         for run in self._jobs.led.values():
             run.copies.set_departing(self.neighbours.departing)
             if isinstance(run, ReplicatedRun):
@@ -133,7 +152,10 @@ class RestController:
                     self.scripts.offer(run)
 
     def _tell_who_rests(self, run: ReplicatedRun) -> None:
-        """Name the resting machines to a job, including those that rested before it began."""
+        """Tell a job to expect no work from the resting machines that might otherwise help it.
+
+        All of them are named each time, because the job may have begun after their reports.
+        """
         for peer in self.neighbours.states:
             if run.helpers and peer != self._jobs.me and run.candidates.may_run(peer, run.spec):
                 run.helpers.rests(peer)
@@ -150,10 +172,15 @@ class RestController:
         wiring.methods(self.pause, self.resume, self.depart)
         wiring.message(Resting, self.heard)
         wiring.on_up.append(lambda peer, hello: self.neighbours.up(peer))
+        # Called with only a peer, `note` forgets that peer.
         wiring.on_down.append(self.neighbours.note)
 
     async def pause(self, call: Call) -> Rest:
-        """Rest until the Unix time "until_s", or until `resume`. With "finish", tasks may end."""
+        """Rest until the Unix time in the parameter "until_s", or else until `resume`.
+
+        Running tasks are stopped and queued again, and the answer waits up to `ENDED_S` for that.
+        With the parameter "finish", they run to their end, and the answer comes at once.
+        """
         self._set_pause(Pause(call.params.get("until_s"), bool(call.params.get("finish"))))
         freed = trio.lowlevel.ParkingLot()
 
@@ -180,6 +207,7 @@ class RestController:
             self._departure.hurry.set()
 
     def _set_pause(self, pause: Pause | None) -> None:
+        """Set or remove the pause. It takes effect even if saving it raises ControlError."""
         try:
             self._reasons.set_pause(pause)
         finally:

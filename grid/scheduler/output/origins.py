@@ -1,20 +1,21 @@
-"""Detects output files that the script has edited in place or appended to.
+"""Finds out how a script has changed or created its output files, where their metadata can't tell.
 
-Two things can't be seen from a file's name, size and time when the script has ended:
+The script runs in a private copy of the submitted files. When it ends, the peer collects the new
+and changed files for download, which it recognizes by their names, sizes and modification times.
+That leaves two problems:
 
-- A submitted file may have been edited by a program that kept its size and its time.
-- A new file may have been begun by appending. If the user has a file of that name, which was not
-  sent, the download must not replace it. Only the user's machine knows that, so the output file is
-  marked (see `grid.protocol.job.APPENDED_UNSEEN`).
+1. A program may have edited a submitted file, and kept its size and time. `Origins.edited` finds
+   such files by their inode's change time, and compares their bytes with the originals.
+2. A file may be new only because the user's version was not submitted. For example, the script
+   appends a line to `results.csv`, which exists only on the user's machine. The output file has
+   just that line, and downloading it would overwrite all earlier lines. Only the user's machine
+   knows whether it has such a file, so `Origins.mode_of` marks the output file for that machine.
 
-For example, a script appends a line to `results.csv`, which was not sent with the job. The output
-file has only that line, and would overwrite all earlier lines on the user's machine.
+Both use the *open log*, a local file that says when the script's copy was made, and how the script
+has opened each file (see `grid.platform.open_log`). It is not the job's replicated log.
 
-The script's process keeps a log of when it began and how it opened files, which serves both checks
-(see `grid.platform.open_log`). That is a local file, not the job's replicated log.
-
-In this file, `workspace` is the job's workspace on this machine, `root` is a process's copy of the
-job's folder, and `root_fd` is an open file descriptor of `root`.
+`root` is the script's copy, and `root_fd` is an open descriptor of that folder. The originals are
+in the folder `workspace.setup.code`.
 """
 
 from __future__ import annotations
@@ -41,10 +42,18 @@ LOG_BYTES_MAX: Final = 256 << 20
 """The part of a log that is read. It has room for a few entries on each of a million files."""
 READ_BYTES: Final = 1 << 20
 _MARKS: Final = {open_log.CONTINUED: APPENDED_UNSEEN, open_log.KEPT: MAYBE_UNSEEN}
+"""The mark for a new file, by its *origin*. That is what the script would have done to a file of
+the same name that it has not seen, because it was not submitted:
+
+- `CONTINUED`: it would have appended to that file.
+- `KEPT`: it may have kept some of that file's content, as sqlite3 does.
+
+A file of any other origin, such as one that the script has simply overwritten, gets no mark.
+"""
 
 
 class Origins:
-    """The log of the script's process, whose copy of the job's folder is `root`."""
+    """The open log of the script's process, whose copy of the job's folder is `root`."""
 
     def __init__(self, workspace: Workspace, root: Path) -> None:
         """Read the log, which blocks. A missing log counts as empty."""
@@ -53,23 +62,27 @@ class Origins:
         log = Path(open_log.path_for(str(root))).relative_to(workspace.folder)
         with suppress(FileNotFoundError), open_below(workspace.folder, str(log)) as file:
             data = file.read(min(LOG_BYTES_MAX, os.fstat(file.fileno()).st_size))
+        # The entry `BEGAN` is written when the script starts, so only the beginning is searched.
         number_by_kind = {entry.kind: entry.number for entry in open_log.parse(data[:READ_BYTES])}
         self._began_ns = number_by_kind.get(open_log.BEGAN)
+        """The time at which the script's copy was complete, or None if the log doesn't say."""
         self._origin_by_name = open_log.origins(open_log.parse(data))
 
     def mode_of(self, name: str, mode: int) -> int:
-        """Return the value of `OutputFile.mode` for the output file with this name and mode."""
+        """Return an output file's mode for `OutputFile.mode`, with any mark from `_MARKS` added."""
         if not stat.S_ISREG(mode):
             return mode
         # The marks are stored in mode bits, so the file's own values of those bits are cleared.
         mode &= ~(stat.S_ISUID | APPENDED_UNSEEN | MAYBE_UNSEEN)
+        # If the log doesn't name the file, its origin is unknown, and `KEPT` is the safe guess.
         mark = _MARKS.get(self._origin_by_name.get(name, open_log.KEPT), 0)
+        # A submitted file needs no mark, because the script has seen the user's version.
         if mark and not os.path.lexists(os.path.join(self._workspace.setup.code, name)):
             mode |= mark
         return mode
 
     async def edited(self, root_fd: int, submitted_states: Submitted) -> set[str]:
-        """Return the submitted files whose contents have changed without their size or time."""
+        """Return the submitted files whose contents have changed, but not their size or time."""
         if self._began_ns is None:
             return set()
         touched = await trio.to_thread.run_sync(
@@ -78,17 +91,24 @@ class Origins:
         return {name for name in touched if not await self._is_as_submitted(root_fd, name)}
 
     async def _is_as_submitted(self, root_fd: int, name: str) -> bool:
-        """Return True if a file certainly has the contents with which it was submitted."""
+        """Return True if a file certainly has the contents with which it was submitted.
+
+        The submitted contents are found in one of three ways. Any error gives False.
+        """
         data = self._workspace.data
         stubs = self._workspace.stubs
         original = os.path.join(self._workspace.setup.code, name)
         with suppress(OSError, PeerError), open_below(root_fd, name) as file:
-            # A stub is a placeholder that names a blob, so comparing the names is enough.
+            # 1. The file is a stub, a placeholder whose content was never downloaded. It is
+            # unchanged if it stands for the same part of the same blob as the original.
             if stubs is not None and (content := stubs.content_of(file.fileno())):
                 return content == stubs.content_of(original)
+            # 2. The file came with the job's code, and not as an input. Compare with the original.
             if data.inputs is None or (submitted := data.inputs.placed.get(original)) is None:
                 return await trio.to_thread.run_sync(_are_equal, file, Path(original), 0)
-            # The extracted input may be the very file that was edited, so its pack is read.
+            # 3. The file is an input. Its original may be the very inode that was edited, so we
+            # compare with its pack, the blob in which it was uploaded. `briefly` fetches that blob,
+            # and protects it from eviction during the block.
             pack = data.inputs.manifest.packs[submitted.pack]
             if os.fstat(file.fileno()).st_size == submitted.size:
                 async with data.briefly(BlobRef(pack.blob, pack.size)) as path:
@@ -103,7 +123,7 @@ def open_below(base: Path | int, name: str) -> FileIO:
 
 
 def _are_equal(file: FileIO, original: Path, offset: int) -> bool:
-    """Return True if the file at `original` has all bytes of an open file, from `offset` on."""
+    """Return True if the content of `file` appears in the file `original` at `offset`."""
     with original.open("rb") as other:
         other.seek(offset)
         while data := file.read(READ_BYTES):

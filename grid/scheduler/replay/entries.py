@@ -1,10 +1,23 @@
 """Reads what a job's log says about a range of tasks, for a script that is being run again.
 
-The log has a record for each stage. The record keeps results, failures and lost results in separate
-tables. A result is lost if all its copies are gone. An earlier rerun of the script may also have
-replaced part of a segment (the pickled arguments of consecutive tasks). The rest of the old segment
-is then in further tables, whose names begin with `left_`. The functions here merge all these tables
-into one view for `matching.py`. They do no I/O.
+After a change of leader, the script starts again, and gets the recorded outcomes of the tasks that
+have already run. `matching.py` needs these as one list in the order of the tasks. The log's
+`StageRecord` spreads them over several tables, which the functions here merge. They do no I/O.
+
+    segments        the arguments. A *segment* is the pickled arguments of consecutive tasks.
+    declared        the numbers of the tasks that have a segment
+    results         the tasks that have succeeded
+    failures        the error of each failed task. `failed` has the same tasks as ranges.
+    lost            the tasks that have succeeded, but all copies of whose results are gone
+    left_segments   the remains of replaced segments
+    left_results    the results of the tasks in those remains
+
+Remains come from an earlier rerun that divided its tasks differently. Suppose that a segment held
+tasks [0, 100), and that the rerun sent one for [0, 40) before its leader died. The new segment
+replaces the old one, whose tasks [40, 100) move to the `left_` tables. They can still be reused.
+
+A script may take results as they finish. A rerun must deliver them in the same order, so the log
+has each result's position in that order, which is called its *turn*.
 """
 
 from __future__ import annotations
@@ -27,8 +40,8 @@ class Entry(NamedTuple):
     """The position of task `lo` in the delivery order of results, or -1 if it has none."""
     what: tuple[int, Where, bytes, int] | TaskFailed | None
     """The outcome: a result as (first, result, peer, elapsed_us), a failure, or None if the result
-    is lost. `result` can hold the values of several tasks, and `first` is the number of the first
-    of those tasks.
+    is lost. `result` is the pickled values of consecutive tasks, or says where they are stored. The
+    first of these values belongs to the task `first`, which may lie before `lo`. `peer` ran them.
     """
 
     @property
@@ -50,11 +63,12 @@ class Entry(NamedTuple):
             or self.what != other.what
         ):
             return False
+        # The turns must continue too, unless neither entry has any.
         return other.turn == (self.turn if self.turn < 0 else self.turn + self.hi - self.lo)
 
 
 def first_segment(record: StageRecord) -> tuple[int, bytes] | None:
-    """Return the number of tasks and the digest of the stage's first segment, or None."""
+    """Return the number of tasks and the hash of the stage's first segment, or None."""
     piece = record.segments.starting(0)
     return None if piece is None else (piece.count, piece.digest)
 
@@ -81,7 +95,7 @@ def pieces(record: StageRecord, lo: int = 0, hi: int = limits.TASKS_MAX) -> list
 
 
 def entries(record: StageRecord, lo: int = 0, hi: int = limits.TASKS_MAX) -> list[Entry]:
-    """Return the entries for [lo, hi), including those of replaced segments."""
+    """Return the entries for [lo, hi) in order of task, including those of replaced segments."""
     results: list[Done] = record.results.of(lo, hi)
     if record.left_results is not None:
         results += record.left_results.of(lo, hi)
@@ -99,6 +113,7 @@ def entries(record: StageRecord, lo: int = 0, hi: int = limits.TASKS_MAX) -> lis
         outcomes += [
             Entry(stage, event.index, event.index + 1, event.turn, event) for event in events
         ]
+    # Each table is in order already, so sorting is needed only if several have contributed.
     if record.lost is not None or record.failed or record.left_results is not None:
         outcomes.sort(key=lambda entry: entry.lo)
     return outcomes

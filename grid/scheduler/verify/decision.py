@@ -16,6 +16,10 @@ owners that must agree.
 - If a task fails on one machine and succeeds on another, neither machine is considered to have
   lied.
 
+For example, the quorum is 2, and the leader, A and B have different owners. A returns the number 5,
+and B returns 6. The probes of the leader and of A both give 5, and read nothing that varies. The
+result is 5, and B has lied. Had one of those probes read the clock, B would be innocent.
+
 This module does no I/O.
 """
 
@@ -132,12 +136,14 @@ class _Tally:
         best = self.best
         if best.failed or vote.failed:
             return FAILS
+        # Only the reads of the probes for the best result count. A liar could claim any read.
         for flag, text in READS.items():
             if any(probe.reads & flag for probe in (best, *self.agreeing(best))):
                 return text
         why = explain(best, vote)
         if why not in DOUBTS:
             return why
+        # The results' contents give no sure explanation, so look at how the best probe ran.
         if best not in self.steady:
             return UNSTEADY
         return SETTINGS if best.local else why
@@ -163,6 +169,7 @@ def decide(
     """
     has_tie_breaker = tie_breaker is not None
     probes = [vote for vote in votes if vote.probed]
+    # Move the tie-breaker's probe to the front. The others keep their order of trust.
     probes.sort(key=lambda vote: vote.peer != tie_breaker)
 
     # 1. Wait until the tie-breaker, if any, and a quorum of owners have probed the task.
@@ -181,6 +188,7 @@ def decide(
     required_margin = 1 if final else quorum
     has_margin = tally.support - tally.opposition >= required_margin
     if has_quorum and (has_tie_breaker or has_margin):
+        # Probes alone prove no lie. A run that was not watched must have given this result too.
         ordinary_run_agrees = any(vote.hash == best.hash and not vote.probed for vote in votes)
         return Decision(Basis.AGREED, tally.agreeing(best), dissent, proven=ordinary_run_agrees)
 

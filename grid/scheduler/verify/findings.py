@@ -8,6 +8,13 @@ If the job's leader dies, another peer continues from the log. That peer needs t
 are trusted, and on which peers the job has relied. `Findings` therefore logs which group of peers
 vouched for a result, before the result itself enters the log. A leader may later catch a liar. That
 leader then fails the job if the script has used a result for which only liars vouched.
+
+For example, a trusted peer's result is used unchecked, so the log gets the group (A,). If A is
+later caught, the job fails. If the only group with A had been (A, B), B's run would still confirm
+those results, and the job would go on.
+
+The findings are logged as *notes*, which are named values. `recorder.again` appends such a note to
+the log, and `recorder.tell` writes a notice to the script's stderr, once per key and job.
 """
 
 from __future__ import annotations
@@ -69,6 +76,7 @@ class Findings:
         self.counts = Counter(
             codec.decode(notes[COUNTS], dict[str, int]) if COUNTS in notes else {}
         )
+        """The number of tasks for each value of `Basis`, and the other counts of `describe`."""
         self.failed = False
         self._vouching_groups = {
             codec.decode(data, tuple[PeerId, ...]): None
@@ -81,6 +89,7 @@ class Findings:
             for key, data in notes.items()
             if key.startswith(FAILING)
         }
+        """The first error of each failing peer, by its `FAILING` key."""
         self._logged_trust = notes.get(TRUST, b"")
         self._told: set[str] = set()
         self._recorder = recorder

@@ -8,16 +8,24 @@ The next attempt runs the code before `grid.resume` again, which repeats that co
 A checkpoint therefore holds only what has happened since `resume`. This also keeps out the files of
 earlier tasks that the worker has not collected yet.
 
-- In the worker's copy of the job's folder, all changes are saved, together with how each file was
-  opened. That decides how the caller merges the file with those of other tasks.
-- Other files may be shared with other tasks, so they are not rolled back. They are saved only if
-  they would otherwise be lost: the files in the sandbox's /tmp and home, which stay on this
-  machine, and the files that the code before `resume` empties.
+There are two groups of files:
 
-The code calls these two groups of files *inside* and *outside*.
+- *Inside* files are in the worker's private copy of the job's folder. All changes to them are
+  saved. When the task ends, its caller merges these files with those of other tasks, and must know
+  how each was used: appended lines are added, for example, whereas an overwritten file replaces the
+  older one. The checkpoint therefore also says how the task has opened each file.
+- *Outside* files may be shared with other tasks, so they are not rolled back. They are saved only
+  if they would otherwise be lost: the files in the sandbox's /tmp and home, which stay on this
+  machine, and the files that the code before `resume` empties.
 
 `Attempt`, the base class, keeps the loop's state. It calls `_effects` to add the files and text to
 a checkpoint, `_send` to pass that to the peer, and `_restore` to repeat them in the next attempt.
+`_LoopFiles` handles the files. It relies on these records of what the task has done:
+
+    folder.current   the worker's copy, and the files in it that have changed (None without a copy)
+    opens.opened     the flags with which the task has opened each file for writing
+    opens.missing    the paths that the task has looked for and not found
+    OpenFiles        the Python streams that the task has opened for writing
 """
 
 from __future__ import annotations
@@ -54,7 +62,8 @@ from grid.worker.child.prints import Prints
 class WorkerAttempt(Attempt):
     """One run of a task, which gets its checkpoints from the peer and sends new ones there.
 
-    If `may_save` is false, the task starts from its beginning, and no checkpoint is sent.
+    If `may_save` is false, the task starts from its beginning, and no checkpoint is sent. That is
+    the case when `--verify` runs a task again in order to watch everything that it does.
     """
 
     def __init__(self, session: Session, prints: Prints, files: OpenFiles, may_save: bool) -> None:
@@ -68,15 +77,19 @@ class WorkerAttempt(Attempt):
         self._stdout_at_resume = 0
         """The position in the task's stdout at `grid.resume`."""
         self._loop_files: _LoopFiles | None = None
+        """The files of the current loop. It is None before `grid.resume`, and unless saving."""
         self._is_saving = False
+        """True if the peer has agreed to store this task's checkpoints."""
         if not session.setup.resumes_tasks:
             _warn("this machine's peer is of an earlier release; restart it: grid set --restart")
         elif may_save:
+            # Ask for the last checkpoint of this (stage, index). If there is one, it is at `path`.
             reply = session.requests.ask(lambda id_: wire.ResumeTask(id_, *self._task[:2]))
             self._is_saving = reply.text == wire.SAVES
             _warn(reply.warning)
             if reply.path:
-                # The earlier attempt may have read any file, and this worker has not seen which.
+                # A recorded result is reused only while the files that its task has read are
+                # unchanged. We haven't seen which the earlier attempt read, so all of them count.
                 touches.current.give_up()
                 # The file holds (random bytes, loops), as `_send` wrote it.
                 _, loops = pickle.loads(serialize.map_file(reply.path, private=False))
@@ -97,6 +110,7 @@ class WorkerAttempt(Attempt):
         """Return (printed text, changed files) since `grid.resume`, or None if nothing is kept."""
         if self._loop_files is None:
             return None
+        # The job's folder may have another path in the next attempt, also in the printed text.
         return paths.relocatable_text(
             self._prints.since(self._stdout_at_resume)
         ), self._loop_files.save()
@@ -108,6 +122,7 @@ class WorkerAttempt(Attempt):
         self._loop_files.restore(*files)
 
     def _send(self) -> None:
+        """Send the checkpoints of all of the task's loops to the peer, as one pickle."""
         if not self._is_saving:
             return
         interruptions.exit_if_interrupted(self._session)
@@ -117,6 +132,8 @@ class WorkerAttempt(Attempt):
         # The peer deletes a checkpoint by its hash. The random bytes keep two checkpoints of the
         # same state from being one blob, which would be deleted for both.
         pickle.dump((os.urandom(16), loops), types.SimpleNamespace(write=parts.append), 5)
+        # `refs` lists each blob that the saved states refer to, once. A large pickle goes to the
+        # peer in a file, and a small one in the message's body.
         refs = tuple({bytes.fromhex(ref): 0 for loop in self.saved.values() for ref in loop.refs})
         path = self._requests.spool(parts) if sum(map(len, parts)) > wire.INLINE_BYTES_MAX else ""
         body = () if path else (b"".join(parts),)
@@ -129,7 +146,7 @@ def _warn(why: str) -> None:
 
 
 class _File(NamedTuple):
-    """A change in the job's folder, with the evidence from which `Folder.take` classifies it."""
+    """A changed inside file, and how the task has used it, which decides how it is merged."""
 
     change: Change
     flags: tuple[int, int] | None
@@ -137,6 +154,7 @@ class _File(NamedTuple):
     was_missing: bool
     """True if the task looked for the file and found none, which the merge treats as a read."""
     was_read: bool
+    """True if the task read the file before it changed it."""
 
 
 class _LoopFiles:
@@ -157,12 +175,15 @@ class _LoopFiles:
         self._states_at_resume = self._changed_states()
         """The states of the files that had already changed at `grid.resume`, by name."""
         self._resumed_ns = changes.now_ns()
+        """The time of `grid.resume`, for comparison with the files' modification times."""
 
     def _changed_states(self) -> dict[str, State | None]:
+        """Return the metadata of each inside file that the task has changed, or None if removed."""
         return self._folder.changed() if self._folder is not None else {}
 
     def _streams(self) -> dict[str, IO[Any]]:
         """Return the open streams that write to the files of a checkpoint, by path."""
+        # Streams are matched with paths through their inodes, which a rename doesn't change.
         paths = {
             state.inode: path
             for path in (*self._outside_paths(), *self._open_inside_paths())
@@ -172,6 +193,8 @@ class _LoopFiles:
         return {path: inodes[inode] for inode, path in paths.items() if inode in inodes}
 
     def _open_inside_paths(self) -> list[str]:
+        """Return the inside files that are open for writing, even without a Python stream."""
+        # Examining the process's descriptors is needless if the task has touched no file.
         if self._folder is None or not (self._open_files.files or self._folder.touched()):
             return []
         return [os.path.join(self._root, name) for name in open_inodes(self._root).values()]
@@ -217,6 +240,7 @@ class _LoopFiles:
         streams = self._streams()
         current_states = self._changed_states()
         inside = []
+        # Add the opens of C code and of other programs, which the kernel has logged, to `opens`.
         opens.complete()
         for name in sorted(current_states.keys() | self._states_at_resume.keys()):
             assert self._folder is not None
@@ -242,7 +266,8 @@ class _LoopFiles:
             change = self._change(name, path, state, state_at_resume if appends else None)
             inside.append(tuple(_File(change, flags, path in opens.missing, was_read)))
         if self._folder is not None:
-            # Saving has read the files, which must not count as the task's doing.
+            # Saving has read the files. Discard inotify's events for that, or the merge would
+            # conclude that the task has read them.
             self._folder.copy.poll(ignored=READ | watcher.READ_FIRST)
         outside = [
             (path, self._written_paths[path], changes.read(path))

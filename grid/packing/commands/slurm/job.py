@@ -1,4 +1,8 @@
-"""Applies a script's `#SBATCH` lines to its command and to the job's options.
+"""Applies a script's `#SBATCH` lines (its directives) to its command and to the job's options.
+
+The grid runs a Slurm script as a batch job. A `Command` describes such a job by a program and a
+list of *items*. When the job is packed, each item becomes one command (a `Call`), which normally
+gets the item as further arguments. Here the items are the indexes of a job array.
 
 For example, `#SBATCH --array=1-10 --mem=4G` gives ten commands and the option `--memory 4G`. Each
 command also gets a `Batch`, which holds its `SLURM_*` variables, its folder and its log files.
@@ -8,7 +12,8 @@ the lines leaves the script's arguments as they are. `--array` on the command li
 index as an argument, as it does for any command.
 
 Paths here may contain two marker characters. `INDEX` stands for the array's index, and `UNKNOWN`
-for text that is known only when the script runs, such as the job's id.
+for text that is known only when the script runs, such as the job's id or a shell variable. Thus
+`in/$SLURM_ARRAY_TASK_ID.csv` is `in/<INDEX>.csv`, and `case_$number` is `case_<UNKNOWN>`.
 """
 
 from __future__ import annotations
@@ -34,8 +39,11 @@ from grid.packing.path_literals import UNKNOWN
 from grid.packing.terms import OptionValues
 
 LOADS_MODULE: Final = re.compile(r"^[^#\n]*\b(module\s+(load|add|restore)|ml)\s+\w", re.MULTILINE)
+"""Matches `module load NAME`, or its short form `ml NAME`, outside comments."""
 NUMBERED_FOLDER: Final = re.compile(rf"\w[^/.]*{UNKNOWN}[^.]*")
-"""Matches a path such as `case_$number`. It has no suffix, so `FileCollector` would ignore it."""
+"""Matches a path such as `case_$number`. The general search for a script's files ignores a partly
+unknown path that has no suffix, so `_as_input` turns this one into a glob pattern.
+"""
 FIXED: Final = {
     "NNODES": 1,
     "JOB_NUM_NODES": 1,
@@ -60,7 +68,8 @@ def as_batch(
     """Return the command that runs the script as Slurm would, and add its needs to `options`.
 
     `array` is the value of `--array` on the command line, and `machines` are those that may run the
-    job. The output is also written to files if `has_files`. Notes go to `directives.notes`.
+    job. If `has_files`, the script gets Slurm's working folder, log files and stdin (`--chdir`,
+    `--output`, `--error` and `--input`). Notes for the user go to `directives.notes`.
 
     1. Turn `#SBATCH --array` into items.
     2. Turn the job's name and resources into options, and build the `SLURM_*` variables.
@@ -73,6 +82,7 @@ def as_batch(
     program = command.program
     sbatch_values = directives.values
     text = inputs.text_of(program.file)
+    # A Python script may also have grid options in its PEP 723 header.
     header = script_header.read(Path(program.file), text).options if program.is_python else {}
     # Step 1. `#SBATCH --array` applies only if the command line has listed no items.
     if uses_sbatch_array := command.items is None and "array" in sbatch_values:
@@ -170,10 +180,12 @@ def _logs(batch: Batch) -> str:
 
 
 def _as_input(path: str, array: str | None) -> str:
-    """Return a path that `inputs.find` has found, in the form that `Command.named` needs.
+    """Replace the markers in a path that the script may read, for `Command.named`.
 
-    A path that depends only on the index gets a placeholder, so each run fetches just its own file.
-    In a path such as `case_$number`, the unknown parts become wildcards.
+    - `in/<INDEX>.csv` becomes `in/{}.csv`, where `{}` stands for the item. Each command then
+      fetches just its own file. The path must lie in the working folder, and vary in no other way.
+    - Other paths with the index, and those like `case_<UNKNOWN>`, get `*` for each marker.
+    - All other paths stay as they are.
     """
     if array and not re.search(f"[{UNKNOWN}*?[]", path) and inputs.is_inside(path):
         return path.replace(INDEX, "{}")
@@ -198,7 +210,8 @@ def _array_variables(array: str | None) -> dict[str, int]:
 def _with_files(batch: Batch, directives: Directives, is_array: bool, in_place: bool) -> Batch:
     """Return `batch` with the script's folder and files.
 
-    Unless the job works `in_place`, they must lie below the working folder.
+    A job normally runs in a copy of the working folder, so they must lie below that folder. With
+    `in_place`, it runs on a file system that the machines share, and they may lie anywhere.
     """
     directory = os.path.relpath(os.path.realpath(directives.values.get("chdir", ".")))
     if in_place and directory.startswith(".."):
@@ -208,6 +221,7 @@ def _with_files(batch: Batch, directives: Directives, is_array: bool, in_place: 
             "chdir", "is ignored, because it leads out of this folder: submit the script from there"
         )
         directory = "."
+    # Start from Slurm's defaults, in which %A is the array's id, %a the index and %j the job's id.
     paths = {"output": "slurm-%A_%a.out" if is_array else "slurm-%j.out", "error": "", "input": ""}
     for name in [name for name in paths if name in directives.values]:
         pattern = directives.values[name]
@@ -231,5 +245,6 @@ def _with_files(batch: Batch, directives: Directives, is_array: bool, in_place: 
             )
     # An empty `error` sends stderr to the same file as stdout.
     error = "" if paths["error"] == paths["output"] else paths["error"]
+    # The value of `--open-mode` is already parsed, and is True for "append".
     appends = directives.values.get("open-mode", False)
     return Batch(batch.variables, directory, paths["output"], error, paths["input"], appends)
