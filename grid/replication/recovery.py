@@ -138,9 +138,9 @@ class QuorumRecovery:
         self._replica = replica
         self._clock = clock
         self._client = client
-        self._open = open_branch
+        self._open_branch = open_branch
         self._knowledge = knowledge
-        self._awake_since_s = self._checked_s = clock()
+        self._awake_since_s = self._last_check_s = clock()
         """The end of the last suspension (or this task's start), and the end of the last check."""
         self._last_leaderless_s = clock() if found else -math.inf
         self._open_after_s = started_s + (RESTART_S if found else 0.0)
@@ -165,7 +165,7 @@ class QuorumRecovery:
 
     def _is_leaderless(self, now_s: float) -> bool:
         """Return True if no leader was heard, or no check has run, for `RECOVERY_S`."""
-        return now_s - min(self._replica.loop.heard_s, self._checked_s) >= RECOVERY_S
+        return now_s - min(self._replica.loop.heard_s, self._last_check_s) >= RECOVERY_S
 
     async def run(self) -> None:
         """Check the replica regularly, until cancelled."""
@@ -173,13 +173,13 @@ class QuorumRecovery:
             await next_tick(CHECK_S)
             now_s = self._clock()
             # A check that comes much too late means that the machine has just woken up.
-            if now_s - self._checked_s > CHECK_S + SLEPT_S:
+            if now_s - self._last_check_s > CHECK_S + SLEPT_S:
                 self._awake_since_s = now_s
                 self.may_be_superseded = True
             if self._is_leaderless(now_s):
                 self._last_leaderless_s = now_s
             await self._check(now_s)
-            self._checked_s = self._clock()
+            self._last_check_s = self._clock()
 
     async def _check(self, now_s: float) -> None:
         """Stop a replica that has no purpose left, or start a survey if its leader is silent."""
@@ -294,7 +294,7 @@ class QuorumRecovery:
         if (
             verdict.step is Step.OPEN
             and self._clock() >= self._open_after_s
-            and not self._led_elsewhere()
+            and not self._has_live_leader_elsewhere()
             and not self._must_wait()
         ):
             # An incarnation identifies one stored copy of the log, and 0 means no usable copy.
@@ -305,7 +305,7 @@ class QuorumRecovery:
         else:
             await trio.sleep(SURVEY_S)
 
-    def _led_elsewhere(self) -> bool:
+    def _has_live_leader_elsewhere(self) -> bool:
         """Return whether a leader recently announced the job and has all of this replica's
         committed entries.
 
@@ -346,7 +346,7 @@ class QuorumRecovery:
         position = replica.position
         # No leader was heard since this machine started or woke up (see `_look_for_missed_end`).
         was_off = self._awake_since_s >= replica.loop.heard_s
-        if opened := await self._open(replica, branch, state, payloads, survivors):
+        if opened := await self._open_branch(replica, branch, state, payloads, survivors):
             opened.is_cancelled = replica.is_cancelled
             opened.resumed_at = position if was_off else None
 

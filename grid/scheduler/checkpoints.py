@@ -75,15 +75,13 @@ class Checkpoints(Extension):
     ) -> None:
         self.requests = {wire.Resume: self._serve, wire.Checkpoint: self._serve}
         self._scheduler = scheduler
-        self._place = place
+        self._workspace = place
         self._copies = copies
         self._loop = -1
         """The number of the current loop, or -1 before the first call of `grid.resume`."""
-        self._stages = RangeSet()
-        self._blobs: list[bytes] = []
-        """`_stages` and `_blobs` are the stages and blobs that existed when the current loop began.
-        The loop's checkpoints keep them.
-        """
+        self._stages_before_loop = RangeSet()
+        self._blobs_before_loop: list[bytes] = []
+        """The stages and blobs that existed when the current loop began. Checkpoints keep them."""
 
     async def _serve(
         self,
@@ -112,28 +110,28 @@ class Checkpoints(Extension):
     async def free(self, blobs: list[bytes]) -> None:
         """Delete blobs that the actors' record has dropped, once that event is safe."""
         for blob in blobs:
-            self._place.data.counts.expire(blob)
-        self._place.data.discard(wire.Discard(tuple(blob.hex() for blob in blobs)))
+            self._workspace.data.counts.expire(blob)
+        self._workspace.data.discard(wire.Discard(tuple(blob.hex() for blob in blobs)))
 
     async def _resume(self, request: int) -> wire.Reply:
         """Begin a loop, and note the stages and blobs that its checkpoints must keep."""
-        data = self._place.data
+        data = self._workspace.data
         self._loop += 1
-        self._stages = self._scheduler.ledger.opened.copy()
-        self._blobs = list(data.store.pinned_by(data.owner))
+        self._stages_before_loop = self._scheduler.ledger.opened.copy()
+        self._blobs_before_loop = list(data.store.pinned_by(data.owner))
         if self._copies is not None:
-            self._blobs += self._copies.watched()
+            self._blobs_before_loop += self._copies.watched()
         return wire.Reply(request)
 
     async def _checkpoint(self, message: wire.Checkpoint, body: bytes) -> None:
-        self._scheduler.retire(self._stages, message.calls)
+        self._scheduler.retire(self._stages_before_loop, message.calls)
         self._release([*message.blobs, *message.used])
 
     def _release(self, blobs: list[bytes]) -> None:
         """Have all peers delete the job's blobs, except `blobs` and those from before the loop."""
         actor_blobs = (blob for blob, _ in self._scheduler.actors.table.blobs())
-        needed = Needed([*self._blobs, *blobs, *actor_blobs])
-        self._place.data.release(needed)
+        needed = Needed([*self._blobs_before_loop, *blobs, *actor_blobs])
+        self._workspace.data.release(needed)
         if self._copies is not None:
             self._copies.release(needed, self._scheduler.ledger.next_stage, self._scheduler.tallies)
 
@@ -182,7 +180,9 @@ class LoggedCheckpoints(Checkpoints):
         await self._output.drain()
         self._output.skip_to(checkpoint.lengths)
         return wire.Reply(
-            request, text=wire.SAVES, path=self._place.spool.write("state", checkpoint.state).path
+            request,
+            text=wire.SAVES,
+            path=self._workspace.spool.write("state", checkpoint.state).path,
         )
 
     async def free(self, blobs: list[bytes]) -> None:
@@ -229,7 +229,7 @@ class LoggedCheckpoints(Checkpoints):
             # discard those results, so we skip it.
             return
         sizes = self._copies.watched()
-        store = self._place.data.store
+        store = self._workspace.data.store
         blobs = {
             blob: size
             for blob in message.blobs
@@ -245,14 +245,14 @@ class LoggedCheckpoints(Checkpoints):
             # saved state does not cover those calls, so the checkpoint is skipped.
             return
         lengths = recorder.length[1], recorder.length[2]
-        scheduler.retire(self._stages, message.calls)
+        scheduler.retire(self._stages_before_loop, message.calls)
         files = {file.blob: file.size for file in recorder.files if file.blob in blobs}
         # The tasks' large files must come first (see `Checkpointed.files`).
         sized_blobs = tuple((files | blobs).items())
         await recorder.checkpoint(
             Checkpointed(
                 self._loop,
-                tuple(self._stages),
+                tuple(self._stages_before_loop),
                 lengths,
                 body,
                 sized_blobs,
@@ -276,7 +276,7 @@ class LoggedCheckpoints(Checkpoints):
                 f"the script has called grid.resume more than {limits.LOOPS_MAX} times; "
                 "call it once before the loop, not inside it"
             )
-        if max(count, sum(1 for _ in self._stages)) > limits.CHECKPOINT_BLOBS_MAX:
+        if max(count, sum(1 for _ in self._stages_before_loop)) > limits.CHECKPOINT_BLOBS_MAX:
             return (
                 f"the checkpoint has more than {limits.CHECKPOINT_BLOBS_MAX} files "
                 "and stored objects; combine them, or call grid.discard on unneeded ones"
@@ -297,7 +297,7 @@ class LoggedCheckpoints(Checkpoints):
             while not await self._copies.durable(blobs, self._replica.voters, AGAIN_S):
                 lost = [blob for blob in blobs if not self._copies.holders(blob)]
                 for blob in lost:
-                    await self._place.data.recover(None, blob)
+                    await self._workspace.data.recover(None, blob)
                 # Give up at once if so many voters have refused a blob that no majority is left. A
                 # disk that stays full would otherwise hold up the script at each checkpoint.
                 voters = self._replica.voters

@@ -14,9 +14,9 @@ Two different limits apply to what a job stores:
 
 - Ordinary blobs must fit into the job's `Quota`, or the request fails (`_room_for`).
 - Output files, which tasks write into the job's folder, are exempt from the store's quota and wait
-  for free disk space instead (`_take_file`). The store tries to leave some of the disk free, which
-  is its *reserve*. Copies for other machines must leave all of the reserve, new tasks half of it
-  (`has_room`), and files that are already written a quarter.
+  for free disk space instead (`_take_output_file`). The store tries to leave some of the disk free,
+  which is its *reserve*. Copies for other machines must leave all of the reserve, new tasks half of
+  it (`has_room`), and files that are already written a quarter.
 
 A sandboxed process (`Exchange.hostile`) could keep a file open and change it after it was hashed.
 Its files are therefore stored with `guard`, which makes the store copy them instead of moving them.
@@ -202,7 +202,7 @@ class JobData:
         self._stored_bytes = self._reserved_bytes = 0
         self._exceeded_quota = False
         # For each stage, this has the most bytes of output files that one task has stored here.
-        self._task_bytes = BoundedTable[int, int](STAGES_MEASURED_MAX)
+        self._max_file_bytes_by_stage = BoundedTable[int, int](STAGES_MEASURED_MAX)
         self._file_bytes_by_task = BoundedTable[Task, int](REQUESTS_MAX)
 
     @property
@@ -306,7 +306,7 @@ class JobData:
         ):
             return await self.put(str(private_file), b"")
 
-    async def _take_file(self, path: str, task: Task) -> bytes:
+    async def _take_output_file(self, path: str, task: Task) -> bytes:
         """Store an output file of a task, once the disk has room. Raises PeerError or OSError.
 
         Only the limit of `--scratch` applies. Beyond it, the task sends the file with its result.
@@ -320,7 +320,9 @@ class JobData:
                 )
             # Update the estimate that `has_room` uses. A task is a pair of stage and index.
             self._file_bytes_by_task[task] = total = self._file_bytes_by_task.get(task, 0) + size
-            self._task_bytes[task[0]] = max(total, self._task_bytes.get(task[0], 0))
+            self._max_file_bytes_by_stage[task[0]] = max(
+                total, self._max_file_bytes_by_stage.get(task[0], 0)
+            )
             while True:
                 # The store copies the file, and other programs may take the space meanwhile.
                 with suppress(StoreFull):
@@ -343,8 +345,8 @@ class JobData:
         A file takes twice its size while it is being stored. Copies for other machines leave the
         whole reserve free, so that a machine which is full of them can still run other tasks.
         """
-        size = 2 * tasks * self._task_bytes.get(stage, 0)
-        return not self._task_bytes or self.store.can_spare(size, reserves=0.5)
+        size = 2 * tasks * self._max_file_bytes_by_stage.get(stage, 0)
+        return not self._max_file_bytes_by_stage or self.store.can_spare(size, reserves=0.5)
 
     async def _put(self, message: wire.Put, data: bytes, task: Task | None) -> bytes:
         """Store the data or the file of a request, and return the blob's name.
@@ -359,7 +361,7 @@ class JobData:
         is_file = task is not None and message.file_of >= 0
         if task is not None and is_file:
             task = task[0], message.file_of
-            blob = await self._take_file(message.path, task)
+            blob = await self._take_output_file(message.path, task)
         else:
             # This reserves room only for `data`. Both ways to take a file reserve their own.
             with self._room_for(len(data)):

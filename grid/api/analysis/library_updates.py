@@ -93,7 +93,7 @@ def plan(
         return {}
     ways_by_name = read_later().names
 
-    def of_objects(value: Any, ways: set[str]) -> set[str]:
+    def ways_of_objects_in(value: Any, ways: set[str]) -> set[str]:
         """Convert the ways in which `value` is read to those of the library objects in it."""
         kind: Any = type(value)
         if is_from_library(kind):
@@ -107,17 +107,17 @@ def plan(
     ways_by_object: dict[int, set[str]] = {}
     for value, ways in read_later().values:
         for thing in objects_in(value, attributes=False):
-            ways_by_object.setdefault(id(thing), set()).update(of_objects(value, ways))
+            ways_by_object.setdefault(id(thing), set()).update(ways_of_objects_in(value, ways))
     # 3. Build the three fields of `GuardPlan`. A variable is watched if the script reads either its
     # name or one of its objects.
     variables = {}
     arguments = _Ways()
-    for name, things in objects_by_variable.items():
+    for name, its_objects in objects_by_variable.items():
         # `Uses` appends apostrophes to tell apart attributes of the same name. Under the key `x`,
         # `ATTRIBUTE` and `CALLED` stand for `other.x` and `other.x()`, not for the variable `x`.
         ways = ways_by_name.get(name.rstrip("'"), set()) - {ATTRIBUTE, CALLED}
-        ways = of_objects(values[name], ways)
-        if ways := ways.union(*(ways_by_object.get(id(thing), ()) for thing in things)):
+        ways = ways_of_objects_in(values[name], ways)
+        if ways := ways.union(*(ways_by_object.get(id(thing), ()) for thing in its_objects)):
             variables[name] = sorted(ways)
     # An argument may hold another object that the script reads, as a trial holds its study.
     for thing in (*argument_objects, *objects_in(argument_objects[:1], libraries=True)):

@@ -100,10 +100,10 @@ class Scan:
         # list's items as an iterator, because it then creates the list first.
         if kind is types.FunctionType:
             self.code.setdefault((id(part.__code__), part.__qualname__), part)
-            captures = (part.__closure__, part.__defaults__) if _is_own(part) else ()
+            captures = (part.__closure__, part.__defaults__) if _is_users(part) else ()
             return list, (), None, iter([part.__qualname__.encode(), captures])
         if issubclass(kind, type | types.ModuleType):
-            if isinstance(part, type) and _is_own(part):
+            if isinstance(part, type) and _is_users(part):
                 self.code[id(part)] = part
             return list, ([part.__name__.encode()],)
         if is_library_function(part):
@@ -166,12 +166,12 @@ def checksums(code: Iterable[Any], loaded: Container[str] = sys.modules) -> Chec
                 by_variable[module, name] = scan.checksum(value)
             elif type(value) is types.FunctionType:
                 scan.collect(value)
-            elif not is_cache_name(name) and (checksum := _of_library(value)):
+            elif not is_cache_name(name) and (checksum := _library_checksum(value)):
                 by_variable[module, name] = checksum
         # Go on with the code found in those variables, but don't leave a library's module.
         for dependency in scan.code.values():
             if id(dependency) not in queued_ids and (
-                _is_own(definition) or dependency.__module__ == definition.__module__
+                _is_users(definition) or dependency.__module__ == definition.__module__
             ):
                 queued_ids.add(id(dependency))
                 queue.append(dependency)
@@ -181,12 +181,12 @@ def checksums(code: Iterable[Any], loaded: Container[str] = sys.modules) -> Chec
 def check_library_variables(names: list[tuple[str, str]]) -> Checksums:
     """Return the checksums of these variables of libraries, which are imported if necessary."""
     return {
-        (module, name): _of_library(getattr(importlib.import_module(module), name, None))
+        (module, name): _library_checksum(getattr(importlib.import_module(module), name, None))
         for module, name in names
     }
 
 
-def _of_library(value: Any) -> bytes:
+def _library_checksum(value: Any) -> bytes:
     """Return the checksum of a library's variable, or b"" if it holds no data yet, or only code."""
     is_empty = value is None or (type(value) in (dict, list, set) and not value)
     # Modules, classes and compiled or decorated functions have names.
@@ -201,27 +201,27 @@ def _of_library(value: Any) -> bytes:
         return type(value).__name__.encode()
 
 
-def _variables(thing: Any, loaded: Container[str]) -> Iterator[tuple[str, str, Any]]:
+def _variables(definition: Any, loaded: Container[str]) -> Iterator[tuple[str, str, Any]]:
     """Yield the module, the name and the value of each variable that a function or class uses."""
-    if isinstance(thing, type):
-        for name, value in {**vars(thing), "its bases": thing.__bases__}.items():
+    if isinstance(definition, type):
+        for name, value in {**vars(definition), "its bases": definition.__bases__}.items():
             is_internal = name.startswith(("__", "_abc_")) and type(value) is not types.FunctionType
             if not is_internal:
-                yield _home(thing.__module__), f"{thing.__name__}.{name}", value
+                yield _name_in_script(definition.__module__), f"{definition.__name__}.{name}", value
         return
-    namespace = thing.__globals__
-    names = mentioned([thing.__code__])
-    module_name = _home(namespace.get("__name__"))
+    namespace = definition.__globals__
+    names = mentioned([definition.__code__])
+    module_name = _name_in_script(namespace.get("__name__"))
     if _is_standard(module_name):
         return
     local_only_names = names & LOCAL_NAMES
     if "globals" in names and is_user_code(module_name):
         local_only_names.add("globals()")
     if local_only_names:
-        raise StaysLocal(f"the function {thing.__name__} uses {min(local_only_names)}")
+        raise StaysLocal(f"the function {definition.__name__} uses {min(local_only_names)}")
     used_globals = {
         name: peek(namespace[name], loaded)
-        for name in _extract_code_globals(thing.__code__)
+        for name in _extract_code_globals(definition.__code__)
         if name in namespace
     }
     yield from (
@@ -240,16 +240,16 @@ def _variables(thing: Any, loaded: Container[str]) -> Iterator[tuple[str, str, A
             if isinstance(value, types.ModuleType):
                 modules += [value] if value not in modules else []
             elif name[:2] != "__":
-                yield _home(module.__name__), name, value
+                yield _name_in_script(module.__name__), name, value
 
 
-def _home(module: Any) -> str:
+def _name_in_script(module: Any) -> str:
     """Return a module's name as the script knows it. A spawned process renames `__main__`."""
     return "__main__" if module == "__mp_main__" else str(module)
 
 
-def _is_own(thing: Any) -> bool:
-    return is_user_code(_home(thing.__module__))
+def _is_users(definition: Any) -> bool:
+    return is_user_code(_name_in_script(definition.__module__))
 
 
 def _is_standard(module: str) -> bool:

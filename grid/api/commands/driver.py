@@ -66,9 +66,12 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
     # With `--reuse`, the judge decides which earlier results to keep. It gets two functions: one
     # returns a command's item, and the other says whether a result is a failure.
     if (judge := current().judge) is not None:
-        judge.commands = partial(_item, judge.book), lambda result: result.ended.status != 0
+        judge.commands = (
+            partial(_reusable_item, judge.book),
+            lambda result: result.ended.status != 0,
+        )
     # A task's argument is a line of the plan, so the scheduler needs help to find its input paths.
-    input_reads.paths_in = _own_files
+    input_reads.paths_in = _input_paths
     stage = CommandStage(settings, pace, lines)
     failures: list[str] = []
     status = removed = 0
@@ -117,12 +120,12 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
     return FAILED if failures else status
 
 
-def _own_files(line: str) -> list[str]:
+def _input_paths(line: str) -> list[str]:
     """Return the paths under which the manifest lists the files that only this command gets."""
     return [plain_name(plan.input_name(path)) for path in plan.read_call(line).files]
 
 
-def _item(known: Book, line: str) -> str | None:
+def _reusable_item(known: Book, line: str) -> str | None:
     """Return the item by which `--reuse` matches a line of the plan with an earlier job's command.
 
     Return None if the command must run again, because it names an edited file or because

@@ -45,12 +45,14 @@ VARIABLES_MAX: Final = 32
 """The number of checksums for one function."""
 VALUE_BYTES_MAX: Final = 32 << 20
 """A variable with a larger pickle gets no checksum."""
-_UNOBSERVED: Final = frozenset({"access", "lstat", "lexists", "islink", "is_symlink", "readlink"})
+_UNTRACKED_FILE_TESTS: Final = frozenset(
+    {"access", "lstat", "lexists", "islink", "is_symlink", "readlink"}
+)
 """The functions that test for a file in a way that a worker can't see."""
 _VERSION_MASK: Final = (1 << 63) - 1
 """Cuts a checksum down to a number that fits a signed 64-bit integer."""
 # These are the words by which messages name each kind of process state.
-_STATES: Final = {
+_STATE_LABELS: Final = {
     "process": "a setting of the process, such as its working folder or an environment variable",
     "modules": "a variable in one of the script's own modules",
 }
@@ -123,7 +125,7 @@ def _own_files(
     if (
         versions is None
         or not uses.is_complete
-        or not _UNOBSERVED.isdisjoint(mentioned(uses.codes))
+        or not _UNTRACKED_FILE_TESTS.isdisjoint(mentioned(uses.codes))
     ):
         return (("", written(layers) & _VERSION_MASK, True),)
     files = [(name, version & _VERSION_MASK, False) for name, version in versions.items()]
@@ -146,7 +148,7 @@ def _encodable(text: str) -> str:
 def _checksums(states: States, uses: Uses, size: int) -> dict[str, int]:
     """Return a checksum of each variable of at most `size` bytes, by the words that name it."""
     checksums = {
-        label: zlib.crc32(states[key]) for key, label in _STATES.items() if states.get(key)
+        label: zlib.crc32(states[key]) for key, label in _STATE_LABELS.items() if states.get(key)
     }
     for key, get in uses.values.items():
         if len(checksums) < VARIABLES_MAX and not issubclass(type(value := get()), _CODE):

@@ -115,7 +115,7 @@ class HeldFiles:
             for _ in range(ATTEMPTS_MAX):
                 try:
                     if isinstance(end, Outcome):
-                        self._record(job, await self._held(job, end, owner))
+                        self._record(job, await self._local_output_blobs(job, end, owner))
                     else:
                         await self._archive(job, end, owner)
                     return
@@ -136,7 +136,9 @@ class HeldFiles:
         """Archive a job without a replica here, if this machine has some of its spread files."""
         description, outcome = await self.outcome(job)
         blob_sizes = (
-            await self._held(job, outcome, owner) if features.OUTPUTS in description.needs else {}
+            await self._local_output_blobs(job, outcome, owner)
+            if features.OUTPUTS in description.needs
+            else {}
         )
         # Meanwhile the job may have been forgotten, or its minority failure overruled.
         if blob_sizes and not (self.jobs.archived.was_removed(job) or entry.live):
@@ -178,7 +180,7 @@ class HeldFiles:
                 files += await store.disk.run(listing.unpack_page, page)
         return files
 
-    async def _held(self, job: JobId, outcome: Outcome, owner: str) -> BlobSizes:
+    async def _local_output_blobs(self, job: JobId, outcome: Outcome, owner: str) -> BlobSizes:
         """Return the size of each blob here that holds output files. Missing pages are fetched."""
         store = self.copy_holder.store
         files = await self.listed(job, outcome, owner)

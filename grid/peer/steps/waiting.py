@@ -19,7 +19,7 @@ dependencies' output files as further inputs (see `inheritance.py`).
 1. `_outcomes` waits until every dependency (a `Step` in `spec.after`) has ended.
 2. `_inherit` merges their lists of files, and stores two new lists as blobs. `Inherited.inputs` is
    the job's new manifest, and `Inherited.layout` has the paths to remove and the folders to create.
-3. `_keep` finds machines that have the files' content, and orders copies of it.
+3. `_copy_inherited_blobs` finds machines that have the files' content, and orders copies of it.
 4. The result is committed as a note (a key and a value in the log). A later leader that finds the
    note repeats only step 3.
 
@@ -69,7 +69,7 @@ if TYPE_CHECKING:
     from grid.peer.wiring import Wiring
 
 NOTE: Final = queueing.DEPENDENCIES_NOTE
-"""The key of the note in the job's log that holds its `_Start`."""
+"""The key of the note in the job's log that holds its `_WaitResult`."""
 AGAIN_S: Final = 2.0
 """The pause before other machines are asked again for a dependency's outcome or its files."""
 LOST_FILES: Final = "the job waits for a machine that has the earlier jobs' files: switch those on"
@@ -96,7 +96,7 @@ def _fail_if_removed(dependency: Step, error: Exception) -> None:
         ) from None
 
 
-class _Start(NamedTuple):
+class _WaitResult(NamedTuple):
     """The Unix time at which a job's wait ended, and its inherited files (None if in place)."""
 
     time_s: float
@@ -161,26 +161,26 @@ class _Wait:
         Raises DependencyFailed, or OSError or StoreFull if this machine's disk fails.
         """
         run = self._run
-        if (start := await self._noted_start()) is None:
+        if (start := await self._logged_result()) is None:
             try:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._watch_for_removals)
-                    start = await self._first_start()
+                    start = await self._wait_for_dependencies()
                     nursery.cancel_scope.cancel()
             except ExceptionGroup as failures:
                 raise cause_of(failures) from None
             await run.commit([Noted(NOTE, codec.encode(start))])
         elif start.inherited is not None:
-            await self._keep(start.inherited, is_first=False)
+            await self._copy_inherited_blobs(start.inherited, is_first=False)
         run.began_s, run.inherited = start
 
-    async def _first_start(self) -> _Start:
+    async def _wait_for_dependencies(self) -> _WaitResult:
         """Wait for the dependencies, and for machines that have their files."""
         ended = await self._outcomes()
         inherited = None if self._run.spec.in_place else await self._inherit(ended)
         if inherited is not None:
-            await self._keep(inherited, is_first=True)
-        return _Start(time.time(), inherited)
+            await self._copy_inherited_blobs(inherited, is_first=True)
+        return _WaitResult(time.time(), inherited)
 
     async def _watch_for_removals(self) -> None:
         """Raise DependencyFailed once a dependency is removed, even if its outcome is known."""
@@ -197,10 +197,10 @@ class _Wait:
                     except ControlError as error:
                         _fail_if_removed(dependency, error)
 
-    async def _noted_start(self) -> _Start | None:
+    async def _logged_result(self) -> _WaitResult | None:
         """Return what an earlier leader has noted, unless the lists that it names are lost."""
         try:
-            start = codec.decode(self._run.replica.job_state.notes[NOTE], _Start)
+            start = codec.decode(self._run.replica.job_state.notes[NOTE], _WaitResult)
         except (KeyError, codec.CodecError):
             return None
         for ref in (start.inherited.inputs, start.inherited.layout) if start.inherited else ():
@@ -395,7 +395,7 @@ class _Wait:
         blob = await self._copies.store.put(data, owner=owner_of(self._run.job), durable=True)
         return BlobRef(bytes(blob), len(data))
 
-    async def _keep(self, inherited: Inherited, is_first: bool) -> None:
+    async def _copy_inherited_blobs(self, inherited: Inherited, is_first: bool) -> None:
         """Have the inherited blobs copied. The first leader also waits until all can be reached."""
         copies = self._copies
         job = self._run.job

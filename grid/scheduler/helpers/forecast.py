@@ -96,7 +96,7 @@ class Forecast:
         self._quotas: dict[PeerId, int] = {}
         self._version: object = None
         self._cached_until_s = 0.0
-        self._overdue_s = math.inf
+        self._quotas_end_s = math.inf
         """The time after which the quotas are ignored, until `_version` shows new tasks."""
 
     def record(self, peer: PeerId, task_s: float, size: float, now_s: float) -> None:
@@ -124,10 +124,10 @@ class Forecast:
         `version` is any value that changes whenever the job gets new tasks.
         """
         if version != self._version:
-            self._version, self._overdue_s = version, math.inf
+            self._version, self._quotas_end_s = version, math.inf
             if self._quotas:
                 self._cached_until_s = now_s
-        if now_s > self._overdue_s:
+        if now_s > self._quotas_end_s:
             return {}
         if now_s >= self._cached_until_s:
             self._cached_until_s = now_s + CACHED_S_PER_MACHINE * len(self._samples)
@@ -159,7 +159,7 @@ class Forecast:
                 mean_speeds.append(speed._replace(task_s=fmean(durations)))
                 unevenness = max(unevenness, max(durations) / speed.task_s)
                 min_quotas[peer] = 1 if now_s - times[-1] > len(samples) ** 2 * speed.round_s else 0
-        slow_s = SLOW_FACTOR * min((speed.round_s for speed in mean_speeds), default=math.inf)
+        slow_round_s = SLOW_FACTOR * min((speed.round_s for speed in mean_speeds), default=math.inf)
         quotas = {}
         end_s = 0.0
         for peer, (speed, sample_count) in best_speeds.items():
@@ -168,12 +168,12 @@ class Forecast:
             optimistic_speed = speed._replace(
                 task_s=speed.task_s / unevenness ** (1 / sample_count)
             )
-            if optimistic_speed.round_s > slow_s:
+            if optimistic_speed.round_s > slow_round_s:
                 end_s = end_s or makespan_s(mean_speeds, tasks)
                 quotas[peer] = max(min_quotas[peer], speed.delivers(end_s))
         # Quotas need a deadline only if they leave a slot idle.
         if all(quota >= self._slots_of(peer) for peer, quota in quotas.items()):
-            self._overdue_s = math.inf
+            self._quotas_end_s = math.inf
         else:
-            self._overdue_s = min(self._overdue_s, now_s + 2 * end_s + OVERDUE_S)
+            self._quotas_end_s = min(self._quotas_end_s, now_s + 2 * end_s + OVERDUE_S)
         return quotas

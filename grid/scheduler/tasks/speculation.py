@@ -116,27 +116,27 @@ class Speculator:
         """
         self._late: list[Late] = []
         """The late tasks that any peer may copy, oldest first."""
-        self._slow: list[Late] = []
+        self._leader_only: list[Late] = []
         """The tasks that only the leader is allowed to copy. There are two kinds:
 
         - Tasks whose results are slow to arrive. A copy on another peer might not help, because its
           result would also have to cross the network to reach the leader.
         - Late tasks that two peers other than the leader already hold.
         """
-        self._running: dict[PeerId, Sequence[Run]] = {}
+        self._running_by_peer: dict[PeerId, Sequence[Run]] = {}
         """The (stage, task, attempt) in each busy worker, as its peer has last reported them."""
-        self._begun: StageTasks = {}
+        self._running_by_stage: StageTasks = {}
         """Those tasks by stage, as of the last sweep that found late tasks."""
-        self._copied: set[PeerId] = set()
+        self._peers_being_copied: set[PeerId] = set()
         """The peers whose waiting tasks are being copied. Stealing those too would waste a slot."""
 
     def heard(self, peer: PeerId, running: Sequence[Run]) -> None:
         """Note the tasks that a peer's workers are running."""
-        self._running[peer] = running
+        self._running_by_peer[peer] = running
 
     def running_on(self, peer: PeerId) -> Sequence[Run]:
         """Return the tasks that a peer's workers were running at its last heartbeat."""
-        return self._running.get(peer, ())
+        return self._running_by_peer.get(peer, ())
 
     def finished(self, peer: PeerId, stage: int, tasks: int, elapsed_us: int) -> None:
         """Note that a peer has run `tasks` tasks in `elapsed_us`, even if they were duplicates."""
@@ -147,7 +147,7 @@ class Speculator:
         if peer == self._me:
             self._on_timed(peer, stage, task_s, 0)
         self._since_s.pop((peer, ALL, ALL), None)
-        self._copied.discard(peer)
+        self._peers_being_copied.discard(peer)
 
     def sweep(self, now_s: float, arrivals: Sequence[Arrival] = ()) -> bool:
         """Look for late tasks, and return True if there are any. Call this once per heartbeat."""
@@ -163,10 +163,12 @@ class Speculator:
         # A peer that runs none of its tasks is busy with other jobs. Its tasks are not late, but
         # queued, and idle peers are referred to it to take them over.
         holdings = [(peer, held) for peer, held in holdings if self._slots_of(peer)]
-        self._running = {peer: self._running.get(peer, ()) for peer, _ in holdings}
-        # A peer in `_copied` is passed over for stealing (see `suspect`). Remove it from the set if
-        # it holds impure tasks, because stealing is the only way to move those.
-        self._copied &= {peer for peer, held in holdings if held.keys() <= stages.keys()}
+        self._running_by_peer = {peer: self._running_by_peer.get(peer, ()) for peer, _ in holdings}
+        # A peer in `_peers_being_copied` is passed over for stealing (see `suspect`). Remove it
+        # from the set if it holds impure tasks, because stealing is the only way to move those.
+        self._peers_being_copied &= {
+            peer for peer, held in holdings if held.keys() <= stages.keys()
+        }
         holdings.append((self._me, self._runner.held()))
         since_s: dict[tuple[PeerId, int, int], float] = {}
         late: list[Late] = []
@@ -176,10 +178,12 @@ class Speculator:
             for index, ranges in held.items():
                 if index not in stages:
                     continue
-                all_run = ranges.count <= self._slots_of(peer)
-                timed = [(task, task + 1) for task in ranges.indexes()] if all_run else ranges
+                are_all_running = ranges.count <= self._slots_of(peer)
+                timed = (
+                    [(task, task + 1) for task in ranges.indexes()] if are_all_running else ranges
+                )
                 for lo, hi in timed:
-                    key = (peer, index, lo) if all_run else (peer, ALL, ALL)
+                    key = (peer, index, lo) if are_all_running else (peer, ALL, ALL)
                     since_s[key] = self._since_s.get(key, now_s)
                     if index in late_after_s and now_s - since_s[key] > late_after_s[index]:
                         late.append(Late(since_s[key], peer, TaskRange(index, lo, hi)))
@@ -189,7 +193,7 @@ class Speculator:
         # After a change of leader, a peer may hold tasks that the restarted script has not created
         # again yet. Those tasks can't be copied.
         late = [each for each in late if each.work.lo < stages[each.work.stage].declared]
-        self._slow = self._slower_than_here(
+        self._leader_only = self._slower_than_here(
             [each for each in arrivals if each.work.stage in late_after_s]
         )
         # A task is uncopyable if it has a copy already, waits for its own calls, or has finished
@@ -205,19 +209,21 @@ class Speculator:
         ]
         # 5. Move the running tasks to the end, and offer the leader those that two others hold.
         if late:
-            self._running[self._me] = self._runner.running()
-            runs = (run for running in self._running.values() for run in running)
-            self._begun = by_stage(((stage, task, task + 1) for stage, task, _ in runs), {})
-            self._late = self._begun_last(self._late)
-            self._slow += self._begun_last(self._held_twice(late, uncopyable, arrivals))
+            self._running_by_peer[self._me] = self._runner.running()
+            runs = (run for running in self._running_by_peer.values() for run in running)
+            self._running_by_stage = by_stage(
+                ((stage, task, task + 1) for stage, task, _ in runs), {}
+            )
+            self._late = self._running_last(self._late)
+            self._leader_only += self._running_last(self._held_twice(late, uncopyable, arrivals))
         return self.late
 
-    def _begun_last(self, late: Iterable[Late]) -> list[Late]:
+    def _running_last(self, late: Iterable[Late]) -> list[Late]:
         """Split off the tasks that workers are running, and move them to the end one by one."""
         others: list[Late] = []
         begun: list[Late] = []
         for since_s, peer, (index, lo, hi) in late:
-            tasks = self._begun.get(index, RangeSet())
+            tasks = self._running_by_stage.get(index, RangeSet())
             others += [Late(since_s, peer, TaskRange(index, *part)) for part in tasks.gaps(lo, hi)]
             running = RangeSet(tasks.intersect(lo, hi)).indexes()
             begun += [Late(since_s, peer, TaskRange(index, task, task + 1)) for task in running]
@@ -226,7 +232,7 @@ class Speculator:
     @property
     def late(self) -> bool:
         """True if some task should be started a second time."""
-        return bool(self._late or self._slow)
+        return bool(self._late or self._leader_only)
 
     def _slower_than_here(self, arrivals: Sequence[Arrival]) -> list[Late]:
         """Return the tasks that the leader could rerun before their results arrive, in order."""
@@ -258,19 +264,19 @@ class Speculator:
         """Yield the late tasks that two other peers already hold, and that the leader may copy."""
         # Called with an empty list, `_not_to_copy` returns only the tasks that wait for other
         # tasks.
-        barred = self._not_to_copy([])
+        excluded = self._not_to_copy([])
         for index, ranges in self._runner.held().items():
-            barred[index].update(ranges)
+            excluded[index].update(ranges)
         for index, lo, hi in (each.work for each in arrivals):
-            barred[index].add(lo, hi)
+            excluded[index].add(lo, hi)
         for since, peer, (index, lo, hi) in late:
             stage = self._ledger.stage(index)
-            barred[index].update(stage.settled.intersect(lo, hi))
-            barred[index].update(stage.reserved.intersect(lo, hi))
+            excluded[index].update(stage.settled.intersect(lo, hi))
+            excluded[index].update(stage.reserved.intersect(lo, hi))
             for part in uncopyable[index].intersect(lo, min(hi, stage.declared)):
                 # `add` returns only new parts, so a task is yielded only once even if it is late on
                 # both peers.
-                for rest in barred[index].add(*part):
+                for rest in excluded[index].add(*part):
                     yield Late(since, peer, TaskRange(index, *rest))
 
     def _not_to_copy(self, tables: Iterable[Mapping[int, RangeSet]]) -> defaultdict[int, RangeSet]:
@@ -303,7 +309,7 @@ class Speculator:
         # shortly before its queue runs dry. So compare the tasks that it holds with its slots.
         is_idle = self._claims.total(peer) < max(1, self._slots_of(peer))
         copies: list[TaskRange] = []
-        for candidates in (self._slow, self._late) if peer == self._me else (self._late,):
+        for candidates in (self._leader_only, self._late) if peer == self._me else (self._late,):
             remaining_candidates: list[Late] = []
             for since_s, holder, (index, lo, hi) in candidates:
                 # The peer gets the tasks [lo, copy_end), and the rest remains a candidate.
@@ -311,7 +317,7 @@ class Speculator:
                 has_room = free_slots > 0
                 per_slot = max(1.0, 2 * limits.HEARTBEAT_S / self._duration_s(index))
                 # A running task may be slow anywhere, so its copy needs a whole idle slot.
-                if has_begun := lo in self._begun.get(index, ()):
+                if is_running := lo in self._running_by_stage.get(index, ()):
                     has_room = free_slots >= 1 and is_idle
                     per_slot = 1.0
                 if (
@@ -322,8 +328,8 @@ class Speculator:
                     copy_end = min(hi, lo + max(1, int(free_slots * per_slot)))
                     free_slots -= (copy_end - lo) / per_slot
                     copies.append(TaskRange(index, lo, copy_end))
-                    if candidates is self._late and not has_begun:
-                        self._copied.add(holder)
+                    if candidates is self._late and not is_running:
+                        self._peers_being_copied.add(holder)
                     elif candidates is self._late:
                         # If the copy wins, the holder drops the task and never reports a duration.
                         # Report the time that it will have spent by then, as a lower bound.
@@ -338,7 +344,10 @@ class Speculator:
     def suspect(self, peer: PeerId) -> bool:
         """Return True if the peer is silent, or if its waiting tasks are being copied."""
         silent_s = self._claims.silent_s(peer, trio.current_time())
-        return peer in self._copied or silent_s > SILENT_HEARTBEATS * self._claims.interval_s
+        return (
+            peer in self._peers_being_copied
+            or silent_s > SILENT_HEARTBEATS * self._claims.interval_s
+        )
 
     def typical_s(self, stage: int) -> float:
         """Return the median duration of the stage's tasks, or 0 if no task has finished."""
