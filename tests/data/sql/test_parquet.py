@@ -145,6 +145,18 @@ def test_types_that_clash_matter_only_if_the_column_is_used(one: Any, other: Any
         grid.sql("SELECT sum(x) FROM 't'")
 
 
+@pytest.mark.parametrize(("one", "other"), [([(1 << 60) + 1], [1.5]), ([[1]], [1])])
+@pytest.mark.parametrize("names", ["ab", "ba"])
+def test_types_that_clash_in_arrow_files_are_named(one: Any, other: Any, names: str) -> None:
+    for name, values in zip(names, (one, other), strict=True):
+        table = pa.table({"v": values})
+        with pa.ipc.new_file(f"{name}.arrow", table.schema) as writer:
+            writer.write_table(table)
+    said = f"the column v is .*int64.* in {names[0]}.arrow, but has another type .* UNION ALL"
+    with pytest.raises(grid.SqlError, match=said):
+        grid.sql("FROM '*.arrow'")
+
+
 def test_union_by_name_reads_clashing_types_as_text() -> None:
     write("t/a.parquet", {"x": [1]})
     write("t/b.parquet", {"x": ["y"]})

@@ -11,13 +11,17 @@ from collections.abc import Collection, Sequence
 from typing import Any
 
 from grid.data.sql.arrow import pa
+from grid.data.sql.errors import SqlError
 
 NO_MEMBER = "(empty)"
 """The name of a dummy field for empty JSON objects, because Parquet can't store an empty struct."""
 
 
-def conformed(block: Any, schema: Any) -> Any:
-    """Cast the table `block` to `schema`. Columns that `block` lacks are filled with nulls."""
+def conformed(block: Any, schema: Any, file: str) -> Any:
+    """Cast the table `block` to `schema`. Columns that `block` lacks are filled with nulls.
+
+    Raises SqlError, which names the block's `file`, if a column can't be cast.
+    """
     filled = {
         name: column
         for name, column in zip(block.schema.names, block.columns, strict=True)
@@ -26,8 +30,16 @@ def conformed(block: Any, schema: Any) -> Any:
     columns = []
     for each in schema:
         column = filled[each.name] if each.name in filled else pa.nulls(len(block), each.type)
-        # Arrow's cast damages lists of nulls, even if it has nothing to change.
-        columns.append(column if column.type == each.type else column.cast(each.type))
+        try:
+            # Arrow's cast damages lists of nulls, even if it has nothing to change.
+            columns.append(column if column.type == each.type else column.cast(each.type))
+        except (pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError) as error:
+            raise SqlError(
+                f"the column {each.name} is {column.type} in {file}, but has another type "
+                f"elsewhere in the table, and can't be converted to {each.type}: {error}. "
+                "Read the files as separate tables, cast the column, and combine them with "
+                "UNION ALL"
+            ) from None
     return pa.table(columns, schema=schema)
 
 

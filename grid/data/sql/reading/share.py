@@ -73,7 +73,7 @@ def read_share(chunks: list[Chunk], decided: Readings | None = None, given: Any 
         batches = (
             batch
             for table in itertools.chain(head, tables)
-            for batch in schemas.conformed(table, schema).to_batches()
+            for batch in schemas.conformed(table, schema, reader.file).to_batches()
         )
         try:
             formats.write_parquet(
