@@ -209,6 +209,16 @@ def test_wrong_option_is_refused(options: str, said: str) -> None:
         grid.sql(f"FROM read_csv('a.csv', {options})")
 
 
+@pytest.mark.parametrize("encoding", ["utf-32-be", "utf-32-le"])
+def test_utf32_without_a_byte_order_mark_needs_its_encoding_named(encoding: str) -> None:
+    write("a.csv", TEXT.encode(encoding))
+    for source in ("'a.csv'", "read_csv('a.csv', encoding = 'utf-32')"):
+        with pytest.raises(grid.SqlError, match=f"UTF-32 .* encoding = '{encoding}'"):
+            grid.sql(f"FROM {source}")
+    assert rows(f"FROM read_csv('a.csv', encoding = '{encoding}')") == CLEAN
+    assert read(("\ufeff" + TEXT).encode(encoding))[0] == CLEAN
+
+
 def test_warning_is_printed_only_if_the_query_depends_on_the_guess(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

@@ -92,6 +92,18 @@ def encoding_of(head: bytes) -> str:
     return ""
 
 
+def _refuse_unmarked_utf32(head: bytes) -> None:
+    """Raise ValueError if a file begins with two characters of UTF-32, but no byte order mark."""
+    # Nearly every character of UTF-32 has two high bytes that are zero.
+    character_by_encoding = {"utf-32-be": rb"\0\0(?!\0\0)..", "utf-32-le": rb"(?!\0\0)..\0\0"}
+    for encoding, character in character_by_encoding.items():
+        if re.match(character * 2, head, re.DOTALL) and encoding_of(head) != "utf-32":
+            raise ValueError(
+                "it seems to be UTF-32 without a byte order mark. Name its encoding with the "
+                f"option encoding = '{encoding}'"
+            )
+
+
 def lines(
     data: Any, encoding: str, tell: Tell, size: int = 0, splits: bool = False
 ) -> Iterator[bytes]:
@@ -103,6 +115,8 @@ def lines(
     """
     size = size or readers.BLOCK_BYTES
     block = data.read(max(size, 4))
+    if not encoding or codecs.lookup(encoding).name == "utf-32":
+        _refuse_unmarked_utf32(block)
     encoding = encoding or encoding_of(block)
     # A user's "utf-16" doesn't give the byte order, so take that from the data.
     if encoding and codecs.lookup(encoding).name == "utf-16" and encoding_of(block):
