@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from datetime import datetime
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -61,6 +62,27 @@ def test_random_queries_are_answered_as_by_duckdb(here: Path, first: int) -> Non
 )
 def test_names_match_in_any_case_and_aliases_are_reused(query: str, expected: Any) -> None:
     assert rows(query) == expected
+
+
+@pytest.mark.parametrize("value", [datetime(2024, 1, 1), {"id": 0}], ids=["timestamp", "struct"])
+@pytest.mark.parametrize(
+    "subquery",
+    [
+        "EXISTS (SELECT 1 FROM t u WHERE u.id = t.id + 1)",
+        "EXISTS (SELECT 1 FROM t u JOIN t v USING (id, t) WHERE u.id = t.id + 1)",
+        "EXISTS (SELECT 1 FROM (SELECT id, 1 AS t FROM t) u WHERE u.id = t.id + 1)",
+        "EXISTS (SELECT 1 FROM (SELECT id AS k, t FROM t) u WHERE k = id + 1)",
+        "(SELECT max(u.id) FROM t u WHERE u.id > t.id) = 2",
+    ],
+)
+def test_column_with_the_name_of_an_outer_table(subquery: str, value: Any) -> None:
+    import duckdb
+
+    table = pa.table({"id": [1, 2], "t": [value, value]})
+    query = f"SELECT id FROM t WHERE {subquery} ORDER BY id"
+    with duckdb.connect() as reference:
+        reference.register("t", table)
+        assert rows(query, t=table) == reference.sql(query).fetchall()
 
 
 def test_exact_spelling_decides_between_columns() -> None:

@@ -33,6 +33,7 @@ from sqlglot import exp
 from sqlglot.helper import ensure_list
 
 from grid.data.sql import errors
+from grid.data.sql.arrow import pa
 from grid.data.sql.errors import SqlError
 from grid.data.sql.language import parsing
 from grid.data.sql.language.dialect import aliased, identifier, operand, write
@@ -320,7 +321,7 @@ class Resolver:
                 if fields and isinstance(node, exp.Subquery):
                     node.meta["field"] = Field("(subquery)", fields[:1])
             elif isinstance(node, exp.Column) and not node.is_star:
-                node.replace(self._column(node, root, scope, results or []))
+                node.replace(self._column(node, root, scope, ctes, results or []))
             elif isinstance(node, exp.Window):
                 # The names of windows are case-insensitive, too.
                 for part in (node.this, node.args.get("alias")):
@@ -328,7 +329,7 @@ class Resolver:
                         part.replace(identifier(part.name.lower()))
 
     def _column(
-        self, node: exp.Column, clause: exp.Expr, scope: Scope, results: list[Field]
+        self, node: exp.Column, clause: exp.Expr, scope: Scope, ctes: Ctes, results: list[Field]
     ) -> exp.Expr:
         """Return the expression for which the column `node` stands in `clause`.
 
@@ -342,6 +343,15 @@ class Resolver:
         for searched_scope in (scopes := scope.chain()):
             # `members` is the rest of a dotted name, such as `city` in `t.address.city`.
             matches, members = searched_scope.find(parts)
+            # `t.id` has matched a column `t`. If that has no members, an outer table `t` is meant.
+            if (
+                matches
+                and members
+                and members == parts[1:]
+                and any(outer.of_table(parts[0]) for outer in searched_scope.chain()[1:])
+                and all(self._lacks_members(each, ctes) for each in matches)
+            ):
+                matches = []
             if matches or not searched_scope.is_known:
                 break
         depth = scopes.index(searched_scope)
@@ -365,6 +375,16 @@ class Resolver:
         if not members:
             value.meta["name"] = field.name
         return value
+
+    def _lacks_members(self, column: Field, ctes: Ctes) -> bool:
+        """Return whether a table's `column` is known to be neither a struct nor a map."""
+        if column.is_key:
+            return all(self._lacks_members(each, ctes) for each in column.inputs)
+        if column.relation is None:
+            return False
+        # `type_of` would keep its answer, which the rules may yet change.
+        fields = self.ask(exp.select(column.reference()).from_(column.relation.copy()), ctes)
+        return fields is not None and not isinstance(fields[0].type, pa.StructType | pa.MapType)
 
     def _aliased(
         self, node: exp.Column, clause: exp.Expr, result: Field, position: int

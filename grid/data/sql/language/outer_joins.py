@@ -47,6 +47,9 @@ def rename_namesakes(tree: exp.Expr) -> None:
     DataFusion finds a column by its name alone when it passes a filter on through an outer join, or
     out of a correlated subquery. In `a LEFT JOIN b … WHERE b.id IS NULL`, it would skip the parts
     of `a` in which `a.id` is never null. We therefore rename `b.id` to `b."id (b)"`.
+
+    In a correlated subquery that has a column `t`, DataFusion also takes the outer `t.id` for a
+    member of that column. Such a column is renamed too.
     """
     # First rename the columns in their tables, with an alias such as `AS b("id (b)", v)`. The alias
     # names columns by position, so it also lists those that keep their names.
@@ -56,12 +59,14 @@ def rename_namesakes(tree: exp.Expr) -> None:
             continue
         scope = select.meta["scope"]
         name_counts = Counter(each.name for each in scope.qualified)
+        outer_tables = {each.table for outer in scope.chain()[1:] for each in outer.qualified}
         for _, group in itertools.groupby(scope.qualified, lambda each: each.table):
             fields = list(group)
             confusable = [
                 each
                 for each in fields
-                if name_counts[each.name] > 1 and (each.is_padded or scope.is_correlated)
+                if (name_counts[each.name] > 1 and (each.is_padded or scope.is_correlated))
+                or (each.name in outer_tables and scope.is_correlated)
             ]
             for each in confusable:
                 each.name = f"{each.name} ({each.table})"
