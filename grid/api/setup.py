@@ -61,7 +61,7 @@ def setup(function: F, /) -> F:
     elif not session.worker and not current.is_forked():
         _warn_of_running_maps(session)
     process_state.include_setups()
-    if module_frame := _importing(session):
+    if module_frame := _importable_module_frame(session):
         SETUPS.add_import(function, function_name(function), module_frame)
     else:
         SETUPS.add(function, function_name(function))
@@ -77,7 +77,7 @@ def _warn_of_running_maps(session: Session) -> None:
             )
 
 
-def _importing(session: Session | None) -> types.FrameType | None:
+def _importable_module_frame(session: Session | None) -> types.FrameType | None:
     """Return the top-level frame of the module whose import has called `setup`.
 
     Return None if there is no such module, or if workers can't import it.

@@ -50,11 +50,11 @@ class Scrubber:
         self._holdings = holdings
         self._peers = peers
         self._catalogue = catalogue
-        self._asked_s = -SCRUB_S
+        self._check_all_s = -SCRUB_S
         """The time of the last call of `check_all`."""
         self._swept_s = -SCRUB_S
         """The time at which the last finished pass over the copies began."""
-        self._tried_s: dict[BlobId, float] = {}
+        self._salvage_tried_s: dict[BlobId, float] = {}
         """The time of the last attempt to assemble each blob from chunks."""
         self._salvaging = trio.Lock()
         self._wake = trio.Event()
@@ -62,12 +62,12 @@ class Scrubber:
     @property
     def checking(self) -> bool:
         """True while the verification that `check_all` started is not finished."""
-        return self._swept_s < self._asked_s
+        return self._swept_s < self._check_all_s
 
     def check_all(self) -> None:
         """Start hashing every copy in the background."""
-        self._asked_s = boot_time_s()
-        self._tried_s.clear()
+        self._check_all_s = boot_time_s()
+        self._salvage_tried_s.clear()
         self._wake.set()
 
     async def run(self) -> None:
@@ -78,7 +78,7 @@ class Scrubber:
             self._wake = trio.Event()
             # A copy is hashed if its ctime (`stamp`) has changed, or if its last check was before
             # the latest `check_all` or more than `SCRUB_S` ago.
-            since_s = max(self._asked_s, began_s - SCRUB_S)
+            since_s = max(self._check_all_s, began_s - SCRUB_S)
             copies = list(holdings.copies.items())
             stamps = await holdings.store.disk.run(
                 list, (holdings.stamp(blob) for blob, _ in copies)
@@ -94,9 +94,9 @@ class Scrubber:
                         "If this happens again, check the disk",
                         repaired,
                     )
-            self._tried_s = {
+            self._salvage_tried_s = {
                 blob: at_s
-                for blob, at_s in self._tried_s.items()
+                for blob, at_s in self._salvage_tried_s.items()
                 if began_s - at_s < SALVAGE_AGAIN_S
             }
             self._swept_s = began_s
@@ -129,8 +129,8 @@ class Scrubber:
             if content is None or await holdings.hold([content]):
                 return
             async with self._salvaging:
-                if blob in holdings.damaged and blob not in self._tried_s:
-                    self._tried_s[blob] = boot_time_s()
+                if blob in holdings.damaged and blob not in self._salvage_tried_s:
+                    self._salvage_tried_s[blob] = boot_time_s()
                     # A copy that can't be read also counts as damaged. A read error may be
                     # temporary, so the copy is hashed again first.
                     if not await holdings.check(blob, 0) and content.size > CHUNK_BYTES:

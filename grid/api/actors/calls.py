@@ -45,7 +45,7 @@ BATCH_CALLS_MAX: Final = 128
 """The most calls in one message. A larger batch would leave the actor idle while it fills."""
 UNREAD_ERRORS_MAX: Final = 3
 """Each process reports only this many errors that nobody has read, because a loop may make many."""
-_UNKNOWN: Final = None, wire.ANSWERED_AHEAD
+_NO_RECORD: Final = None, wire.ANSWERED_AHEAD
 """The (digest, answer) of a position without a recorded answer. It matches no call's digest."""
 _unread_errors = itertools.count()
 
@@ -62,18 +62,20 @@ class ActorCalls(open_stages.Stage):
         self._changed = threading.Condition()
         # The futures of the unanswered calls, by position.
         self._futures: dict[int, ActorFuture] = {}
-        self._ahead: dict[int, tuple[bytes, wire.Parcel]] = {}
+        self._recorded_answers: dict[int, tuple[bytes, wire.Parcel]] = {}
         """The digests and recorded answers of calls that have yet to be made, by position."""
-        self._answering = threading.RLock()
+        self._answer_lock = threading.RLock()
         """Keeps the reader thread and a calling thread from completing futures out of order."""
-        self._unread: weakref.WeakValueDictionary[int, _Answer] = weakref.WeakValueDictionary()
+        self._unread_answers: weakref.WeakValueDictionary[int, _Answer] = (
+            weakref.WeakValueDictionary()
+        )
         """The answers that have blobs, and whose futures may still be read."""
-        self._read_until = 0
+        self._droppable_until = 0
         """The position before which all calls are answered, and no answer's blobs are needed."""
         # Running totals of the calls' sizes. Their difference is the size of the unanswered calls.
         self._sent_bytes = self._answered_bytes = 0
         self._is_stalled = False
-        self._actor, self._first = b"", 0
+        self._batch_actor, self._batch_start = b"", 0
         """The actor that all calls in `_batch` go to, and the position of the first of them."""
         self._batch: list[tuple[bytes, wire.Parcel]] = []
         """The (digest, arguments) of the unsent calls, which have consecutive positions."""
@@ -105,18 +107,20 @@ class ActorCalls(open_stages.Stage):
             # 2. Number the call. `session.caller.calls` is the next position. A batch has
             # consecutive positions for one actor, so a call that doesn't continue it starts a new
             # one. Creating an actor also uses up a position.
-            if actor != self._actor or session.caller.calls != self._first + len(self._batch):
+            if actor != self._batch_actor or session.caller.calls != self._batch_start + len(
+                self._batch
+            ):
                 self.flush()
-                self._actor, self._first = actor, session.caller.calls
+                self._batch_actor, self._batch_start = actor, session.caller.calls
             # `future.call` is a second number, which also counts calls that start tasks. It puts
             # the text that the method prints in order with theirs.
             future.index, future.call = session.caller.next_call(), next(siblings.calls)
             future.digest = digest
             self._sent_bytes += future.size
-            with self._answering:
+            with self._answer_lock:
                 # 3. In a replay, the answer may be here already.
                 self._futures[future.index] = future
-                was_ahead = bool(self._ahead) and self._answer_ahead(future.index)
+                was_ahead = bool(self._recorded_answers) and self._answer_ahead(future.index)
             # A call that was answered ahead is reported without its arguments. Arguments in blobs
             # are the exception, because the leader must see them to delete those blobs.
             if was_ahead and not arguments.blobs:
@@ -130,7 +134,11 @@ class ActorCalls(open_stages.Stage):
             # answer has not arrived. Otherwise it is when this is the only unanswered call. A
             # batch that is held back is sent by the session's flusher shortly afterwards.
             if (
-                (future.index + 1 not in self._ahead if was_ahead else len(self._futures) == 1)
+                (
+                    future.index + 1 not in self._recorded_answers
+                    if was_ahead
+                    else len(self._futures) == 1
+                )
                 or len(self._batch) >= BATCH_CALLS_MAX
                 or self._batch_bytes >= wire.ACTOR_FRAME_BYTES
                 or time.monotonic() - self._flushed_at > FLUSH_S
@@ -148,26 +156,26 @@ class ActorCalls(open_stages.Stage):
         This is a shortcut for the commonest case of `call`, on which the speed of a replay depends.
         It leaves starting and sending a batch to `call`. `args` ends with the method's name.
         """
-        if not self._ahead or actor != self._actor:
+        if not self._recorded_answers or actor != self._batch_actor:
             return None
         digest = parcels.scalar_digest(actor, args)
         session = self._session
         with self._lock:
             position = session.caller.calls
             batch = self._batch
-            recorded_digest, answer = self._ahead.get(position, _UNKNOWN)
+            recorded_digest, answer = self._recorded_answers.get(position, _NO_RECORD)
             # Line by line, `call` must take over if: the call differs from the record; it can't
             # join the open batch; it must send that batch; its answer is more than a plain value;
             # or it would overtake earlier calls or their callbacks.
             if (
                 recorded_digest != digest
-                or not (batch and position == self._first + len(batch))
-                or position + 1 not in self._ahead
+                or not (batch and position == self._batch_start + len(batch))
+                or position + 1 not in self._recorded_answers
                 or (answer.blobs or answer.error or answer.printed)
                 or (self._futures or not session.callbacks.idle)
             ):
                 return None
-            del self._ahead[position]
+            del self._recorded_answers[position]
             batch.append((digest, wire.ANSWERED_AHEAD))
             future = ActorFuture(session, self)
             future.index, future.call = session.caller.next_call(), next(siblings.calls)
@@ -190,31 +198,32 @@ class ActorCalls(open_stages.Stage):
             batch = tuple(self._batch)
             self._batch = []
             self._batch_bytes = 0
-            first = self._first
-            self._first = self._first + len(batch)
+            first = self._batch_start
+            self._batch_start = self._batch_start + len(batch)
             self._flushed_at = time.monotonic()
             # If sending fails, the session sets the error on the futures.
             with contextlib.suppress(GridError):
                 if batch:
                     caller = self._session.begin_call()
-                    droppable_range = self._spare(first)
+                    droppable_range = self._droppable_range(first)
                     self._session.send(
-                        wire.ActorCalls(caller, self._actor, first, batch, droppable_range)
+                        wire.ActorCalls(caller, self._batch_actor, first, batch, droppable_range)
                     )
 
-    def _spare(self, first: int) -> tuple[int, int]:
+    def _droppable_range(self, first: int) -> tuple[int, int]:
         """Return the range of positions whose recorded answers the peer may drop if it must.
 
         The range begins at the caller's last `grid.resume`. It ends at `first`, or earlier at a
         call that is unanswered or whose answer has blobs that may still be read.
         """
-        position = min(self._read_until, first)
-        # The reader thread adds an answer to `_unread` before it removes the answer's future.
+        position = min(self._droppable_until, first)
+        # The reader thread adds an answer to `_unread_answers` before it removes the answer's
+        # future.
         while position < first and position not in self._futures:
-            if (answer := self._unread.get(position)) is not None and not answer.was_read:
+            if (answer := self._unread_answers.get(position)) is not None and not answer.was_read:
                 break
             position += 1
-        self._read_until = position
+        self._droppable_until = position
         return self._session.caller.loop_start, position
 
     def on_actor(self, message: wire.ActorAnswers | wire.ActorAhead | wire.ActorStalled) -> None:
@@ -222,12 +231,12 @@ class ActorCalls(open_stages.Stage):
             self._is_stalled = bool(self._futures)
             return
         self._is_stalled = False
-        with self._answering:
+        with self._answer_lock:
             if isinstance(message, wire.ActorAnswers):
                 for position, answer in message.answers:
                     self._answer(position, answer)
             else:
-                self._ahead.update(enumerate(message.calls, message.first))
+                self._recorded_answers.update(enumerate(message.calls, message.first))
                 for position in range(message.first, message.first + len(message.calls)):
                     if position in self._futures:
                         self._answer_ahead(position)
@@ -235,10 +244,10 @@ class ActorCalls(open_stages.Stage):
 
     def _answer_ahead(self, position: int) -> bool:
         """Complete a call with its recorded answer. Return False if the leader has to answer it."""
-        digest, answer = self._ahead.pop(position, _UNKNOWN)
+        digest, answer = self._recorded_answers.pop(position, _NO_RECORD)
         if digest != self._futures[position].digest:
             # The leader fails the job if the call differs, and no later call may succeed meanwhile.
-            self._ahead.clear()
+            self._recorded_answers.clear()
             return False
         self._answer(position, answer)
         return True
@@ -252,9 +261,10 @@ class ActorCalls(open_stages.Stage):
         if answer.printed:
             task_output.arrive(TaskEffects(printed=[_text_of(answer)]), (future.call, 0))
         outcome = _Error(answer) if answer.error else _Answer(answer)
-        # `_spare` must not let the peer drop these blobs while the answer may still be read.
+        # `_droppable_range` must not let the peer drop these blobs while the answer may still be
+        # read.
         if answer.blobs:
-            self._unread[position] = outcome
+            self._unread_answers[position] = outcome
         self._complete(position, outcome)
 
     def _complete(self, position: int, outcome: Outcome) -> None:
@@ -341,13 +351,13 @@ def _text_of(answer: wire.Parcel) -> bytes | tuple[str, int]:
     return answer.printed
 
 
-_making = threading.Lock()
+_creation_lock = threading.Lock()
 
 
 def calls_of(session: Session) -> ActorCalls:
     """Return the session's `ActorCalls`."""
     if session.actor_calls is None:
-        with _making:
+        with _creation_lock:
             session.actor_calls = session.actor_calls or ActorCalls(session)
     calls: ActorCalls = session.actor_calls
     return calls

@@ -29,7 +29,7 @@ GENERATORS: Final = {
 
 # ---- in the pool's own processes ----
 
-_postponed: list[functools.partial[Any]] = []
+_postponed_initializer: list[functools.partial[Any]] = []
 _barrier: Any = None
 
 
@@ -40,14 +40,16 @@ def postpone(initializer: Function | None, args: Args, barrier: Any) -> None:
     """
     global _barrier
     _barrier = barrier
-    _postponed[:] = [] if initializer is None else [functools.partial(initializer, *args)]
+    _postponed_initializer[:] = (
+        [] if initializer is None else [functools.partial(initializer, *args)]
+    )
 
 
 def run_locally(call: tuple[Any, Args, Kwargs]) -> Any:
     """Make a call in one of the pool's processes, after the postponed initializer."""
-    if _postponed:
-        _postponed[0]()
-        _postponed.clear()
+    if _postponed_initializer:
+        _postponed_initializer[0]()
+        _postponed_initializer.clear()
     function, args, kwargs = call
     return function(*args, **kwargs)
 
@@ -58,7 +60,7 @@ def describe(loaded: set[str], call: Any) -> inherited.Checksums:
     `loaded` names the modules that the script has imported.
     """
     scan = inherited.Scan()
-    scan.collect((_postponed, call))
+    scan.collect((_postponed_initializer, call))
     return inherited.checksums(scan.code.values(), loaded)
 
 

@@ -52,7 +52,7 @@ PENDING_BYTES_MAX = 64 << 20
 """While the peer has asked for a pause, calls are buffered up to this many bytes. Beyond this,
 `submit` blocks.
 """
-ALONE_BYTES = 4 << 10
+OWN_SEGMENT_BYTES = 4 << 10
 """In a job with a log, a call of this size gets a segment of its own. A replay then recognizes it
 by the segment's hash. It needs no copy of the arguments, for which a job has only limited room.
 """
@@ -84,7 +84,7 @@ class SubmitStage(Stage):
         self._futures: dict[int, GridFuture] = {}
         self._released: list[tuple[int, Pickled]] = []
         """A heap of the reserved calls that are ready to be sent, as (number, arguments)."""
-        self._announced = 0
+        self._announced_until = 0
         """The peer has been told of the reserved calls below this number."""
         self._reserved_until = 0
         """The number after that of the last reserved call."""
@@ -100,7 +100,7 @@ class SubmitStage(Stage):
             kind=segment_format.CALL,
             capture=Captures,
         )
-        self._first_at = 0.0
+        self._segment_began_at = 0.0
         """The time at which the current segment (batch of arguments) got its first call."""
         session.flusher.start()
 
@@ -128,7 +128,7 @@ class SubmitStage(Stage):
                 item.freeze()
         size = len(item) if isinstance(item, bytes) else item.size
         gets_own_segment = is_large or (
-            size >= ALONE_BYTES and self.session.functions.identities is not None
+            size >= OWN_SEGMENT_BYTES and self.session.functions.identities is not None
         )
         # Find the input files that the arguments name, as hints for placing the task. This may wait
         # for the peer, so it runs without the lock. The 0 is replaced by the task's number below.
@@ -162,14 +162,14 @@ class SubmitStage(Stage):
             # full or `FLUSH_S` old. The flusher's thread sends them if no further call comes.
             now = time.monotonic()
             if writer.count == 1:
-                self._first_at = now
+                self._segment_began_at = now
                 is_isolated = len(self._futures) == 1 or now - self._flushed_at > FLUSH_S
                 is_due = gets_own_segment or (is_isolated and not future.more_follow)
             else:
                 is_due = (
                     gets_own_segment
                     or writer.size >= SEGMENT_BYTES
-                    or now - self._first_at > FLUSH_S
+                    or now - self._segment_began_at > FLUSH_S
                 )
             if is_due:
                 if self.held:
@@ -216,8 +216,8 @@ class SubmitStage(Stage):
 
     def _announce(self) -> None:
         """Tell the peer of the reserved calls, with an empty page that skips them."""
-        if self._announced < self._reserved_until and self.total is None and not self.over:
-            self._announced = self.flushed
+        if self._announced_until < self._reserved_until and self.total is None and not self.over:
+            self._announced_until = self.flushed
             self.session.send(wire.Page(self.number, self.flushed, (), ()))
 
     def release(self, index: int, item: Pickled) -> None:
@@ -231,7 +231,7 @@ class SubmitStage(Stage):
 
     def flush(self) -> None:
         super().flush()
-        if self._released or self._announced < self._reserved_until:
+        if self._released or self._announced_until < self._reserved_until:
             with self._lock:
                 self._announce()
                 while self._released and not self.held and not self.over:

@@ -209,9 +209,9 @@ class ReplicatedRun(JobRun):
                 # has failed. A failed `_attempt` thus leads to `_wait` in the next iteration.
                 is_refused = self._services.refusal(self.spec)
                 must_wait = is_refused or self.readiness.is_in_doubt(self.job)
-                has_waited = queueing.read_note(self.replica.job_state.notes).counted_s > 0
+                has_used_timeout = queueing.read_note(self.replica.job_state.notes).counted_s > 0
                 # In these cases, time counts towards `--timeout` before the script starts here.
-                if must_wait or has_waited or self.epoch > 1:
+                if must_wait or has_used_timeout or self.epoch > 1:
                     self._start_timer(nursery)
                 if must_wait:
                     # A script from this peer's earlier leadership may still be running.
@@ -629,9 +629,13 @@ class ReplicatedRun(JobRun):
         # A queued job may lose its submitter before it has either started or been copied.
         submitter = first_leader(self.spec)
         store = self._services.store
-        is_away = submitter != me and mesh.hello(submitter) is None
+        is_submitter_away = submitter != me and mesh.hello(submitter) is None
         has_files = all(store.has(BlobId(blob)) for blob, _ in self.replica.info.blobs)
-        if queueing.queues(self.spec) and is_away and not (has_files or self._is_startable):
+        if (
+            queueing.queues(self.spec)
+            and is_submitter_away
+            and not (has_files or self._is_startable)
+        ):
             return False
         if not self._is_startable or any(map(marker.reports_removal, reasons)):
             # The machines that are missing may be the only ones with the job's files. They may also

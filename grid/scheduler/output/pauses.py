@@ -38,9 +38,9 @@ PAUSED: Final = (
     f"the job is paused, because {WHY}. Its finished work is kept, and it continues when there is "
     "room: free some disk space, remove old jobs with `grid forget JOB`, or add a machine"
 )
-LOOK_S: Final = 1.0
+CHECK_S: Final = 1.0
 """The interval between checks for a shortage."""
-PAUSE_PER_SEARCH: Final = 10
+SLEEP_PER_SEARCH: Final = 10
 """After a search of the script's folder, the next check waits this multiple of its duration."""
 NOTICE_S: Final = 60.0
 """A job that pauses again and again says so at most once in this time."""
@@ -68,14 +68,14 @@ class Pauses(Extension):
         self._helpers = helpers
         self._place = place
         self._root = root
-        self._arrived: deque[tuple[str, bytes]] = deque(maxlen=ARRIVALS_MAX)
+        self._delivered_files: deque[tuple[str, bytes]] = deque(maxlen=ARRIVALS_MAX)
         """The name and blob of each large file that a task has delivered to the script's folder."""
         self._is_script_running = True
         self.tasks = (self._watch,)
-        self.requests = {wire.Arrived: self._note}
+        self.requests = {wire.Arrived: self._note_delivery}
 
-    async def _note(self, post: object, message: wire.Arrived, body: bytes) -> None:
-        self._arrived.append((message.name[:NAME_CHARS_MAX], message.blob[:32]))
+    async def _note_delivery(self, post: object, message: wire.Arrived, body: bytes) -> None:
+        self._delivered_files.append((message.name[:NAME_CHARS_MAX], message.blob[:32]))
 
     def script_ended(self, is_clean: bool) -> None:
         # The files are about to be moved out of the folder, and must not be taken for removed ones.
@@ -94,13 +94,13 @@ class Pauses(Extension):
         extra_sleep_s = 0.0
         while True:
             await trio.sleep(extra_sleep_s)
-            await next_tick(LOOK_S)
+            await next_tick(CHECK_S)
             began_s = trio.current_time()
-            if self._arrived and (room.is_short or NO_ROOM in helpers.reasons.values()):
+            if self._delivered_files and (room.is_short or NO_ROOM in helpers.reasons.values()):
                 # These errors are expected, because the script is changing the folder meanwhile.
                 with suppress(OSError, PeerError, trees.TooDeepError):
-                    await self._free()
-            extra_sleep_s = PAUSE_PER_SEARCH * (trio.current_time() - began_s)
+                    await self._free_removed_files()
+            extra_sleep_s = SLEEP_PER_SEARCH * (trio.current_time() - began_s)
             room.look()
             if not is_paused(helpers):
                 is_pause_reported = False
@@ -109,11 +109,11 @@ class Pauses(Extension):
                 quiet_until_s = began_s + NOTICE_S
                 helpers.scheduler.recorder.tell(f"paused {helpers.epoch} {began_s:.0f}", PAUSED)
 
-    async def _free(self) -> None:
+    async def _free_removed_files(self) -> None:
         """Delete the files that have arrived in the script's folder and are not there any more."""
         # Copy the (name, blob) pairs first. The search may miss a file that arrives meanwhile, and
         # that file must not count as removed.
-        arrived = dict.fromkeys(self._arrived)
+        arrived = dict.fromkeys(self._delivered_files)
         data = self._place.data
         blob_by_name = await trio.to_thread.run_sync(blobs_by_name, self._place, self._root())
         replica = self._run.replica
@@ -132,9 +132,9 @@ class Pauses(Extension):
             for name, blob in arrived
             if blob not in needed_blobs and blob_by_name.get(name) != b""
         }
-        blobs = [blob for name, blob in self._arrived if (name, blob) in removed_files]
-        self._arrived = deque(
-            (each for each in self._arrived if each not in removed_files), ARRIVALS_MAX
+        blobs = [blob for name, blob in self._delivered_files if (name, blob) in removed_files]
+        self._delivered_files = deque(
+            (each for each in self._delivered_files if each not in removed_files), ARRIVALS_MAX
         )
         # Several tasks may have written the same bytes, so each file drops only one reference.
         freed = {blob: tasks for blob in blobs if (tasks := data.counts.discard(blob)) is not None}

@@ -24,7 +24,7 @@ RESOLUTION_S: Final = 2.0
 """Samples that are a heartbeat apart can neither measure nor predict a shorter time."""
 STEADY_S: Final = 4.0
 """Workers start one after another, so more are expected until none has come for this long."""
-COUNTS_MAX: Final = 4
+BUSY_SAMPLES: Final = 4
 """A slot counts as busy for this many samples, since one may catch it between two tasks."""
 TOTALS_MAX: Final = 120
 """A task's duration is the mean over this many of the latest samples in which tasks have ended."""
@@ -36,7 +36,7 @@ class Estimate:
     """The samples of one stage."""
 
     def __init__(self) -> None:
-        self._counts: deque[int] = deque(maxlen=COUNTS_MAX)
+        self._busy_counts: deque[int] = deque(maxlen=BUSY_SAMPLES)
         """The number of busy slots in each of the latest samples."""
         self._starts_s: list[float] = []
         """The time at which each running task began, oldest first."""
@@ -45,7 +45,7 @@ class Estimate:
         self._task_s = 0.0
         """The time for which a task holds a slot, or 0 until a whole wave has been measured."""
         self._is_first_wave = True
-        self._peak = 0
+        self._peak_slots = 0
         """The largest number of busy slots so far."""
         self._peak_reached_s = 0.0
 
@@ -63,16 +63,16 @@ class Estimate:
             del self._starts_s[:newly_ended]
             self._totals.append((ended, held_s))
         # If a task has ended, at least one slot was busy, even if no sample saw it running.
-        self._counts.append(max(running, min(newly_ended, 1)))
-        slots = min(max(self._counts), unsettled)
+        self._busy_counts.append(max(running, min(newly_ended, 1)))
+        slots = min(max(self._busy_counts), unsettled)
         self._starts_s = (self._starts_s + [now_s] * slots)[:slots]
-        if slots > self._peak:
-            self._peak = slots
+        if slots > self._peak_slots:
+            self._peak_slots = slots
             self._peak_reached_s = now_s
-        first_count, first_s = self._totals[0]
+        base_ended, base_held_s = self._totals[0]
         # The mean needs a whole wave (one task per slot), and `RESOLUTION_S` of work per slot.
-        if 0 < slots <= ended - first_count and held_s - first_s >= slots * RESOLUTION_S:
-            self._task_s = (held_s - first_s) / (ended - first_count)
+        if 0 < slots <= ended - base_ended and held_s - base_held_s >= slots * RESOLUTION_S:
+            self._task_s = (held_s - base_held_s) / (ended - base_ended)
             # The first wave may have waited for imports, or have begun under an earlier leader.
             if self._is_first_wave and not math.isclose(self._task_s, timed_s, rel_tol=TOLERANCE):
                 self._totals = deque([(ended, held_s)], maxlen=TOTALS_MAX)

@@ -315,7 +315,7 @@ class Validator:
         for task in tasks:
             ballot = self.ballots[stage][task]
             self._withdraw_check(stage, task, ballot)
-            decision = self._count(
+            decision = self._count_votes(
                 stage,
                 task,
                 ballot,
@@ -345,7 +345,7 @@ class Validator:
                 self.due[ballot.checker].push(TaskRange(stage, task, task + 1))
         return decisions
 
-    def _count(
+    def _count_votes(
         self, stage: int, task: int, ballot: Ballot, peers: list[PeerId], now: Conditions
     ) -> Decision | None:
         """Count a ballot's votes and return its decision.

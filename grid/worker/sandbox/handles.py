@@ -68,11 +68,11 @@ class Handles:
 
         The limit counts this thread's processor time, so the machine's load does not affect it.
         """
-        self._due_s = time.thread_time() + spent_s_max
+        self._deadline_s = time.thread_time() + spent_s_max
         self._devices = devices
         self._seen: set[tuple[int, int]] = set()
         self._size_by_inode: dict[int, int] = {}
-        self._ends: dict[int, int] = {}
+        self._mapped_end_by_inode: dict[int, int] = {}
         """The highest mapped offset of each file whose size can't be read, by inode."""
         # These are the three parts of `buffer_bytes`, which explains them.
         self._kernel_bytes = self._charged_bytes = self._unread_bytes = 0
@@ -92,7 +92,11 @@ class Handles:
         """The estimated total size of the mapped files whose real size is unknown. Each file is
         assumed to end at its last mapped byte.
         """
-        return sum(end for inode, end in self._ends.items() if inode not in self._size_by_inode)
+        return sum(
+            end
+            for inode, end in self._mapped_end_by_inode.items()
+            if inode not in self._size_by_inode
+        )
 
     @property
     def buffer_bytes(self) -> int:
@@ -123,7 +127,7 @@ class Handles:
             self.missed = self.overdue = True
 
     def _check_time(self) -> None:
-        if time.thread_time() > self._due_s:
+        if time.thread_time() > self._deadline_s:
             raise _OverdueError
 
     def _count_descriptor(self, pid: int, thread: int, number: int) -> None:
@@ -216,7 +220,9 @@ class Handles:
             try:
                 self._count_once((process / f"map_files/{start:x}-{end:x}").stat())
             except OSError:
-                self._ends[int(inode)] = max(self._ends.get(int(inode), 0), offset + end - start)
+                self._mapped_end_by_inode[int(inode)] = max(
+                    self._mapped_end_by_inode.get(int(inode), 0), offset + end - start
+                )
 
 
 def _has_buffer(status: os.stat_result) -> bool:

@@ -97,7 +97,7 @@ class CompletionQueue:
         self, job: JobId, epoch: int, data: JobData, identity: Identity, receipts: bool = False
     ) -> None:
         """Create an empty queue. `receipts` adds signed hashes of the results, for `--verify`."""
-        self._receipts = receipts
+        self._adds_receipts = receipts
         self.job = job
         self.epoch = epoch
         self.filled = trio.lowlevel.ParkingLot()
@@ -113,13 +113,13 @@ class CompletionQueue:
         self._identity = identity
         self._results: deque[Result] = deque()
         self._failures: deque[TaskFailure] = deque()
-        self._waiting: StageTasks = {}
+        self._unbatched: StageTasks = {}
         """The ranges in `_results` and `_failures`, by stage."""
         self._to_resend: deque[_Batch] = deque()
         """The batches that a previous leader did not acknowledge."""
         self._sent: OrderedDict[int, _Batch] = OrderedDict()
         self._discard_count = 0
-        self._number = 0
+        self._last_batch_number = 0
         self._last_repeat_number = 0
         """The number of the last batch that repeats old results in this session. Old results are
         those that were first sent to a previous leader.
@@ -139,15 +139,15 @@ class CompletionQueue:
         self._mark_unbatched(failure.stage, failure.index, failure.index + 1)
 
     def _mark_unbatched(self, stage: int, lo: int, hi: int) -> None:
-        self._waiting.setdefault(stage, RangeSet()).add(lo, hi)
+        self._unbatched.setdefault(stage, RangeSet()).add(lo, hi)
         self.filled.unpark_all()
 
     def _clear_unbatched(self, work: TaskRange) -> None:
-        waiting = self._waiting.get(work.stage)
+        waiting = self._unbatched.get(work.stage)
         if waiting is not None:
             waiting.remove(work.lo, work.hi)
             if not waiting:
-                del self._waiting[work.stage]
+                del self._unbatched[work.stage]
 
     # ---- state ----
 
@@ -169,7 +169,7 @@ class CompletionQueue:
     @property
     def settled(self) -> bool:
         """True if the leader has acknowledged everything."""
-        return not (self._waiting or self._to_resend or self._sent)
+        return not (self._unbatched or self._to_resend or self._sent)
 
     def ranges(self) -> Iterator[StageRange]:
         """Yield (stage, lo, hi) for all tasks that are finished but not acknowledged."""
@@ -186,7 +186,7 @@ class CompletionQueue:
         return self._ranges([*self._to_resend, *repeated])
 
     def _ranges(self, batches: list[_Batch]) -> Iterator[StageRange]:
-        for stage, ranges in self._waiting.items():
+        for stage, ranges in self._unbatched.items():
             for lo, hi in ranges:
                 yield stage, lo, hi
         for batch in batches:
@@ -233,7 +233,7 @@ class CompletionQueue:
             failure = self._failures.pop()
             self._clear_unbatched(TaskRange(failure.stage, failure.index, failure.index + 1))
         self.epoch = epoch
-        self._number = self._last_repeat_number = 0
+        self._last_batch_number = self._last_repeat_number = 0
         self.session = max(self.session + 1, after + 1, int(trio.current_time() * 1e6))
         self.last_exchange_s = trio.current_time()
         self.filled.unpark_all()
@@ -246,7 +246,7 @@ class CompletionQueue:
         for batch in (*self._sent.values(), *self._to_resend):
             for blob in batch.blobs:
                 self._data.store.unpin(self._data.owner, blob)  # type: ignore[arg-type]
-        for table in (self._results, self._failures, self._waiting, self._to_resend, self._sent):
+        for table in (self._results, self._failures, self._unbatched, self._to_resend, self._sent):
             table.clear()
         self.taken.unpark_all()
 
@@ -282,7 +282,7 @@ class CompletionQueue:
             results += old_batch.results
             blobs += self._to_resend.popleft().blobs
         batch = self._sign(results, [], blobs)
-        self._last_repeat_number = self._number
+        self._last_repeat_number = self._last_batch_number
         await trio.lowlevel.checkpoint()
         return batch
 
@@ -301,7 +301,7 @@ class CompletionQueue:
             and len(results) < RESULTS_MAX
         ):
             stage, function, segment, lo, hi, body, elapsed_us = result = self._results.popleft()
-            receipt = self._receipt(result) if self._receipts else b""
+            receipt = self._receipt(result) if self._adds_receipts else b""
             size = payloads.size_of(body)
             inline = b""
             blob = b""
@@ -368,9 +368,14 @@ class CompletionQueue:
         """Number and sign a new batch, and keep it until it is acknowledged."""
         if not self._sent:
             self.last_exchange_s = trio.current_time()
-        self._number += 1
+        self._last_batch_number += 1
         completion = Completion(
-            self.job, self.epoch, self._number, tuple(results), tuple(failures), self.session
+            self.job,
+            self.epoch,
+            self._last_batch_number,
+            tuple(results),
+            tuple(failures),
+            self.session,
         )
         message = Completed(
             sign(completion, COMPLETION_DOMAIN, self._identity), self._data.exposure
@@ -379,7 +384,7 @@ class CompletionQueue:
         ranges += [TaskRange(each.stage, each.index, each.index + 1) for each in failures]
         size = sum(result.size for result in results)
         batch = _Batch(message, ranges, blobs, size, self._data.lane.now_us(), bool(failures))
-        self._sent[self._number] = batch
+        self._sent[self._last_batch_number] = batch
         return batch
 
     async def _store(self, body: Payload) -> bytes:

@@ -56,7 +56,7 @@ opened: dict[str, str] = {}
 Each value is the hash of the contents before the first open, or `_OVERWRITTEN` if that open
 truncated the file.
 """
-_own: dict[str, tuple[str, str]] = {}
+_script_files: dict[str, tuple[str, str]] = {}
 """The path and the `_identity` of each of the script's temporary files, by its name's hash."""
 
 
@@ -86,9 +86,9 @@ def watch_script() -> None:
         path = event.path
         is_temporary = call.frame is not None and call.frame.f_globals.get("__name__") == "tempfile"
         if is_temporary and call.error is None and path:
-            if len(_own) >= NAMES_MAX:
-                del _own[next(iter(_own))]
-            _own[_hash(os.path.basename(path))] = path, _identity(lstat(path))
+            if len(_script_files) >= NAMES_MAX:
+                del _script_files[next(iter(_script_files))]
+            _script_files[_hash(os.path.basename(path))] = path, _identity(lstat(path))
 
     observer.subscribe(observer.Action.MAKE_FOLDER, after=note)
     observer.subscribe(observer.Action.OPEN_DESCRIPTOR, after=note)
@@ -99,7 +99,7 @@ def receive(effects: TaskEffects) -> None:
     for report, initial_hash, data in effects.temporaries:
         name_hash, _, identity = report.partition(" ")
         # For an unknown name, the default makes the identities equal, so the report is skipped.
-        path, own_identity = _own.get(name_hash, ("", identity))
+        path, own_identity = _script_files.get(name_hash, ("", identity))
         # Nothing is lost if the name is not the script's, the task used the very same file, or the
         # script has removed the file.
         if identity == own_identity or not exists(path):
@@ -128,9 +128,9 @@ class Entries:
         self._setup = setup
         self._folder = os.path.abspath(os.environ.get("TMPDIR") or "/tmp")
         self._since_ns = since_ns
-        self._version: tuple[int, int] | None = None
+        self._folder_stamp: tuple[int, int] | None = None
         """The folder's mtime and link count when `new` last listed it."""
-        self._known: set[str] = set()
+        self._handled_names: set[str] = set()
         """The names that `new` has dealt with, and need not examine again."""
         self._pid = os.getpid()
         # A name from `tempfile` has a prefix and eight random characters. Allowing any prefix
@@ -205,22 +205,22 @@ class Entries:
         """Return a report on each new entry, except for the copies that `take` accounts for."""
         try:
             status = lstat(f"{self._folder}/.")
-            if self._version == (version := (status.st_mtime_ns, status.st_nlink)):
+            if self._folder_stamp == (version := (status.st_mtime_ns, status.st_nlink)):
                 return []
-            self._version, names = version, listdir(self._folder)
+            self._folder_stamp, names = version, listdir(self._folder)
         except OSError:
             return []
-        previous_names = self._known
-        self._known = {*names}
+        previous_names = self._handled_names
+        self._handled_names = {*names}
         reports = []
-        for name in sorted(self._known - previous_names):
+        for name in sorted(self._handled_names - previous_names):
             with contextlib.suppress(OSError):
                 entry = lstat(f"{self._folder}/{name}")
                 marker = self._marker(name)
                 if exists(marker) and lstat(marker).st_mtime_ns >= entry.st_ctime_ns:
                     # A program may yet change the copy, so the next call must look again.
-                    self._known.remove(name)
-                    self._version = None
+                    self._handled_names.remove(name)
+                    self._folder_stamp = None
                 elif entry.st_uid == os.geteuid() and entry.st_ctime_ns >= self._since_ns:
                     reports.append(Temporary(f"{_hash(name)} {_identity(entry)}"))
         return reports
