@@ -46,7 +46,8 @@ from typing import Any
 from grid.api import patches
 from grid.api.errors import GridError
 from grid.api.pickling.pickler import can_send, cloud_dumps
-from grid.api.settings.attributes import ATTRIBUTES, Target, assigned
+from grid.api.settings.assignments import Target, assigned
+from grid.api.settings.attributes import ATTRIBUTES
 from grid.api.settings.effects import Effects, Overridden, Values
 from grid.api.settings.libraries import LIBRARIES, PRIVATE_SETTERS
 from grid.api.settings.standard import (

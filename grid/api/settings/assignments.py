@@ -1,0 +1,94 @@
+"""Parses the script to find the targets of its attribute assignments and `setattr` calls.
+
+Some assignments can't be found by comparing a module with its earlier state: those to installed
+modules (see `attributes.py`), and those made before `import grid` (see `modules.py`).
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import sys
+import warnings
+from typing import Final, NamedTuple
+
+ANY_NAME: Final = "*"
+"""A wildcard for an attribute name that is computed at run time. All of the object's public numbers
+and strings are then sent.
+"""
+
+
+class Target(NamedTuple):
+    """An attribute that the script may assign. For `a.b.c = 1`, `name` is "a", `rest` is "b.c"."""
+
+    name: str
+    rest: str
+    imported: str
+    """The dotted name of what the script imports as `name`, or "" if there is no such import. The
+    import may be anywhere in the script.
+    """
+    function: str
+    """The name of the innermost function around the assignment, or "" at the top level."""
+
+
+def assigned() -> list[Target]:
+    """Return all attributes that the script may assign, in the order of its lines."""
+    file = getattr(sys.modules.get("__main__"), "__file__", None)
+    return _assigned_in(file) if isinstance(file, str) else []
+
+
+@functools.cache
+def _assigned_in(file: str) -> list[Target]:
+    try:
+        # Python already showed any syntax warnings when it compiled the script.
+        with open(file, "rb") as source, warnings.catch_warnings(action="ignore"):
+            nodes = list(ast.walk(ast.parse(source.read())))
+    # The script may run from a zip file, or may have been edited since it started.
+    except (OSError, SyntaxError, ValueError, RecursionError):
+        return []
+    imports: dict[str, str] = {}
+    # Each entry is (line, column, the parts of the dotted target).
+    assignments: list[tuple[int, int, list[str]]] = []
+    # `ast.walk` yields outer functions first, so inner ones replace them here.
+    function_by_line: dict[int, str] = {}
+    for node in nodes:
+        match node:
+            case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.Lambda():
+                lines = range(node.lineno, (node.end_lineno or 0) + 1)
+                function_by_line |= dict.fromkeys(lines, getattr(node, "name", "<lambda>"))
+            case ast.Import(names):
+                imports.update((alias.asname, alias.name) for alias in names if alias.asname)
+                imports.update(
+                    (top := alias.name.partition(".")[0], top)
+                    for alias in names
+                    if not alias.asname
+                )
+            case ast.ImportFrom(str(module), names, 0):
+                imports.update(
+                    (alias.asname or alias.name, f"{module}.{alias.name}") for alias in names
+                )
+            case ast.Attribute(ctx=ast.Store()):
+                assignments.append((node.lineno, node.col_offset, _dotted(node)))
+            case ast.Call(ast.Name("setattr"), [owner, name, _]):
+                attribute = (
+                    name.value
+                    if isinstance(name, ast.Constant) and isinstance(name.value, str)
+                    else ANY_NAME
+                )
+                assignments.append((node.lineno, node.col_offset, [*_dotted(owner), attribute]))
+    targets = (
+        Target(name, ".".join(rest), imports.get(name, ""), function_by_line.get(line, ""))
+        for line, _, (name, *rest) in sorted(assignments)
+        if name
+    )
+    return list(dict.fromkeys(targets))
+
+
+def _dotted(node: ast.expr) -> list[str]:
+    """Return the parts of an expression such as `a.b.c`.
+
+    The first part is "" if the expression doesn't begin with a name.
+    """
+    if isinstance(node, ast.Attribute):
+        return [*_dotted(node.value), node.attr]
+    return [node.id if isinstance(node, ast.Name) else ""]
