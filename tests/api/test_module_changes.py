@@ -518,3 +518,38 @@ def test_imported_global_that_only_the_script_names_starts_as_submitted(tmp_path
             print(*set(grid.map(read, range(8))), end="")
         """
     assert output(tmp_path, script, lib="TABLE = {}\ndef double(n): return 2 * n") == "2462"
+
+
+def test_worker_does_not_take_apart_the_tables_that_nobody_has_changed(tmp_path):
+    library = """
+        from grid.api.settings import contents
+        OPTIONS, TABLE = {"n": 0}, {n: {"a": [n]} for n in range(30)}
+        def count_writes():
+            write = contents.write
+            def counted(*args):
+                contents.writes += 1
+                write(*args)
+            contents.write, contents.writes = counted, 0
+        def writes(): return contents.writes
+        """
+    script = """
+        import os
+        os.environ["GRID_SLOTS"] = "1"
+        import grid, lib
+        grid.submit(lib.count_writes).result()
+        for lib.OPTIONS["n"] in range(1, 11):
+            writes = grid.submit(lib.writes).result()
+        print(writes)
+        """
+    assert 10 <= int(output(tmp_path, script, lib=library)) <= 20
+
+
+def test_copy_of_a_part_keeps_its_value_when_the_part_changes(tmp_path):
+    script = """
+        import grid, lib
+        lib.BACKUP["db"] = dict(lib.DB)
+        lib.DB["n"] = 2
+        print(grid.submit(lib.read).result())
+        """
+    library = "DB = {'n': 1}\nBACKUP = {'db': DB}\ndef read(): return DB['n'], BACKUP['db']['n']"
+    assert output(tmp_path, script, lib=library) == "(2, 1)\n"

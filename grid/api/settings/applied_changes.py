@@ -17,20 +17,26 @@ pinned copy therefore stays in use, and the original only gets the same contents
 A worker imports a module when a task first needs it, which may be after the changes were applied.
 The module's top level must see what it saw in the script. For the time of its import, we therefore
 undo the changes that the script made later.
+
+A module's small values are sent together, so most of them are as the import left them. Pairing all
+their parts at each switch of functions would be slow. The copy of such a value is set aside as
+a *backup*, if the original is equal to it. It is paired only if the original changes.
 """
 
 from __future__ import annotations
 
 import contextlib
+import gc
 import sys
 import weakref
 from _thread import get_ident
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 from grid.api.cache_names import is_cache_name
+from grid.api.call_types import SCALARS
 from grid.api.settings import contents, script_aliases
 from grid.api.settings.module_history import LATEST, Address, History, ImportLog
 from grid.api.settings.module_snapshot import (
@@ -43,6 +49,7 @@ from grid.api.settings.module_snapshot import (
 )
 
 _UNSAVED: Final = object()
+_TABLES: Final = frozenset({dict, list, set, tuple})
 
 
 class _Edit:
@@ -86,6 +93,8 @@ class AppliedChanges:
         self._log = log
         self._copies: dict[Address, _Copy] = {}
         """The copies that are waiting for the import of their originals' modules, by origin."""
+        self._backups: Changes = {}
+        """The backups, and the copies that may become backups once their modules are imported."""
         self._holders: dict[int, Any] = {}
         """The objects in `changes`, by id. Each may refer to a copy."""
         self._unchanged: dict[int, tuple[Address, bool]] = {}
@@ -106,24 +115,68 @@ class AppliedChanges:
     def begin(self, changes: Changes) -> None:
         """Apply freshly unpickled changes to the modules that are imported already."""
         self.changes = changes
-        self._pinned_ids = _pinned_ids(changes)
-        for target, value in changes.items():
-            for path, part in contents.parts_of(value, is_constant).items():
+        self._backups = {
+            target: changes[target]
+            for target in changes
+            if self.history.origins.get((target, ())) == ((target, ()), False)
+            and _is_separate_table(changes, target)
+        }
+        self._pinned_ids = _pinned_ids(changes, changes.keys() - self._backups.keys())
+        self._copies = self._find_copies(
+            {target: value for target, value in changes.items() if target not in self._backups}
+        )
+        self._apply(None)
+
+    def _find_copies(self, changes: Changes) -> dict[Address, _Copy]:
+        """Add the objects in `changes` to `_holders`, and return those that have an origin."""
+        copies = {}
+        # Many modules may have imported one value, whose parts have the same origins for them all.
+        for target in {id(value): target for target, value in changes.items()}.values():
+            for path, part in contents.parts_of(changes[target], is_constant).items():
                 self._holders[id(part)] = part
                 if entry := self.history.origins.get((target, path)):
-                    self._copies[entry[0]] = _Copy(part, *entry)
-        self._apply(set(map(module_of, self._snapshots)))
+                    copies[entry[0]] = _Copy(part, *entry)
+        return copies
+
+    def _take_backups(self, targets: list[Target]) -> list[_Copy]:
+        """Remove these targets' backups, and return the copies in them."""
+        backups = {target: self._backups.pop(target) for target in targets}
+        # Only `changes` can refer to a backup itself, but a tuple may pin one of its parts.
+        self._pinned_ids |= _pinned_ids(backups, targets) - set(map(id, backups.values()))
+        return list(self._find_copies(backups).values())
+
+    def _is_as_imported(self, target: Target) -> bool:
+        """Return True if a name's original has the contents that the caller's import gave it."""
+        owner, name = target
+        snapshot = self._snapshots[owner]
+        is_intact = snapshot.matches(name, snapshot.original(name))
+        return is_intact and snapshot.checksums[name].crc == self.history.crcs[target]
+
+    def _pair_backups(self) -> None:
+        """Add edits for the originals that have changed since their backups were set aside."""
+        changed = [
+            target
+            for target in self._backups
+            if target in self.names and not self._is_as_imported(target)
+        ]
+        for copy, original in self._pair(self._take_backups(changed)):
+            edit = _Edit(copy.origin[0], original, contents, contents.read(copy.value))
+            # The present import has made the change, so `_show` must discard it.
+            if self._shown is not None:
+                edit.saved = edit.old
+            self._objects.append(edit)
+            self._holders[id(original)] = original
 
     def add(self, module: str) -> None:
         """Apply the changes to a module whose import has just ended."""
         self._may_have_spread |= bool(self._in_use)
-        self._apply({module})
+        self._apply(module)
 
-    def _apply(self, modules: set[str]) -> None:
-        """Update the originals in these imported modules, and then assign their changed names."""
+    def _apply(self, module: str | None) -> None:
+        """Update the originals in one imported module or in all, and assign the changed names."""
 
         def is_due(target: Target) -> bool:
-            return target[0] in self._snapshots and module_of(target[0]) in modules
+            return target[0] in self._snapshots and (not module or module_of(target[0]) == module)
 
         # A name that had another value only during an import needs an edit too.
         targets = dict(self.changes)
@@ -134,6 +187,14 @@ class AppliedChanges:
         if due_targets or due_origins:
             with self._showing(None):
                 self._update_originals(list(map(self._copies.pop, due_origins)))
+                # That may have changed a part of a backup's original, so these are compared last.
+                differing = []
+                for target in filter(self._backups.__contains__, due_targets):
+                    if self._is_as_imported(target):
+                        self.changes[target] = self._snapshots[target[0]].original(target[1])
+                    else:
+                        differing.append(target)
+                self._update_originals(self._take_backups(differing))
                 for target in due_targets:
                     self._bind(target)
 
@@ -192,7 +253,18 @@ class AppliedChanges:
 
     def _update_originals(self, copies: list[_Copy]) -> None:
         """Give the originals the contents of their copies, and put them in the copies' places."""
-        # 1. Pair each copy with its originals.
+        for copy, original in self._pair(copies):
+            if self._is_spared(original):
+                continue
+            self._objects.append(_Edit(copy.origin[0], original, contents, contents.read(original)))
+            contents.write(original, contents.read(copy.value))
+            self._holders[id(original)] = original
+
+    def _pair(self, copies: list[_Copy]) -> list[tuple[_Copy, Any]]:
+        """Put the originals in their copies' places, and return each copy with each original."""
+        if not copies:
+            return []
+        # 1. Find the originals.
         replacements: dict[int, Any] = {}
         pairs = []
         self._agreed.update(copy.origin[0] for copy in copies if self._imports_agree(copy))
@@ -223,15 +295,10 @@ class AppliedChanges:
         for edit in self.names.values():
             if id(edit.read()) in replacements:
                 edit.write(replacements[id(edit.read())])
-        # 3. Move the contents, and let the replaced copies be freed.
-        for copy, original in pairs:
-            if self._is_spared(original):
-                continue
-            self._objects.append(_Edit(copy.origin[0], original, contents, contents.read(original)))
-            contents.write(original, contents.read(copy.value))
-            self._holders[id(original)] = original
+        # 3. Let the replaced copies be freed.
         for copy_id in replacements:
             del self._holders[copy_id]
+        return pairs
 
     def _bind(self, target: Target) -> None:
         """Assign the caller's value to a name."""
@@ -277,6 +344,7 @@ class AppliedChanges:
         """
         if earlier is self._shown:
             return
+        self._pair_backups()
         self._shown = earlier
         edits = [*self._objects, *self.names.values()]
         for edit in edits if earlier is not None else ():
@@ -307,6 +375,7 @@ class AppliedChanges:
 
     def commit(self, targets: tuple[Target, ...]) -> None:
         """Never undo the contents of these names' values, because a set-up has built on them."""
+        self._pair_backups()
         self._objects = [edit for edit in self._objects if edit.target not in targets]
         self._in_use = {
             key: copy for key, copy in self._in_use.items() if copy.origin[0] not in targets
@@ -314,15 +383,19 @@ class AppliedChanges:
 
     def updated_ids(self) -> set[int]:
         """Return the ids of the objects whose contents have come from the caller."""
-        return set(self._holders)
+        return {*self._holders, *(id(self.changes[target]) for target in self._backups)}
 
-    def present_contents(self) -> list[tuple[Any, contents.Contents]]:
-        """Return the updated originals other than arrays, with all that tasks have added."""
-        edits = (edit for edit in self._objects if not contents.is_array(edit.subject))
-        return [(edit.subject, edit.read()) for edit in edits]
+    def undo(self, wants_contents: bool = False) -> list[tuple[Any, contents.Contents]]:
+        """Restore the names and the originals.
 
-    def undo(self) -> None:
-        """Restore the names and the originals."""
+        If `wants_contents`, return the updated originals other than arrays, each with the contents
+        that the tasks have left in it.
+        """
+        self._pair_backups()
+        edits = self._objects if wants_contents else []
+        left = [
+            (edit.subject, edit.read()) for edit in edits if not contents.is_array(edit.subject)
+        ]
         for edit in reversed((*self._objects, *self.names.values())):
             if not self._is_spared(edit.subject):
                 edit.write(edit.old)
@@ -337,10 +410,23 @@ class AppliedChanges:
                 references.append(reference_to(copy.value))
                 if self._may_pair(copy):
                     contents.write(copy.value, contents.read(original))
+        return left
 
 
-def _pinned_ids(changes: Changes) -> set[int]:
-    """Return the ids of the objects in `changes` to which we can't redirect all references.
+def _is_separate_table(changes: Changes, target: Target) -> bool:
+    """Return True if a value has only built-in containers and scalars, and shares no container."""
+    level = [changes[target]]
+    while level:
+        # The three references are those of the container's holder, of `level` and of the argument.
+        if not _TABLES.issuperset(map(type, level)) or max(map(sys.getrefcount, level)) > 3:
+            return False
+        level = [part for part in gc.get_referents(*level) if type(part) not in SCALARS]
+    return True
+
+
+def _pinned_ids(changes: Changes, targets: Iterable[Target]) -> set[int]:
+    """Return the ids of the objects in these targets' values to which we can't redirect all
+    references.
 
     We count the references that the two `substitute` functions find, and compare that number with
     the object's reference count. No variable may refer to the objects meanwhile.
@@ -349,7 +435,7 @@ def _pinned_ids(changes: Changes) -> set[int]:
     parts: dict[int, Any] = {0: []}
     parts.update(
         (id(part), part)
-        for value in changes.values()
+        for value in {id(changes[target]): changes[target] for target in targets}.values()
         for part in contents.parts_of(value, is_constant).values()
     )
     known = Counter(map(id, changes.values()))

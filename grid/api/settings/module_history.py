@@ -73,7 +73,8 @@ class History(NamedTuple):
 
 SentHistory: TypeAlias = tuple[bytes, dict[Target, int]]
 """A pickle of the first three fields of a `History`, and its `crcs`. Those may depend on the job's
-folder, so they are kept apart from the pickle, which enters the keys of `--reuse`.
+folder, so they are kept apart from the pickle, which enters the keys of `--reuse`. Within that
+pickle, the origins are a pickle of their own, so that a worker can cache them.
 """
 
 

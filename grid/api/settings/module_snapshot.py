@@ -168,6 +168,10 @@ class Snapshot:
         use of a lazy import is no change either.
         """
         attributes = dict(vars(self.holder))
+        # Each import asks this of all modules and classes, and nearly all of them are unchanged.
+        is_same = all(map(is_, attributes.values(), self.values.values()))
+        if is_same and not mutated and list(attributes) == list(self.values):
+            return {}
         new_values = dict.fromkeys(
             [name for name in self.values if name not in attributes], MISSING
         )

@@ -25,6 +25,7 @@ This file is loaded during the import of the user's modules, so its own imports 
 from __future__ import annotations
 
 import contextlib
+import functools
 import pickle
 import sys
 import types
@@ -63,6 +64,8 @@ HISTORY: Final = "module history"
 """The key of the entry in the process state that `module_history.py` describes."""
 _Missing = MISSING
 """Pickles refer to that class by this name, and other releases must be able to load them."""
+_load_origins: Final = functools.lru_cache(2)(pickle.loads)
+"""The origins may be many, and usually stay the same while the script changes values."""
 
 
 class Modules:
@@ -306,7 +309,7 @@ class Modules:
             for address, origin in self._applied.history.origins.items():
                 if address[0][0] not in self._imported:
                     origins.setdefault(address, origin)
-        return cloud_dumps((origins, imports, self._log.early(changes, own))), crcs
+        return cloud_dumps((cloud_dumps(origins), imports, self._log.early(changes, own))), crcs
 
     def _assigned_early(self) -> Changes:
         """Return the constants that the script may have assigned before it imported `grid`.
@@ -316,7 +319,7 @@ class Modules:
         """
         if not self._early:
             return {}
-        from grid.api.settings.attributes import assigned
+        from grid.api.settings.assignments import assigned
 
         constants: Changes = {}
         for target in assigned():
@@ -396,11 +399,7 @@ class Modules:
         # Tasks may have added keys or attributes to those values, in code that runs only once, such
         # as a lazy import. These stay until the caller changes something, or starts a new pool.
         is_repeated = is_same_state and pool in (None, self._latest_pool)
-        surviving = []
-        if self._applied is not None:
-            if is_repeated:
-                surviving = self._applied.present_contents()
-            self._applied.undo()
+        surviving = self._applied.undo(wants_contents=is_repeated) if self._applied else []
         self._applied = self._entered = None
         self._pool = pool
         self._latest_pool = pool or self._latest_pool
@@ -416,7 +415,7 @@ class Modules:
         record = History({}, {}, {}, {})
         if history is not None:
             origins, imports, early = pickle.loads(history[0])
-            record = History(origins, imports, early, crcs=history[1])
+            record = History(_load_origins(origins), imports, early, crcs=history[1])
         # Unpickling the changes may import modules, which must find the values that they found in
         # the caller. So `record.early` is applied meanwhile, and then gives way to all changes.
         self._applied = AppliedChanges(self._imported, record, self._log)
