@@ -117,7 +117,7 @@ class WorkerSupervisor:
         """
         self._runner = runner
         self._nursery = nursery
-        self._requests = requests
+        self._serve_request = requests
         self._start_failures = 0
         """The workers that have failed to start, or died outside a task, since the last report."""
         self.tokens = itertools.count(1)
@@ -209,7 +209,7 @@ class WorkerSupervisor:
         worker.end("closed its channel")
         await child.exited.wait()
         self.workers.remove(worker)
-        self._ended(worker)
+        self._handle_exit(worker)
         # If a requeued task has an unsent checkpoint, send it so that the next run begins there.
         self._runner.checkpoints.stop(worker, lambda: None, None)
 
@@ -259,7 +259,7 @@ class WorkerSupervisor:
                 | wire.Files()
             ):
                 self._nursery.start_soon(
-                    self._requests, worker.post, message, data, worker.child.running()
+                    self._serve_request, worker.post, message, data, worker.child.running()
                 )
             case _:
                 # Every other message is about calls that the task has made itself, and goes to
@@ -343,7 +343,7 @@ class WorkerSupervisor:
         if message.lo < 0:
             worker.unmapped(message.bundle, clean=True)
         if (bundle := worker.bundles.get(message.bundle)) is not None:
-            self._cut(worker, bundle, message.lo)
+            self._requeue_from(worker, bundle, message.lo)
             self._runner.slots.fill()
 
     def recall_tasks(self) -> bool:
@@ -355,12 +355,12 @@ class WorkerSupervisor:
         queued_before = self._runner.queue.total
         for worker in workers:
             for bundle, first in recall.advance(worker):
-                self._cut(worker, bundle, first)
+                self._requeue_from(worker, bundle, first)
         if self._runner.queue.total > queued_before:
             self._runner.slots.fill()
         return bool(workers)
 
-    def _cut(self, worker: WorkerHandle, bundle: Bundle, first: int) -> None:
+    def _requeue_from(self, worker: WorkerHandle, bundle: Bundle, first: int) -> None:
         """Move the unreported tasks from `first` on out of a bundle, and into the queue."""
         lo = max(first, bundle.at)
         hi = bundle.hi
@@ -400,12 +400,12 @@ class WorkerSupervisor:
             for part in bundle.dropped.gaps(lo, hi) if bundle.dropped else [(lo, hi)]:
                 self._runner.put_back(TaskRange(bundle.stage, *part))
 
-    def _count_rerun(self, bundle: Bundle | None, index: int) -> None:
+    def _count_attempt(self, bundle: Bundle | None, index: int) -> None:
         """Raise the attempt of a task that was stopped through no fault of its own."""
         if bundle is not None and bundle.at <= index < bundle.hi and not bundle.dropped:
             self._runner.store.stages[bundle.stage].attempts[index] = bundle.attempt + 1
 
-    def _ended(self, worker: WorkerHandle) -> None:
+    def _handle_exit(self, worker: WorkerHandle) -> None:
         """Fail the task that a dead worker was running, if it is to blame, and queue the rest.
 
         What happens to the running task depends on how the worker ended:
@@ -446,7 +446,7 @@ class WorkerSupervisor:
             and not self._runner.runs_commands
             and worker.child.why == "dropped"
         ):
-            self._count_rerun(worker.running, index)
+            self._count_attempt(worker.running, index)
         for bundle in bundles:
             worker.close(bundle)
             if bundle is culprit:

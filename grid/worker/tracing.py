@@ -66,9 +66,9 @@ class WorkerTracer:
         self.lane = LaneRecorder(time.time)
         self._store = store
         self._totals = totals
-        self._seen: dict[WorkerHandle, _WorkerState] = {}
+        self._states: dict[WorkerHandle, _WorkerState] = {}
         self._measured_us = 0
-        self._sharing = [self]
+        self._lane_tracers = [self]
         """The tracers of all of the job's workspaces on this machine."""
 
     def open(self, lane: LaneRecorder, beside: WorkerTracer | None = None) -> None:
@@ -77,23 +77,25 @@ class WorkerTracer:
         `beside` is the tracer of another workspace of this job, if one is using the lane already.
         """
         if beside is not None:
-            self._sharing = beside._sharing
-            self._sharing.append(self)
+            self._lane_tracers = beside._lane_tracers
+            self._lane_tracers.append(self)
         self.lane = lane
-        sharing = self._sharing
-        lane.running = lambda: [task for each in sharing for task in each._running_tasks()]
+        tracers = self._lane_tracers
+        lane.running = lambda: [task for each in tracers for task in each._running_tasks()]
 
     def started(self, worker: WorkerHandle) -> None:
         """Give a new worker the lowest row that is free."""
-        used_rows = {state.row for tracer in self._sharing for state in tracer._seen.values()}
-        self._seen[worker] = _WorkerState(
+        used_rows = {
+            state.row for tracer in self._lane_tracers for state in tracer._states.values()
+        }
+        self._states[worker] = _WorkerState(
             next(row for row in itertools.count() if row not in used_rows)
         )
 
     def slow(self, worker: WorkerHandle, message: wire.Slow) -> None:
         """Take a worker's description of a single task."""
         bundle = worker.bundles.get(message.bundle)
-        state = self._seen[worker]
+        state = self._states[worker]
         if bundle is None or not bundle.at <= message.index < bundle.hi:
             return
         task = self._task(state, bundle, message.index, message.elapsed_us)
@@ -104,7 +106,7 @@ class WorkerTracer:
 
     def noted(self, worker: WorkerHandle, bundle: Bundle, failure: wire.Failed) -> wire.Failed:
         """Return a failure with the note that names its task. Call this before recording it."""
-        state = self._seen[worker]
+        state = self._states[worker]
         task = state.ended.get(failure.index, state.current)
         is_known = task is not None and (task.stage, task.index) == (bundle.stage, failure.index)
         name = self._store.stages[bundle.stage].name
@@ -116,7 +118,7 @@ class WorkerTracer:
         self, worker: WorkerHandle, bundle: Bundle, first: int, report: wire.Done | wire.Failed
     ) -> None:
         """Record the tasks from `first` to `bundle.at`, which have succeeded or failed."""
-        state = self._seen[worker]
+        state = self._states[worker]
         lane = self.lane
         now_us = self.lane.now_us()
         elapsed_us = _clamp(report.elapsed_us)
@@ -152,7 +154,7 @@ class WorkerTracer:
     def ended(self, worker: WorkerHandle, death: wire.Failed | None = None) -> None:
         """Record the last task of a worker that has exited. `death` is given if the task failed."""
         task = self.running(worker)
-        del self._seen[worker]
+        del self._states[worker]
         if task is None:
             return
         self._totals.add(0, death is not None, task.elapsed_us)
@@ -168,7 +170,7 @@ class WorkerTracer:
             self.lane.add(self.lane.span_of(task, trace.STOPPED))
         # The workers may still send messages until they have exited.
         self.lane = LaneRecorder(time.time)
-        self._sharing.remove(self)
+        self._lane_tracers.remove(self)
 
     def measured(self) -> None:
         """Record the workers' memory, which the pool has just measured.
@@ -177,7 +179,7 @@ class WorkerTracer:
         """
         largest: Task | None = None
         size = 0
-        for worker, state in self._seen.items():
+        for worker, state in self._states.items():
             task = self.running(worker)
             state.last_bytes = worker.child.used_bytes
             state.peak_bytes = max(state.peak_bytes, state.last_bytes)
@@ -194,7 +196,7 @@ class WorkerTracer:
             self.lane.add(span)
 
     def _running_tasks(self) -> list[Task]:
-        return [task for worker in self._seen if (task := self.running(worker))]
+        return [task for worker in self._states if (task := self.running(worker))]
 
     def running(self, worker: WorkerHandle) -> Task | None:
         """Return the record of the task that a worker is running, if any."""
@@ -204,18 +206,18 @@ class WorkerTracer:
         index, started_ns = worker.child.progress()
         if not bundle.at <= index < bundle.hi:
             return None
-        state = self._seen[worker]
+        state = self._states[worker]
         task = self._task(state, bundle, index, (time.monotonic_ns() - started_ns) // 1000)
         task.peak_bytes = max(task.peak_bytes, worker.child.used_bytes)
         return task
 
-    def _task(self, seen: _WorkerState, bundle: Bundle, index: int, elapsed_us: int) -> Task:
+    def _task(self, state: _WorkerState, bundle: Bundle, index: int, elapsed_us: int) -> Task:
         """Return the record of the task that a worker has been running for this long."""
-        task = seen.current
+        task = state.current
         if task is None or (task.stage, task.index) != (bundle.stage, index):
             name = self._store.stages[bundle.stage].name
-            task = seen.current = Task(bundle.stage, index, name, trace.RUNNING, 0, 0)
-            task.row, task.start_bytes = seen.row % ROWS_MAX, seen.last_bytes
+            task = state.current = Task(bundle.stage, index, name, trace.RUNNING, 0, 0)
+            task.row, task.start_bytes = state.row % ROWS_MAX, state.last_bytes
         now_us = self.lane.now_us()
         task.elapsed_us = min(_clamp(elapsed_us), now_us)
         task.start_us = now_us - task.elapsed_us

@@ -107,7 +107,7 @@ class Guard:
         )
         self._name = getattr(function, "__name__", type(function).__name__)
         self._function = function
-        self._loaded = states.get(lost_updates.LOADED, ())
+        self._script_modules = states.get(lost_updates.LOADED, ())
         """The job's own modules that the script has imported."""
         # The script's possible reads from modules that it has not imported yet, and the modules of
         # that sort that are watched so far (see `_watch_lazy_modules`).
@@ -115,11 +115,11 @@ class Guard:
         self._lazy_modules: list[str] = []
         # 2. Find this worker's copies of the variables. `uses` has a getter for each, so that a
         # check also notices when a task binds the name to another object.
-        uses = uses_of(function, self._loaded)
+        uses = uses_of(function, self._script_modules)
         self._codes = uses.codes
         self._mentioned_names = {self._name} | mentioned(uses.codes)
         """The function's name, and all names that its code mentions."""
-        self._has_warned = False
+        self._has_warned_of_loss = False
         self._argument_views = {
             name: View(paths, read_attributes) for name, paths in argument_paths.items()
         }
@@ -162,7 +162,7 @@ class Guard:
         """
         if not self._lazy_reads:
             return
-        modules = [name for name in MODULES.names() if name not in self._loaded]
+        modules = [name for name in MODULES.names() if name not in self._script_modules]
         if modules == self._lazy_modules:
             return
         from grid.api.analysis.liveness import reads_through
@@ -279,7 +279,7 @@ class Guard:
             findings = [
                 check.finding
                 for check in checks
-                if not (self._has_warned and check.finding is _MAY_BE_LOST)
+                if not (self._has_warned_of_loss and check.finding is _MAY_BE_LOST)
                 if id(check.thing) not in returned and check.changed()
             ]
         # `plain` gives the name as the script spells it. `ARGUMENT` and `OBJECT` are descriptions
@@ -290,7 +290,7 @@ class Guard:
             if finding is _LOST:
                 raise GridError(text)
             outside_writes.current.warn(text)
-            self._has_warned |= finding is _MAY_BE_LOST
+            self._has_warned_of_loss |= finding is _MAY_BE_LOST
 
 
 def _variable_check(get: Callable[[], Any], view: View) -> _Check:

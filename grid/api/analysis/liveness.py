@@ -176,16 +176,16 @@ def _user_frames() -> Iterator[_Frame]:
 
     A comprehension that has a frame of its own is merged into the frame that contains it.
     """
-    tops = [sys._getframe(1)]
+    innermost_frames = [sys._getframe(1)]
     # The main thread also continues from its current position, so its stack counts too.
     if threading.current_thread() is not threading.main_thread():
-        tops += [
+        innermost_frames += [
             frame
             for thread, frame in sys._current_frames().items()
             if thread == threading.main_thread().ident
         ]
-    for top in tops:
-        frame: types.FrameType | None = top
+    for innermost_frame in innermost_frames:
+        frame: types.FrameType | None = innermost_frame
         # The file, position and locals of the previous user frame, if it is a comprehension's.
         comprehension: tuple[str, Position, Namespace] | None = None
         while frame is not None:
@@ -333,27 +333,27 @@ class _Scope:
         reads = []
         local_names = set()
         outer_names = set()
-        pending = list(ast.iter_child_nodes(node))
-        for part in pending:
-            if isinstance(part, _SCOPES):
-                self.inner.append(part)
+        nodes = list(ast.iter_child_nodes(node))
+        for child in nodes:
+            if isinstance(child, _SCOPES):
+                self.inner.append(child)
                 continue
-            pending += ast.iter_child_nodes(part)
-            self._note_flow(part)
-            match part:
+            nodes += ast.iter_child_nodes(child)
+            self._note_flow(child)
+            match child:
                 case ast.Global(names) | ast.Nonlocal(names):
                     outer_names.update(names)
                 case ast.Name(name, ast.Store()) | ast.arg(name) if is_function:
                     local_names.add(name)
-            if name := _name_of(part):
-                position = _takes_effect(part, paths)
-                access_paths = paths.of(part)
-                if isinstance(part, ast.Name) and access_paths == {(STORED,)}:
-                    self._bindings.append((name, position, end_of(part)))
+            if name := _name_of(child):
+                position = _takes_effect(child, paths)
+                access_paths = paths.of(child)
+                if isinstance(child, ast.Name) and access_paths == {(STORED,)}:
+                    self._bindings.append((name, position, end_of(child)))
                 else:
                     reads += [(name, path, position) for path in access_paths]
         # A name that both arms of an `if` assign counts as assigned by the whole statement.
-        for child in pending:
+        for child in nodes:
             if isinstance(child, ast.If):
                 in_both = self._assigned_in(child.body) & self._assigned_in(child.orelse)
                 self._bindings += [
@@ -390,22 +390,22 @@ class _Scope:
                 self._bindings.append((_EVERY_NAME, end_of(part), _first_position_in(part)))
             case ast.While():
                 self.loops.append((_span(part), _NOWHERE))
-            case ast.For(_, once) | ast.AsyncFor(_, once):
-                self.loops.append((_span(part), _span(once)))
+            case ast.For(_, iterable) | ast.AsyncFor(_, iterable):
+                self.loops.append((_span(part), _span(iterable)))
             case _ if generators := getattr(part, "generators", None):
                 self.loops.append((_span(part), _span(generators[0].iter)))
 
-    def read_after(self, place: Position) -> Iterator[tuple[str, Path]]:
-        """Yield the name and the path of each read that may follow the call ending at `place`."""
-        loops = sorted((loop for loop in self.loops if _within(place, loop[0])), reverse=True)
+    def read_after(self, call_end: Position) -> Iterator[tuple[str, Path]]:
+        """Yield the name and the path of each read that may follow `call_end`."""
+        loops = sorted((loop for loop in self.loops if _within(call_end, loop[0])), reverse=True)
         # If the call is in one arm of an `if`, only a loop's next round can reach the other arm.
-        excluded = [block for block, other in self._branches if _within(place, other)]
+        excluded = [block for block, other in self._branches if _within(call_end, other)]
         for name, path, position in self.reads:
             variable = name.strip("@")
             if (
-                position > place
+                position > call_end
                 and not any(_within(position, block) for block in excluded)
-                and not self._is_rebound(variable, place, position, place, position)
+                and not self._is_rebound(variable, call_end, position, call_end, position)
             ):
                 yield name, path
             # Otherwise the read may still come in the next round of a loop around the call. The
@@ -413,12 +413,12 @@ class _Scope:
             elif path != (ANY, SENT):
                 for (start, end), iterable_span in loops:
                     repeats = start <= position <= end and not _within(position, iterable_span)
-                    if repeats and not self._is_rebound(variable, place, end, start, position):
+                    if repeats and not self._is_rebound(variable, call_end, end, start, position):
                         yield name, path
                         break
 
-    def sure_after(self, place: Position, functions: set[str]) -> Reads:
-        """Return the sure reads after `place`. `functions` names the user's functions."""
+    def sure_after(self, call_end: Position, functions: set[str]) -> Reads:
+        """Return the sure reads after `call_end`. `functions` names the user's functions."""
         # Certainty ends at the next branch, jump, mention of a user's function, or `return`.
         ends = [start for (start, _), _ in self._branches] + self._jumps
         ends += [position for name, _, position in self.reads if name.strip(".@") in functions]
@@ -428,44 +428,44 @@ class _Scope:
         first_mention = {
             name: position
             for name, position, _ in sorted(self._bindings, reverse=True)
-            if position >= place
+            if position >= call_end
         }
-        end = min((position for position in ends if position > place), default=(sys.maxsize, 0))
+        end = min((position for position in ends if position > call_end), default=(sys.maxsize, 0))
         sure_reads: Reads = {}
         for name, path, position in self.reads:
             variable = name.strip("@")
-            if place < position < end and position <= first_mention.get(variable, position):
+            if call_end < position < end and position <= first_mention.get(variable, position):
                 first_mention[variable] = position
-                if self._is_unavoidable(position, place):
+                if self._is_unavoidable(position, call_end):
                     sure_reads.setdefault(variable, set()).add(path)
         return sure_reads
 
-    def overwritten_after(self, place: Position) -> set[str]:
-        """Return the attributes and keys whose first mention after `place` assigns them."""
-        first = {name: path for name, path, at in reversed(self.reads) if at > place}
+    def overwritten_after(self, call_end: Position) -> set[str]:
+        """Return the attributes and keys whose first mention after `call_end` assigns them."""
+        first = {name: path for name, path, at in reversed(self.reads) if at > call_end}
         return {name for name, path in first.items() if name[0] in ".[" and path == (STORED,)}
 
     def _is_rebound(
-        self, name: str, place: Position, end: Position, start: Position, read: Position
+        self, name: str, call_end: Position, end: Position, start: Position, read: Position
     ) -> bool:
-        """Return True if every path from the call at `place` to `read` binds `name` anew.
+        """Return True if every path from the call at `call_end` to `read` binds `name` anew.
 
-        Execution has two legs: from `place` to `end`, and then from `start` to `read`. For a read
-        in a loop's next round, `end` and `start` are those of the loop. For a read further down,
-        both legs are the stretch from the call to the read.
+        Execution has two legs: from `call_end` to `end`, and then from `start` to `read`. For a
+        read in a loop's next round, `end` and `start` are those of the loop. For a read further
+        down, both legs are the stretch from the call to the read.
 
             for batch in batches:        # `start`
                 rows = load(batch)       # a binding on the second leg
                 print(rows)              # `read`, which never sees the old list
-                grid.map(work, rows)     # `place` and `end`
+                grid.map(work, rows)     # `call_end` and `end`
 
         A binding counts only if it can't be bypassed. On the first leg, its block must contain the
         call, and no `break` or `continue` may lie between them. On the second leg, its block must
         contain the read.
         """
-        end = min([end, *(jump for jump in self._jumps if jump > place)])
+        end = min([end, *(jump for jump in self._jumps if jump > call_end)])
         return any(
-            (place <= position <= end and self._is_unavoidable(target, place))
+            (call_end <= position <= end and self._is_unavoidable(target, call_end))
             or (start <= position <= read and self._is_unavoidable(target, read))
             for variable, position, target in self._bindings
             # The reads in a `return` statement end no later than the statement, but precede it.

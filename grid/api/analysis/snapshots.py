@@ -82,7 +82,7 @@ def snapshot(
             return tuple, ()
         return by_address(obj)
 
-    def contents(part: Any) -> tuple[Any, ...] | int:
+    def fingerprint(part: Any) -> tuple[Any, ...] | int:
         buffers: list[pickle.PickleBuffer] = []
         out = io.BytesIO()
         try:
@@ -92,7 +92,7 @@ def snapshot(
             # A `View` puts the parts that it reads into a new list each time.
             return tuple(map(id, value)) if type(value) is list else id(value)
 
-    return Snapshot(contents(value), contents(frame_contents) if frame_contents else None)
+    return Snapshot(fingerprint(value), fingerprint(frame_contents) if frame_contents else None)
 
 
 def _column_values(column: Any) -> Any:
@@ -180,7 +180,7 @@ class View:
         If `is_plain` is true, only `Snapshot.plain` counts.
         """
 
-        def taken() -> list[Any]:
+        def take_snapshots() -> list[Any]:
             snapshots = [
                 snapshot(parts, visible=functools.partial(self._visible_attributes, way))
                 for way, parts in self._parts_by_way(get()).items()
@@ -188,8 +188,8 @@ class View:
             ]
             return [each.plain for each in snapshots] if is_plain else snapshots
 
-        baseline = taken()
-        return lambda: taken() != baseline
+        baseline = take_snapshots()
+        return lambda: take_snapshots() != baseline
 
     def _parts_by_way(self, value: Any) -> dict[str, list[Any]]:
         """Return the parts that the paths read, by the way in which they do."""

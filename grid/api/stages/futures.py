@@ -32,14 +32,14 @@ from grid.api.pickling import exceptions, placeholders
 from grid.api.session import task_output
 from grid.api.stages.outcomes import CANCELLED, Outcome
 
-_settled = itertools.count()
+_completion_order = itertools.count()
 OnDone: TypeAlias = Callable[[concurrent.futures.Future[Any]], None]
 """A callback that gets a future when it is done."""
 
 
 def next_settled() -> int:
     """Return a number above the `settled` of all futures so far, and below that of all others."""
-    return next(_settled)
+    return next(_completion_order)
 
 
 class OrderedFuture(awaiting.AwaitableFuture):
@@ -145,7 +145,7 @@ class OrderedFuture(awaiting.AwaitableFuture):
                 self._outcome = outcome
                 self._state = FINISHED
             self.kept = outcome.kept or outcome
-            self.settled = next(_settled)
+            self.settled = next(_completion_order)
             if self.inputs:
                 self.inputs = None
             for waiter in self._waiters:

@@ -43,9 +43,9 @@ class VolumeStore:
     def __init__(self, volumes: Callable[[], dict[bytes, Volume]]) -> None:
         """`volumes` returns the table's volumes. A checkpoint makes that a new dictionary."""
         self._volumes = volumes
-        self._indexed: dict[bytes, Volume] = {}
-        self._known: set[bytes] = set()
-        """`_indexed` is the dictionary that the index is for, and `_known` its keys so far."""
+        self._indexed_table: dict[bytes, Volume] = {}
+        self._indexed_blobs: set[bytes] = set()
+        """The keys of `_indexed_table` that have been indexed so far."""
         self._bounds: list[VolumeKey] = []
         self._covers: list[tuple[bytes, ...]] = [()]
         """`_bounds` has the ends of all spans, sorted. `_covers[i]` lists the volumes that cover
@@ -85,12 +85,19 @@ class VolumeStore:
         Some of them may have become obsolete.
         """
         volumes = self._volumes()
-        if volumes is not self._indexed:
-            self._indexed, self._known, self._bounds, self._covers = volumes, set(), [], [()]
+        if volumes is not self._indexed_table:
+            self._indexed_table, self._indexed_blobs, self._bounds, self._covers = (
+                volumes,
+                set(),
+                [],
+                [()],
+            )
         # New volumes are at the end of the dictionary. They are indexed oldest first.
-        new_volumes = itertools.takewhile(lambda blob: blob not in self._known, reversed(volumes))
+        new_volumes = itertools.takewhile(
+            lambda blob: blob not in self._indexed_blobs, reversed(volumes)
+        )
         for blob in reversed(list(new_volumes)):
-            self._known.add(blob)
+            self._indexed_blobs.add(blob)
             for lo, hi in volumes[blob].spans:
                 for index in range(self._split(lo), self._split(max(lo, hi))):
                     self._covers[index] = (blob, *self._covers[index])

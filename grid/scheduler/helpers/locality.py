@@ -84,11 +84,11 @@ class _Task(NamedTuple):
 class _Stage:
     tasks: dict[int, _Task] = field(default_factory=dict)
     """The tasks that read large blobs and are not placed yet, by number."""
-    bound: RangeSet = field(default_factory=RangeSet)
+    unplaced: RangeSet = field(default_factory=RangeSet)
     """The keys of `tasks`, as ranges."""
-    near: dict[PeerId, RangeSet] = field(default_factory=dict)
+    best_on: dict[PeerId, RangeSet] = field(default_factory=dict)
     """Maps each peer to the tasks for which no other peer has significantly more of the input."""
-    refused_s: dict[PeerId, float] = field(default_factory=dict)
+    idle_since_s: dict[PeerId, float] = field(default_factory=dict)
     """The time since which each peer has asked for tasks without getting any."""
 
 
@@ -143,16 +143,16 @@ class Locality:
             self._read_count += len(task_reads)
             stage = self._stages.setdefault(index, _Stage())
             stage.tasks[task] = _Task(task_reads, now_s)
-            stage.bound.add(task, task + 1)
-            bytes_by_peer = self._held(stage.tasks[task], holders)
+            stage.unplaced.add(task, task + 1)
+            bytes_by_peer = self._held_bytes(stage.tasks[task], holders)
             most_bytes = max(bytes_by_peer.values(), default=0)
             for peer, size in bytes_by_peer.items():
                 if most_bytes - size < MOVE_BYTES_MIN:
-                    stage.near.setdefault(peer, RangeSet()).add(task, task + 1)
+                    stage.best_on.setdefault(peer, RangeSet()).add(task, task + 1)
 
     def wants(self, peer: PeerId) -> bool:
         """Return True if this peer is among the best places for some task."""
-        return any(stage.near.get(peer) for stage in self._stages.values())
+        return any(stage.best_on.get(peer) for stage in self._stages.values())
 
     def choose(
         self,
@@ -175,25 +175,25 @@ class Locality:
         stage = self._stages[index]
         # In order of preference: tasks whose data is on this peer, tasks that may run anywhere, and
         # one task whose data must be moved.
-        near_ranges = (
-            part for tasks in stage.near.get(peer, ()) for part in queued.intersect(*tasks)
+        local_ranges = (
+            part for tasks in stage.best_on.get(peer, ()) for part in queued.intersect(*tasks)
         )
-        unbound_ranges = (part for tasks in queued for part in stage.bound.gaps(*tasks))
+        anywhere_ranges = (part for tasks in queued for part in stage.unplaced.gaps(*tasks))
         chosen_range = (
-            next(near_ranges, None)
-            or next(unbound_ranges, None)
-            or self._far(peer, stage, queued, able, wait_s, now_s, has_other_work)
+            next(local_ranges, None)
+            or next(anywhere_ranges, None)
+            or self._task_worth_moving(peer, stage, queued, able, wait_s, now_s, has_other_work)
         )
         if chosen_range is None:
             return None
         lo = chosen_range[0]
         hi = min(chosen_range[1], chosen_range[0] + count)
-        move_s = self._move_s(self._held(stage.tasks[lo])[peer]) if lo in stage.tasks else 0.0
-        stage.refused_s.pop(peer, None)
+        move_s = self._move_s(self._held_bytes(stage.tasks[lo])[peer]) if lo in stage.tasks else 0.0
+        stage.idle_since_s.pop(peer, None)
         self.forget(index, lo, hi)
         return Choice(lo, hi, move_s)
 
-    def _far(
+    def _task_worth_moving(
         self,
         peer: PeerId,
         stage: _Stage,
@@ -212,7 +212,7 @@ class Locality:
 
         def lacking_bytes(number: int) -> int:
             """Return how much more of a task's input the best able peer has than this one."""
-            bytes_by_peer = self._held(stage.tasks[number])
+            bytes_by_peer = self._held_bytes(stage.tasks[number])
             return (
                 max((size for holder, size in bytes_by_peer.items() if holder in able), default=0)
                 - bytes_by_peer[peer]
@@ -222,8 +222,8 @@ class Locality:
             number for lo, hi in reversed(queued) for number in reversed(range(lo, hi))
         )
         cheapest_task = min(islice(from_queue_end, COMPARED_MAX), key=lacking_bytes)
-        # `ahead_s` is the time for which the candidate would otherwise stay in the queue.
-        for number, ahead_s in (cheapest_task, wait_s), (next(iter(queued))[0], 0.0):
+        # `queue_wait_s` is the time for which the candidate would otherwise stay in the queue.
+        for number, queue_wait_s in (cheapest_task, wait_s), (next(iter(queued))[0], 0.0):
             task = stage.tasks[number]
             move_bytes = lacking_bytes(number)
             if (
@@ -234,10 +234,14 @@ class Locality:
                 self.retry_s = min(self.retry_s, now_s + RECHECK_S)
                 continue
             # At `due_s`, the peer will have been idle for as long as the move takes.
-            due_s = max(stage.refused_s.setdefault(peer, now_s), task.declared_s) + self._move_s(
+            due_s = max(stage.idle_since_s.setdefault(peer, now_s), task.declared_s) + self._move_s(
                 move_bytes
             )
-            if move_bytes < MOVE_BYTES_MIN or self._move_s(move_bytes) <= ahead_s or due_s <= now_s:
+            if (
+                move_bytes < MOVE_BYTES_MIN
+                or self._move_s(move_bytes) <= queue_wait_s
+                or due_s <= now_s
+            ):
                 return number, number + 1
             self.retry_s = min(self.retry_s, due_s)
         return None
@@ -247,14 +251,14 @@ class Locality:
         stage = self._stages.get(index)
         if stage is None:
             return
-        for part in stage.bound.remove(lo, hi):
+        for part in stage.unplaced.remove(lo, hi):
             self._read_count -= sum(len(stage.tasks.pop(task).reads) for task in range(*part))
-            for ranges in stage.near.values():
+            for ranges in stage.best_on.values():
                 ranges.remove(*part)
         if not stage.tasks:
             del self._stages[index]
 
-    def _held(self, task: _Task, holders: Holders | None = None) -> Counter[PeerId]:
+    def _held_bytes(self, task: _Task, holders: Holders | None = None) -> Counter[PeerId]:
         """Return how many bytes of a task's input each peer has."""
         held: Counter[PeerId] = Counter()
         for blob, size in task.reads:

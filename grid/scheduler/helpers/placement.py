@@ -65,7 +65,7 @@ class Placement:
         self._wake_peers = wake_idle_peers
         self._copies = copies
         self._holders = BoundedTable[bytes, list[PeerId]](BLOBS_WATCHED_MAX)
-        self._lost = BoundedTable[PeerId, None](LOST_MAX)
+        self._disconnected = BoundedTable[PeerId, None](LOST_MAX)
         self._timer = trio.CancelScope()
 
     # ---- blobs ----
@@ -84,7 +84,7 @@ class Placement:
         returned only if neither this peer nor any connected peer has the blob.
         """
         reported_peers = self._holders.get(blob, [])
-        connected_peers = [peer for peer in reported_peers if peer not in self._lost]
+        connected_peers = [peer for peer in reported_peers if peer not in self._disconnected]
         return (
             connected_peers
             if connected_peers or not reported_peers or self._data.store.has(BlobId(blob))
@@ -94,12 +94,12 @@ class Placement:
     def heard(self, peer: PeerId, steal: Steal) -> None:
         """Note a peer's request for tasks."""
         self.asked[peer] = steal
-        self._lost.pop(peer, None)
+        self._disconnected.pop(peer, None)
 
     def lose(self, peer: PeerId) -> None:
         """Note that the connection to the peer has ended."""
         self.asked.pop(peer, None)
-        self._lost[peer] = None
+        self._disconnected[peer] = None
 
     def discard(self, blob: bytes) -> list[PeerId]:
         """Forget a blob, and return the peers that had it."""
@@ -162,8 +162,8 @@ class Placement:
         for stage in filter(queue.count, self.locality.stages()):
             # All tasks come from one stage, which the thief must be able to run. A stage that is
             # held back by an executor's `max_workers` (finite `queue.room`) is skipped.
-            stored_stage = self._runner.store.stages[stage]
-            if ranges or not steal.offer.covers(stored_stage.needs) or queue.room(stage) < math.inf:
+            held_stage = self._runner.store.stages[stage]
+            if ranges or not steal.offer.covers(held_stage.needs) or queue.room(stage) < math.inf:
                 continue
             tasks_per_slot = limits.STEAL_LOW_WATER_S / (self._task_s(stage) or math.inf)
             # The thief gets at most half of the queue, and at most its quota in `room`.
@@ -181,17 +181,17 @@ class Placement:
 
     def _choose(self, peer: PeerId, stage: int, queued: RangeSet, count: int) -> Choice | None:
         """Ask `Locality` for up to `count` of the `queued` tasks. None means that `peer` waits."""
-        stored_stage = self._runner.store.stages[stage]
+        held_stage = self._runner.store.stages[stage]
         local_slots = self._runner.slots
         slots_by_able_peer = {
             helper: steal.slots
             for helper, steal in self.asked.items()
-            if steal.offer.covers(stored_stage.needs)
+            if steal.offer.covers(held_stage.needs)
         }
         if (
             local_slots.total
             and not local_slots.draining
-            and local_slots.offer.covers(stored_stage.needs)
+            and local_slots.offer.covers(held_stage.needs)
         ):
             slots_by_able_peer[self._scheduler.me] = local_slots.total
         # Without `peer`, the last queued task would start after this many rounds of tasks.
@@ -204,8 +204,8 @@ class Placement:
         has_other_work = any(
             other.unsettled > sum(slots_by_able_peer.values())
             and other.index not in self.locality
-            and (other_stored := self._runner.store.stages.get(other.index)) is not None
-            and other_stored.needs == stored_stage.needs
+            and (other_held := self._runner.store.stages.get(other.index)) is not None
+            and other_held.needs == held_stage.needs
             for other in self._scheduler.ledger.live
         )
         now_s = trio.current_time()
@@ -213,7 +213,7 @@ class Placement:
             peer, stage, queued, count, slots_by_able_peer, wait_s, now_s, has_other_work
         )
         self._timer.deadline = self.locality.retry_s
-        self._release(stage)
+        self._unhook_if_all_placed(stage)
         return choice
 
     def _task_s(self, stage: int) -> float:
@@ -221,7 +221,7 @@ class Placement:
         local_s = self._runner.store.stages[stage].pace.per_task_s
         return self._speculator.typical_s(stage) or local_s or 0.0
 
-    def _release(self, stage: int) -> None:
+    def _unhook_if_all_placed(self, stage: int) -> None:
         """If the stage has no task left to place, let the queue hand out its tasks as usual."""
         if stage not in self.locality:
             self._runner.queue.placed.pop(stage, None)
@@ -237,7 +237,7 @@ class Placement:
         for stage in self.locality.stages():
             for part in ledger.stage(stage).settled if stage in ledger else [(0, limits.TASKS_MAX)]:
                 self.locality.forget(stage, *part)
-            self._release(stage)
+            self._unhook_if_all_placed(stage)
 
     async def run(self) -> None:
         """Offer the queued tasks again when an idle peer has waited long enough. `locality.py` sets

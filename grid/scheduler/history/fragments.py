@@ -175,14 +175,14 @@ class Draft:
         if pieces:
             self._add(stage, root, pieces)
 
-    def _add(self, stage: StageRecord, root: int, run: list[Piece]) -> None:
-        """Add a fragment with the consecutive segments in `run` and their tasks' outcomes."""
-        lo, hi = (run[0].lo, run[-1].hi) if run else (0, 0)
+    def _add(self, stage: StageRecord, root: int, pieces: list[Piece]) -> None:
+        """Add a fragment with the consecutive segments in `pieces` and their tasks' outcomes."""
+        lo, hi = (pieces[0].lo, pieces[-1].hi) if pieces else (0, 0)
         results = stage.results.of(lo, hi)
         failed = RangeSet(stage.failed.intersect(lo, hi)).indexes() if stage.failed else ()
         failures = [stage.failures[task] for task in failed]
         cancelled = stage.cancelled_ranges.intersect(lo, hi)
         self.fragments.append(
-            Fragment(stage.opened, root, stage.total, lo, hi, run, results, failures, cancelled)
+            Fragment(stage.opened, root, stage.total, lo, hi, pieces, results, failures, cancelled)
         )
-        self._rows += 1 + len(run) + len(results) + len(failures)
+        self._rows += 1 + len(pieces) + len(results) + len(failures)

@@ -51,18 +51,18 @@ class Order(Generic[T]):
         """Expect `turns` and `more`. The latter is sorted, and is read only as far as necessary."""
         self._expected = turns
         """The turns that have been neither delivered nor struck off, as far as they were read."""
-        self._more = iter(more)
-        self._read = -1
-        """The start of the latest range that was read from `_more`."""
+        self._unread_ranges = iter(more)
+        self._last_read_start = -1
+        """The start of the latest range that was read from `_unread_ranges`."""
         # This removes nothing, but reads the first range of `more`.
-        self._remove(0, 0)
-        self._places: dict[int, RangeTable] = {}
+        self._stop_expecting(0, 0)
+        self._turn_tables: dict[int, RangeTable] = {}
         """The turns that `place` has given to tasks, by stage."""
         self._waiting: list[tuple[int, int, Offer[T]]] = []
         """A heap of (turn, serial number, offer). The serial number breaks ties."""
-        self._new: list[Offer[T]] = []
+        self._without_turn: list[Offer[T]] = []
         """The offers without a turn, which wait until no turn is expected."""
-        self._offers = 0
+        self._last_serial = 0
         """The serial number of the latest entry in `_waiting`."""
 
     @property
@@ -73,7 +73,7 @@ class Order(Generic[T]):
     @property
     def held(self) -> int:
         """The number of offers that are being held back."""
-        return len(self._waiting) + len(self._new)
+        return len(self._waiting) + len(self._without_turn)
 
     @property
     def next_turn(self) -> int:
@@ -82,11 +82,11 @@ class Order(Generic[T]):
 
     def place(self, stage: int, lo: int, hi: int, turn: int) -> None:
         """Give tasks [lo, hi) consecutive turns from `turn` on, replacing any that they had."""
-        places = self._places.setdefault(stage, RangeTable())
-        places.cut(lo, hi)
+        table = self._turn_tables.setdefault(stage, RangeTable())
+        table.cut(lo, hi)
         # Only the table's first column is used. It holds the offset from a task's number to its
         # turn.
-        places.put(lo, hi, (turn - lo, 0, 0, 0, 0, 0, 0), None)
+        table.put(lo, hi, (turn - lo, 0, 0, 0, 0, 0, 0), None)
 
     def expect(self, lo: int, hi: int) -> None:
         """Add the turns [lo, hi). No higher turn may have been delivered yet.
@@ -102,9 +102,9 @@ class Order(Generic[T]):
         Each part is returned as (lo, hi, turn). For a part whose tasks have no recorded turn,
         `turn` is -1.
         """
-        places = self._places.get(stage)
+        table = self._turn_tables.get(stage)
         parts = []
-        for row in places.between(lo, hi) if places is not None else ():
+        for row in table.between(lo, hi) if table is not None else ():
             if lo < row.lo:
                 parts.append((lo, row.lo, -1))
             parts.append((row.lo, row.hi, row.columns[0] + row.lo))
@@ -121,10 +121,10 @@ class Order(Generic[T]):
         # The caller has split its result with `cuts`, so the first part is the only one.
         _, _, turn = self.cuts(stage, lo, hi)[0]
         if turn < 0:
-            self._new.append(offer)
+            self._without_turn.append(offer)
             return []
-        self._offers += 1
-        heappush(self._waiting, (turn, self._offers, offer))
+        self._last_serial += 1
+        heappush(self._waiting, (turn, self._last_serial, offer))
         return self.ready()
 
     def strike(self, stage: int, lo: int, hi: int) -> list[Offer[T]]:
@@ -135,12 +135,12 @@ class Order(Generic[T]):
     def strike_turns(self, turns: list[Range]) -> None:
         """Strike off turns that will never be given to a task. Call `ready` afterwards."""
         for lo, hi in turns:
-            self._remove(lo, hi)
+            self._stop_expecting(lo, hi)
 
     def give_up(self) -> list[Offer[T]]:
         """Abandon the recorded order, and return all results that were held back."""
         self._expected.clear()
-        self._more = iter(())
+        self._unread_ranges = iter(())
         return self.ready()
 
     def ready(self) -> list[Offer[T]]:
@@ -152,31 +152,31 @@ class Order(Generic[T]):
             self._forget(offer.stage, offer.lo, offer.hi)
             out.append(offer)
         if not self._expected:
-            out += self._new
-            self._new = []
-            self._places = {}
+            out += self._without_turn
+            self._without_turn = []
+            self._turn_tables = {}
         return out
 
     def _remove_turns_of(self, stage: int, lo: int, hi: int) -> None:
         """Stop expecting the turns of tasks [lo, hi)."""
         for a, b, turn in self.cuts(stage, lo, hi):
             if turn >= 0:
-                self._remove(turn, turn + b - a)
+                self._stop_expecting(turn, turn + b - a)
 
-    def _remove(self, lo: int, hi: int) -> None:
+    def _stop_expecting(self, lo: int, hi: int) -> None:
         """Stop expecting the turns [lo, hi).
 
         One range beyond them is read first. It holds back later results in place of all the ranges
         that have not been read.
         """
-        while self._read < hi and (turns := next(self._more, None)) is not None:
+        while self._last_read_start < hi and (turns := next(self._unread_ranges, None)) is not None:
             self._expected.add(*turns)
-            self._read = turns[0]
+            self._last_read_start = turns[0]
         self._expected.remove(lo, hi)
 
     def _forget(self, stage: int, lo: int, hi: int) -> None:
         """Forget the turns of delivered tasks, so that memory doesn't grow during a long replay."""
-        if (places := self._places.get(stage)) is not None:
-            places.cut(lo, hi)
-            if next(iter(places), None) is None:
-                del self._places[stage]
+        if (table := self._turn_tables.get(stage)) is not None:
+            table.cut(lo, hi)
+            if next(iter(table), None) is None:
+                del self._turn_tables[stage]

@@ -74,16 +74,16 @@ T = TypeVar("T")
 
 
 class _Match(NamedTuple):
-    """New tasks [lo, hi) whose results are in `row`. Task `lo` is the earlier task `source`."""
+    """New tasks [lo, hi) whose results are in `row`. Task `lo` is the earlier task `earlier_lo`."""
 
     lo: int
     hi: int
-    source: int
+    earlier_lo: int
     row: book.Results
 
     def among(self, pairs: Sequence[tuple[int, T]]) -> list[tuple[int, T]]:
         """Select this match's pairs from sorted (earlier task, value) pairs, and renumber them."""
-        shift = self.source - self.lo
+        shift = self.earlier_lo - self.lo
         first, end = (
             bisect.bisect_left(pairs, task + shift, key=lambda pair: pair[0])
             for task in (self.lo, self.hi)
@@ -91,20 +91,20 @@ class _Match(NamedTuple):
         return [(task - shift, value) for task, value in pairs[first:end]]
 
 
-class _Source:
+class _EarlierStage:
     """An earlier stage, indexed for lookups."""
 
     def __init__(self, stage: book.Stage) -> None:
         self.stage = stage
         self.used = RangeSet()
         """The earlier tasks that have already been matched with a new one."""
-        self.unfit = RangeSet()
+        self.failed = RangeSet()
         """The tasks whose results describe a failure, such as that of a shell command."""
-        self.segments: dict[bytes, list[int]] = {}
+        self.starts_by_hash: dict[bytes, list[int]] = {}
         """The first tasks of the segments whose arguments were not kept, by their hash."""
         for piece in stage.arguments:
             if piece.data is None:
-                self.segments.setdefault(piece.digest, []).append(piece.first)
+                self.starts_by_hash.setdefault(piece.digest, []).append(piece.first)
 
     def rows(self, lo: int, hi: int) -> Iterator[tuple[int, int, book.Results]]:
         """Yield the ranges of [lo, hi) that have unused results, each with its row."""
@@ -114,7 +114,7 @@ class _Source:
         ):
             if (row := results[position]).lo >= hi:
                 return
-            for gap in self.unfit.gaps(max(lo, row.lo), min(hi, row.hi)):
+            for gap in self.failed.gaps(max(lo, row.lo), min(hi, row.hi)):
                 yield from ((a, b, row) for a, b in self.used.gaps(*gap))
 
 
@@ -130,12 +130,14 @@ class Reuser:
     nursery: trio.Nursery
 
     def __post_init__(self) -> None:
-        self._sources = {stage.index: _Source(stage) for stage in self.known.earlier.stages}
+        self._earlier_stages = {
+            stage.index: _EarlierStage(stage) for stage in self.known.earlier.stages
+        }
         self._verdicts: dict[int, book.Verdict] = {}
         """The verdict on the next page of each stage, by the script's own number for the stage."""
         self._fetching: dict[TaskRange, None] = {}
-        self._fetches = trio.CapacityLimiter(FETCHES_MAX)
-        self._declared_s = 0.0
+        self._fetch_slots = trio.CapacityLimiter(FETCHES_MAX)
+        self._last_page_s = 0.0
         self._reasons: Counter[str] = Counter()
         """The number of calls that run, by reason. The reason "" counts the reused calls."""
 
@@ -169,17 +171,17 @@ class Reuser:
         """
         if verdict is None or len(verdict.segments) != len(table):
             raise RefusedError(f"the page at task {lo} of stage {stage.index} has no verdict")
-        works = [TaskRange(stage.index, lo, lo + sum(count for count, _, _ in table))]
+        to_run = [TaskRange(stage.index, lo, lo + sum(count for count, _, _ in table))]
         if replay is not None:
-            works = replay(stage, lo, table, data)
+            to_run = replay(stage, lo, table, data)
         else:
             self.scheduler.recorder.segments(stage.index, lo, table, data)
-        self._declared_s = trio.current_time()
-        source = self._sources.get(verdict.source)
+        self._last_page_s = trio.current_time()
+        source = self._earlier_stages.get(verdict.source)
         reused_tasks = RangeSet()
         offset = 0
         if source is not None:
-            source.unfit.update((task, task + 1) for task in verdict.unfit)
+            source.failed.update((task, task + 1) for task in verdict.unfit)
         for (count, size, digest), segment_verdict in zip(table, verdict.segments, strict=True):
             arguments = data[offset : offset + size] if data is not None else None
             if reason := self._why_not_reusable(stage, source, verdict.is_vouched, segment_verdict):
@@ -199,39 +201,48 @@ class Reuser:
                         self.scheduler.recorder.exposed(
                             PeerId(match.row.peer), stage.index, match.row.outside
                         )
-                    self._take(
+                    self._start_fetch(
                         stage, source, match, arguments is not None and kind_of(arguments) == CALL
                     )
             lo = lo + count
             offset = offset + size
         return [
-            TaskRange(stage.index, *gap) for _, a, b in works for gap in reused_tasks.gaps(a, b)
+            TaskRange(stage.index, *gap) for _, a, b in to_run for gap in reused_tasks.gaps(a, b)
         ]
 
     def _why_not_reusable(
-        self, stage: StageState, source: _Source | None, is_vouched: bool, found: book.Segment
+        self,
+        stage: StageState,
+        source: _EarlierStage | None,
+        is_vouched: bool,
+        segment_verdict: book.Segment,
     ) -> str:
         """Return why none of a segment's calls can be reused, or "".
 
-        `found.doubt` is the script's own reason, if it has one. That and the constants of `book`
-        are phrases for `summary`.
+        `segment_verdict.doubt` is the script's own reason, if it has one. That and the
+        constants of `book` are phrases for `summary`.
         """
         if source is None:
-            return found.doubt or book.NEW
+            return segment_verdict.doubt or book.NEW
         # The user vouches for a function's results with `--keep-results-of`.
         if is_vouched:
-            return found.doubt
+            return segment_verdict.doubt
         if not (stage.options.pure and source.stage.pure):
             # Once a job has an actor, all of its further stages count as impure.
             return book.ACTOR if self.known.earlier.has_actors else book.IMPURE
         if resources_of(stage.options) != source.stage.resources:
-            return found.doubt or book.FUNCTION
+            return segment_verdict.doubt or book.FUNCTION
         # Random seeds depend on the stage's index, so a task that uses them must keep it.
-        moved = found.is_seeded and stage.index != source.stage.index
-        return found.doubt or (book.MOVED if moved else "")
+        moved = segment_verdict.is_seeded and stage.index != source.stage.index
+        return segment_verdict.doubt or (book.MOVED if moved else "")
 
     def _matches(
-        self, source: _Source, lo: int, hi: int, equal: list[tuple[int, int, int]], is_safe: bool
+        self,
+        source: _EarlierStage,
+        lo: int,
+        hi: int,
+        equal: list[tuple[int, int, int]],
+        is_safe: bool,
     ) -> list[_Match]:
         """Return the results for tasks [lo, hi), and count the reasons why the others run.
 
@@ -245,16 +256,19 @@ class Reuser:
         for first, end, start in equal:
             shift = start - first
             # Triples may overlap, but `add` returns only the tasks that no previous one has named.
-            # `gap_lo` and `gap_hi` are new task numbers, while `a` and `b` are earlier ones.
-            for gap_lo, gap_hi in equal_tasks.add(first, end) if lo <= first < end <= hi else ():
-                for a, b, row in list(source.rows(gap_lo + shift, gap_hi + shift)):
-                    finished_count += b - a
-                    source.used.add(a, b)
+            for new_lo, new_hi in equal_tasks.add(first, end) if lo <= first < end <= hi else ():
+                for earlier_lo, earlier_hi, row in list(
+                    source.rows(new_lo + shift, new_hi + shift)
+                ):
+                    finished_count += earlier_hi - earlier_lo
+                    source.used.add(earlier_lo, earlier_hi)
                     flags = 0 if is_safe else row.outside
                     reason = next((text for flag, text in book.OUTSIDE.items() if flags & flag), "")
-                    self._reasons[reason] += b - a
+                    self._reasons[reason] += earlier_hi - earlier_lo
                     if not reason:
-                        matches.append(_Match(a - shift, b - shift, a, row))
+                        matches.append(
+                            _Match(earlier_lo - shift, earlier_hi - shift, earlier_lo, row)
+                        )
         # A task without an equal is new if it lies beyond the earlier stage's end. Otherwise its
         # arguments have changed.
         last_segment = source.stage.arguments[-1] if source.stage.arguments else None
@@ -269,7 +283,9 @@ class Reuser:
 
     # ---- taking results ----
 
-    def _take(self, stage: StageState, source: _Source, match: _Match, is_call: bool) -> None:
+    def _start_fetch(
+        self, stage: StageState, source: _EarlierStage, match: _Match, is_call: bool
+    ) -> None:
         """Start fetching a match's results. `is_call` is True for calls of `grid.submit`."""
         if stage.settled.covers(match.lo, match.hi):
             return
@@ -283,8 +299,8 @@ class Reuser:
         data = match.row.data
         body: Payload | None = None
         try:
-            async with self._fetches:
-                if all([await self._has(part) for _, part in match.among(earlier.blobs)]):
+            async with self._fetch_slots:
+                if all([await self._is_available(part) for _, part in match.among(earlier.blobs)]):
                     body = (
                         await self.copies.fetch(self._stored(data))
                         if isinstance(data, book.Part)
@@ -299,8 +315,8 @@ class Reuser:
         # Wait until the script pauses between its calls (see `BURST_S`).
         if is_call and body is not None and _has_files(body):
             due_s = -math.inf
-            while due_s < self._declared_s + BURST_S:
-                due_s = self._declared_s + BURST_S
+            while due_s < self._last_page_s + BURST_S:
+                due_s = self._last_page_s + BURST_S
                 await trio.sleep_until(due_s)
         work = TaskRange(stage.index, match.lo, match.hi)
         del self._fetching[work]
@@ -311,7 +327,7 @@ class Reuser:
             self._reasons.update({"": -work.size, book.NOT_KEPT: work.size})
             self.scheduler.run_again(work, first=False)
 
-    async def _has(self, part: book.Part) -> bool:
+    async def _is_available(self, part: book.Part) -> bool:
         """Fetch a blob that a task has stored. Return False if it is lost or was discarded."""
         # A large file stays on the machines that have it, so it only has to exist.
         if part.is_file:
@@ -329,7 +345,7 @@ class Reuser:
     def _settle(self, stage: StageState, earlier: book.Stage, match: _Match, body: Payload) -> None:
         """Log and deliver the earlier results in `body`, as if this job had computed them."""
         scheduler = self.scheduler
-        (lo, hi, source, row) = match
+        (lo, hi, earlier_lo, row) = match
         if stage.index not in scheduler.ledger or stage.settled.covers(lo, hi):
             payloads.release(body)
             return
@@ -354,7 +370,7 @@ class Reuser:
             stored = Stored(data.blob, data.blob_size, data.offset, data.size, (scheduler.me,))
         # `body` begins with `skip` values of other tasks, so in this job's numbering its first
         # value belongs to task `lo - skip`.
-        skip = source - row.first
+        skip = earlier_lo - row.first
         for a, b in list(stage.settled.gaps(lo, hi)):
             peer = PeerId(row.peer)
             scheduler.recorder.done(stage, a, b, lo - skip, body, peer, row.elapsed_us, stored)
@@ -383,13 +399,13 @@ def _has_files(body: Payload) -> bool:
 
 
 def _by_hash(
-    source: _Source, lo: int, count: int, digest: bytes, data: bytes | None, is_seeded: bool
+    source: _EarlierStage, lo: int, count: int, digest: bytes, data: bytes | None, is_seeded: bool
 ) -> Iterator[tuple[int, int, int]]:
     """Yield (lo, hi, source) for the calls that equal earlier ones of which only a hash is known.
 
     Submitted calls may be grouped differently in each run, so they are also looked up one by one.
     """
-    if not source.segments:
+    if not source.starts_by_hash:
         return
     # Each lookup is (first task, number of tasks, hash). A call's key is the hash that a segment
     # with only that call would have.
@@ -397,7 +413,7 @@ def _by_hash(
     keys_by_call = Arguments().keys_of(count, b"", data) if count > 1 else None
     lookups += [(task, 1, key) for task, keys in enumerate(keys_by_call or (), lo) for key in keys]
     for first, size, key in lookups:
-        starts = source.segments.get(key, [])
+        starts = source.starts_by_hash.get(key, [])
         # Prefer the same position. Calls that may use their seeds can match only there, because a
         # seed depends on the position.
         if starts and (first in starts or not is_seeded):

@@ -126,7 +126,7 @@ class Reservations:
         pending = []
         for each in sorted(self.in_state(State.PENDING), key=lambda each: each.rank):
             starved_by_owner = Counter(
-                p.owner for p in starved if p.priority >= each.party.priority
+                party.owner for party in starved if party.priority >= each.party.priority
             )
             if starved_by_owner[each.party.owner] < STARVED_MAX:
                 pending.append(each)

@@ -265,21 +265,21 @@ class Arrivals:
         """
         # A size of 0 means that the worker saw no header. Nothing is stripped then, and the first
         # line is compared only for the sake of a warning.
-        size = change.header_bytes
+        header_size = change.header_bytes
         data = memoryview(change.data)
         is_assumed = change.basis is Basis.ASSUMED_FIRST_LINE
-        header = bytes(data[:size]) or kinds.first_line(data)
+        header = bytes(data[:header_size]) or kinds.first_line(data)
         if not os.path.isfile(path) or not os.path.getsize(path):
-            if is_assumed or not size:
+            if is_assumed or not header_size:
                 return change
             kind = WHOLE if change.basis is Basis.ASSUMED_HEADER else APPENDED
             changes.make(self.root, change._replace(kind=kind, data=header))
-            return change._replace(data=data[size:])
+            return change._replace(data=data[header_size:])
         is_repeated = header.endswith(b"\n") and _beginning(path, len(header)) == header
-        if is_repeated and size and is_assumed:
+        if is_repeated and header_size and is_assumed:
             # Two programs began with the same line. It is probably a header, but might be data.
             self._keep_every_line(change, path)
-        elif is_repeated and size:
+        elif is_repeated and header_size:
             self._warn(
                 "several tasks began {} with the same header, so it is kept once, with the rows of "
                 "all tasks: to avoid this message, write the header before the tasks start",
@@ -292,7 +292,7 @@ class Arrivals:
                 change.name,
             )
             return change
-        elif size:
+        elif header_size:
             # The task wrote a separate header, and it doesn't match the start of the file.
             return change._replace(kind=WHOLE, basis=Basis.UNSURE)
         elif is_repeated and self._is_all_appended(change.name, path):
@@ -301,7 +301,7 @@ class Arrivals:
                 "if that is a header, write it before the tasks start",
                 change.name,
             )
-        return change._replace(data=data[size:])
+        return change._replace(data=data[header_size:])
 
     def _is_all_appended(self, name: str, path: str) -> bool:
         """Return True if all of a file's bytes belong to the pieces of tasks."""
