@@ -62,9 +62,12 @@ def check_outside(collector: FileCollector, inputs: Sizes, notes: Notes) -> None
             f"add --file {shlex.quote(name)}"
         )
 
-    for head in collector.outside:
-        if not any(Path(sent).is_relative_to(head) or fnmatch(sent, head) for sent in inputs):
-            note(head, "lies outside")
+    for outside_path in collector.outside:
+        if not any(
+            Path(sent).is_relative_to(outside_path) or fnmatch(sent, outside_path)
+            for sent in inputs
+        ):
+            note(outside_path, "lies outside")
     links = (
         link
         for link in collector.links
@@ -114,7 +117,7 @@ def check_variables(collector: FileCollector, options: JobOptions, notes: Notes)
         name
         for word in collector.variables
         for name in sorted(os.environ)
-        if name == word or _begins(word, name)
+        if name == word or _is_prefix_of(word, name)
     ]
     if unsent := [name for name in dict.fromkeys(read_variables) if name not in job_variables]:
         notes.append(
@@ -123,6 +126,6 @@ def check_variables(collector: FileCollector, options: JobOptions, notes: Notes)
         )
 
 
-def _begins(word: str, name: str) -> bool:
+def _is_prefix_of(word: str, name: str) -> bool:
     """Return whether `word` looks like a prefix of variable names, and `name` starts with it."""
     return word.endswith("_") and len(word) >= PREFIX_MIN and name.startswith(word)

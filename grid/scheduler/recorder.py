@@ -112,16 +112,16 @@ ARGUMENTS_COPIED_BYTES_MAX: Final = 16 << 20
 regroup such calls, and can then recognize them only by their bytes.
 """
 GROUPED_BYTES_MAX: Final = 1 << 20
-GROUPED_PAGE_BYTES: Final = 128 << 10
+GROUPED_EVENT_BYTES: Final = 128 << 10
 """The first of such calls go into the log itself, up to this total and this size of a page. A blob
 may be lost with the leader before it is copied, while the results of its calls are in the log.
 """
-LONE_BYTES_MAX: Final = 128 << 10
+SINGLE_TASK_BYTES_MAX: Final = 128 << 10
 """A job keeps this many bytes of segments with a single task, so that `--reuse` can compare their
 values. That is enough for the first task of each `map`, which is sent by itself.
 """
-LONE_CALL_BYTES: Final = range(129, 64 << 10)
-LONE_CALLS_BYTES_MAX: Final = 4 << 20
+SINGLE_CALL_SIZES: Final = range(129, 64 << 10)
+SINGLE_CALLS_BYTES_MAX: Final = 4 << 20
 """A job keeps this many bytes of single submitted calls of these sizes, so that a replay can
 compare their values. A smaller call usually holds a few scalars, whose pickle never varies.
 """
@@ -323,7 +323,7 @@ class EventRecorder(Recorder):
         self._spread = spread or (lambda blob, size, holders: None)
         self._queue: deque[JobEvent | _Unstored | _Unhashed | _Uncopied] = deque()
         """The events that wait for their bytes to be stored or hashed, and all behind them."""
-        self._blobs: dict[int, dict[int, list[Stored]]] = {}
+        self._task_blobs: dict[int, dict[int, list[Stored]]] = {}
         """The blobs that unfinished tasks have stored, by stage and task."""
         self._blob_count = 0
         self._file_count = len(self.files)
@@ -331,14 +331,16 @@ class EventRecorder(Recorder):
         self._argument_bytes = 0
         """The bytes of arguments that this leader has put into blobs since the last checkpoint."""
         self._unstored_bytes = 0
-        self._urgent = 0
+        self._urgent_count = 0
         """The number of urgent events in the queue."""
         self._wake = trio.lowlevel.ParkingLot()
         self._storing = trio.Lock()
         self.exposure = Exposure(self._append)
-        # These count towards `LONE_BYTES_MAX`, `LONE_CALLS_BYTES_MAX`, `GROUPED_BYTES_MAX` and
-        # `CHEAP_BYTES_MAX`.
-        self._lone_bytes = self._lone_call_bytes = self._grouped_bytes = self._cheap_bytes = 0
+        # These count towards `SINGLE_TASK_BYTES_MAX`, `SINGLE_CALLS_BYTES_MAX`,
+        # `GROUPED_BYTES_MAX` and `CHEAP_BYTES_MAX`.
+        self._single_task_bytes = self._single_call_bytes = self._grouped_bytes = (
+            self._cheap_bytes
+        ) = 0
         self._store_s = 0.0
         """A moving average of the time that it takes to store a blob."""
         self._saved_s = 0.0
@@ -352,7 +354,7 @@ class EventRecorder(Recorder):
         self._proposed = 0
         """The number of `appended` events that have been proposed to the log."""
         self._told: set[str] = set()
-        self._passed_on = trio.lowlevel.ParkingLot()
+        self._flush_waiters = trio.lowlevel.ParkingLot()
         """`flushed` waits here until more events are proposed, or the leadership is lost."""
 
     # ---- recording ----
@@ -362,7 +364,7 @@ class EventRecorder(Recorder):
     ) -> None:
         """Propose the event to the log at once, or queue it if it or an earlier one must wait."""
         self.appended += 1
-        if not self._queue and not isinstance(event, _WAITING):
+        if not self._queue and not isinstance(event, _PLACEHOLDERS):
             self._propose([event], not is_urgent and type(event) in PATIENT)
             return
         was_empty = not self._queue
@@ -370,7 +372,7 @@ class EventRecorder(Recorder):
         if isinstance(event, _Unstored):
             self._unstored_bytes += event.size
         elif not isinstance(event, (*PATIENT, _Unhashed, _Uncopied)):
-            self._urgent += 1
+            self._urgent_count += 1
         if was_empty or not self._gathering:
             self._wake.unpark_all()
 
@@ -384,13 +386,13 @@ class EventRecorder(Recorder):
             self.lost = True
         # Check for waiters first, because `unpark_all` takes two microseconds even without any, and
         # this code runs for every event.
-        if self._passed_on:
-            self._passed_on.unpark_all()
+        if self._flush_waiters:
+            self._flush_waiters.unpark_all()
 
     async def flushed(self, patient: bool = True) -> None:
         appended = self.appended
         while self._proposed < appended and not self.lost:
-            await self._passed_on.park()
+            await self._flush_waiters.park()
         if self.lost:
             raise NotLeadingError("another peer leads the job")
         await self._replica.committed(self._sequence, patient=patient)
@@ -439,17 +441,21 @@ class EventRecorder(Recorder):
         if (
             hash_suffices
             and data is not None
-            and len(data) <= min(2 * INLINE_RANGE_BYTES, LONE_BYTES_MAX - self._lone_bytes)
+            and len(data)
+            <= min(2 * INLINE_RANGE_BYTES, SINGLE_TASK_BYTES_MAX - self._single_task_bytes)
             and (first == 0 or data.startswith(_MAP_HEADS) or b"__main__" in data)
         ):
-            self._lone_bytes += len(data)
+            self._single_task_bytes += len(data)
             hash_suffices = False
         elif (
-            hash_suffices and data and data.startswith(_CALLS_HEAD) and len(data) in LONE_CALL_BYTES
+            hash_suffices
+            and data
+            and data.startswith(_CALLS_HEAD)
+            and len(data) in SINGLE_CALL_SIZES
         ):
             # The second is a submitted call that is large enough for its pickle to vary.
-            self._lone_call_bytes += len(data)
-            hash_suffices = self._lone_call_bytes > LONE_CALLS_BYTES_MAX
+            self._single_call_bytes += len(data)
+            hash_suffices = self._single_call_bytes > SINGLE_CALLS_BYTES_MAX
         if (
             data is None
             or hash_suffices
@@ -463,7 +469,7 @@ class EventRecorder(Recorder):
         if pieces[0][0] > 1 and data.startswith(_CALLS_HEAD):
             self._grouped_bytes += len(data)
             if self._grouped_bytes <= GROUPED_BYTES_MAX:
-                size_max = GROUPED_PAGE_BYTES
+                size_max = GROUPED_EVENT_BYTES
         inline_data = self._inline(data, size_max)
         if inline_data is not None:
             self._append(SegmentsCut(stage, first, table, inline_data))
@@ -509,7 +515,7 @@ class EventRecorder(Recorder):
         index = stage.index
         size = payloads.size_of(body)
         compute_s = elapsed_us / 1e6
-        blobs = self._take_blobs(index, lo, hi) if index in self._blobs else ()
+        blobs = self._take_blobs(index, lo, hi) if index in self._task_blobs else ()
         if blobs and not self._has_room_for(
             [blob for _, task_blobs in blobs for blob in task_blobs]
         ):
@@ -549,10 +555,10 @@ class EventRecorder(Recorder):
 
     def _take_blobs(self, stage: int, lo: int, hi: int) -> TaskBlobs:
         """Remove and return the blobs that the tasks [lo, hi) have stored, by offset from `lo`."""
-        stored_by = self._blobs[stage]
+        stored_by = self._task_blobs[stage]
         tasks = [task for task in stored_by if lo <= task < hi]
         if len(tasks) == len(stored_by):
-            del self._blobs[stage]
+            del self._task_blobs[stage]
         return tuple((task - lo, tuple(stored_by.pop(task))) for task in tasks)
 
     def _has_room_for(self, blobs: list[Stored]) -> bool:
@@ -582,14 +588,14 @@ class EventRecorder(Recorder):
         if is_file or self._blob_count < BLOBS_NAMED_MAX:
             self._file_count += is_file
             self._blob_count += not is_file
-            self._blobs.setdefault(task[0], {}).setdefault(task[1], []).append(
+            self._task_blobs.setdefault(task[0], {}).setdefault(task[1], []).append(
                 Stored(blob, size, 0, size, (peer,), is_file)
             )
 
     def handed_over(self, task: Task, blobs: Container[bytes]) -> None:
-        if stored := self._blobs.get(task[0], {}).pop(task[1], None):
+        if stored := self._task_blobs.get(task[0], {}).pop(task[1], None):
             if rest := [each for each in stored if each.blob not in blobs]:
-                self._blobs[task[0]][task[1]] = rest
+                self._task_blobs[task[0]][task[1]] = rest
             self._blob_count -= len(stored) - len(rest)
 
     def succeed(self, first: PeerId, epoch: int) -> list[Leadership]:
@@ -608,7 +614,7 @@ class EventRecorder(Recorder):
         message = failure.message[: limits.TEXT_MAX]
         traceback = failure.traceback[-limits.TEXT_MAX :]
         index = failure.index
-        files = [each for each in self._blobs.get(stage, {}).pop(index, ()) if each.is_file]
+        files = [each for each in self._task_blobs.get(stage, {}).pop(index, ()) if each.is_file]
         failed = TaskFailed(
             stage,
             index,
@@ -682,7 +688,7 @@ class EventRecorder(Recorder):
         Raises NotLeadingError if this peer has lost the leadership.
         """
         self.retirements += 1
-        self._blobs = {}
+        self._task_blobs = {}
         self._blob_count = 0
         self._argument_bytes = 0
         self._file_count = event.files
@@ -700,7 +706,7 @@ class EventRecorder(Recorder):
     def lose(self) -> None:
         """Stop recording, because this peer has lost the leadership."""
         self.lost = True
-        self._passed_on.unpark_all()
+        self._flush_waiters.unpark_all()
 
     async def end(self, outcome: bytes, shown: bytes = b"") -> None:
         """Record the job's outcome, and wait until it is committed.
@@ -721,8 +727,8 @@ class EventRecorder(Recorder):
     async def drain(self) -> None:
         """Store and log all queued events, even if `run` has already been cancelled."""
         while self._queue and not self.lost:
-            await self._store_some()
-            self._flush()
+            await self._resolve_head()
+            self._propose_ready()
 
     # ---- storing ----
 
@@ -732,13 +738,13 @@ class EventRecorder(Recorder):
             while not self._queue:
                 await self._wake.park()
             await self._gather()
-            await self._store_some()
-            self._flush()
+            await self._resolve_head()
+            self._propose_ready()
 
     @property
     def _gathering(self) -> bool:
         """True if small results may keep waiting for others that can share their blob."""
-        return not self._urgent and self._unstored_bytes < SHARED_BLOB_BYTES
+        return not self._urgent_count and self._unstored_bytes < SHARED_BLOB_BYTES
 
     async def _gather(self) -> None:
         first = self._queue[0]
@@ -748,23 +754,23 @@ class EventRecorder(Recorder):
                 while self._queue and self._gathering:
                     await self._wake.park()
 
-    def _flush(self) -> None:
+    def _propose_ready(self) -> None:
         """Propose the events at the head of the queue, up to the first that still has to wait."""
         events: list[JobEvent] = []
-        while self._queue and not isinstance(self._queue[0], _WAITING):
+        while self._queue and not isinstance(self._queue[0], _PLACEHOLDERS):
             events.append(self._queue.popleft())  # type: ignore[arg-type]
         if events:
             urgent_count = sum(not isinstance(event, PATIENT) for event in events)
-            self._urgent -= urgent_count
+            self._urgent_count -= urgent_count
             self._propose(events, patient=not urgent_count)
 
-    async def _store_some(self) -> None:
+    async def _resolve_head(self) -> None:
         """Do the hashing or storing for which the first event in the queue is waiting."""
         async with self._storing:
             if self._queue and isinstance(first := self._queue[0], _Unhashed):
                 self._queue[0] = await self._hash(first)
             elif self._queue and isinstance(self._queue[0], _Unstored):
-                await self._store_first()
+                await self._store_batch()
             elif self._queue and isinstance(self._queue[0], _Uncopied):
                 await self._copy()
 
@@ -781,7 +787,7 @@ class EventRecorder(Recorder):
             item.event if isinstance(item, _Uncopied) else item for item in reversed(released_items)
         )
 
-    async def _store_first(self) -> None:
+    async def _store_batch(self) -> None:
         """Store the bytes of as many queued events as fit into one blob, starting at the head."""
         # The keys are positions in the queue. They stay valid while the blob is being stored,
         # because nothing leaves the queue as long as a placeholder is at its head.
@@ -879,7 +885,7 @@ class _Unstored:
     since_s: float = field(default_factory=trio.current_time)
 
 
-_WAITING: Final = (_Unstored, _Unhashed, _Uncopied)
+_PLACEHOLDERS: Final = (_Unstored, _Unhashed, _Uncopied)
 
 
 def recorded_leaders(replica: Replica, first: PeerId) -> list[Leadership]:

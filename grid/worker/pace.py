@@ -77,7 +77,14 @@ and the fixed cost of each tiny bundle would confirm the estimate.
 class Pace:
     """A moving average of the duration of one stage's tasks, which favours recent tasks."""
 
-    __slots__ = ("_cost_s", "_expected_s", "_seconds", "_share_s_min", "_tasks", "largest")
+    __slots__ = (
+        "_cost_s",
+        "_expected_s",
+        "_share_s_min",
+        "_weighted_s",
+        "_weighted_tasks",
+        "largest",
+    )
 
     def __init__(self, earlier: Pace | None = None, has_new_values: bool = False) -> None:
         """Start without measurements.
@@ -91,8 +98,8 @@ class Pace:
         self._expected_s: float | None = (
             None if earlier is None else earlier.per_task_s or earlier._expected_s
         )
-        self._seconds = 0.0
-        self._tasks = 0.0
+        self._weighted_s = 0.0
+        self._weighted_tasks = 0.0
         self.largest = 0
         """The most tasks that one measurement has covered (see `GROWTH`)."""
 
@@ -103,8 +110,8 @@ class Pace:
         # A grain is the work of one normal bundle, whether by its time or by its number of tasks.
         grains = elapsed_s / limits.GRAIN_S + tasks / limits.GRAIN_TASKS_MAX
         weight = DECAY ** min(4.0, max(GRAINS_MIN, grains))
-        self._seconds = self._seconds * weight + elapsed_s
-        self._tasks = self._tasks * weight + tasks
+        self._weighted_s = self._weighted_s * weight + elapsed_s
+        self._weighted_tasks = self._weighted_tasks * weight + tasks
         self.largest = max(self.largest, tasks)
 
     def record_cost(self, cost_s: float) -> None:
@@ -116,17 +123,17 @@ class Pace:
 
     def hint(self, per_task_s: float) -> None:
         """Start from another peer's measurement, unless this peer already has an estimate."""
-        if self._tasks == 0 and per_task_s > 0:
-            self._tasks = 1.0
-            self._seconds = per_task_s
+        if self._weighted_tasks == 0 and per_task_s > 0:
+            self._weighted_tasks = 1.0
+            self._weighted_s = per_task_s
             self.largest = max(1, int(limits.GRAIN_S / per_task_s))
 
     @property
     def per_task_s(self) -> float | None:
         """The estimated seconds per task, which is never 0, or None if there is no estimate yet."""
-        if self._tasks == 0:
+        if self._weighted_tasks == 0:
             return None
-        return max(self._seconds / self._tasks, 1e-8)
+        return max(self._weighted_s / self._weighted_tasks, 1e-8)
 
     def grain(
         self, remaining: int, workers: int, is_repeatable: bool = False, is_alone: bool = False

@@ -550,13 +550,13 @@ async def _choose_sandbox(
     sandbox_spec = await services.sandbox_spec(
         spec.options.network, services.trusts(spec), () if caller is None else (caller.workdir,)
     )
-    is_bare = (
+    can_use_spare = (
         sandbox_spec is not None
         and caller is None
         and spec.lock is None
         and spec.python == python_minor()
     )
-    spare = services.slots.pool.spares.take(sandbox_spec) if is_bare else None
+    spare = services.slots.pool.spares.take(sandbox_spec) if can_use_spare else None
     return sandbox_spec if spare is None else spare.sandbox_spec, spare
 
 
@@ -588,10 +588,10 @@ async def _prepare_environment(
         # which must not run outside the sandbox, the lock includes that package.
         if job_env.is_conda:
             return job_env
-        is_complete = spec.python == environment.python_minor() or (
+        has_own_package = spec.python == environment.python_minor() or (
             await trio.Path(job_env.sites[0], OWN_PACKAGE).exists()
         )
-        if is_complete or members is None:
+        if has_own_package or members is None:
             return job_env
         # A copy from another member must stay out of the environment, which other jobs share.
         site = folder / "site-packages"

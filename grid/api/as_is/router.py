@@ -41,15 +41,15 @@ from grid.api.stages.futures import OnDone
 
 REASONS_MAX: Final = 10
 """The number of different reasons for local pools that one job prints."""
-_PLUMBING: Final = ("multiprocess", "concurrent.", "copyreg", "pathos.")
+_POOL_MODULES: Final = ("multiprocess", "concurrent.", "copyreg", "pathos.")
 """The beginnings of the modules whose functions merely wrap the one that a pool was given."""
 
 AskPool = Callable[[Function, Any], Callable[[], Any]]
 """Starts `function(argument)` in a pool's own processes, and returns what waits for the result."""
 
-_pools = itertools.count()
+_pool_numbers = itertools.count()
 _told: set[str] = set()
-_confirmed: Checksums = {}
+_worker_checksums: Checksums = {}
 """The variables of libraries, as a worker of the grid has last reported them."""
 
 
@@ -73,7 +73,7 @@ def _tell_once(line: str) -> None:
 
 def per_machine(size: int | None) -> Options:
     """Return the options for a new pool that runs at most `size` calls on each machine."""
-    limit = None if size is None else (next(_pools), int(size))
+    limit = None if size is None else (next(_pool_numbers), int(size))
     return Options(msgspec.structs.replace(DEFAULT._options, per_machine=limit))
 
 
@@ -103,20 +103,20 @@ class Router:
             initializer = None
         self.executor = Executor(None, initializer, initargs, options=per_machine(size))
         self.is_local = False
-        self._number = next(_pools)
+        self._pool_number = next(_pool_numbers)
         self._forks = forks
         settings = PROCESS.capture()
         self._settings = {} if settings is None else {PROCESS.name: settings}
         self._uses_dill = uses_dill
-        self._initialized = uses_of(initializer).bound
+        self._set_by_initializer = uses_of(initializer).bound
         """The variables that the initializer assigns, which a fresh process need not have."""
-        self._functions: dict[str, tuple[dict[object, Any], Checksums, Fixed]] = {}
-        """The cache of `_function_for`, by the function's name. An entry has the functions and
+        self._wrappers: dict[str, tuple[dict[object, Any], Checksums, Fixed]] = {}
+        """The cache of `_wrapper_for`, by the function's name. An entry has the functions and
         classes seen in its calls, the checksums of their variables, and the wrapper to submit.
         """
-        self._assigned: set[str] = set()
+        self._assigned_on_grid: set[str] = set()
         """The variables that the calls on the grid may have assigned in their workers."""
-        self._states: dict[str, bytes] | None = None
+        self._generator_states: dict[str, bytes] | None = None
         """The random generators' states with which all of the pool's processes begin."""
         self._lock = threading.RLock()
 
@@ -148,7 +148,7 @@ class Router:
                     scan.collect(pickler.code_to_send())
                     # Each worker has the job's folder at another path.
                     portable_call = PickledCall(paths.relocatable(call.data))
-                function = self._function_for(scan, call, ask_pool)
+                function = self._wrapper_for(scan, call, ask_pool)
                 return self.executor._start(function, (portable_call,), {}, on_done, may_raise=True)
             except (LostStateError, InterruptedError):
                 raise
@@ -178,7 +178,7 @@ class Router:
         second = ask_pool(in_workers.generator_states, call)
         return dict(first().items() & second().items())
 
-    def _function_for(self, scan: Scan, call: Any, ask_pool: AskPool) -> Fixed:
+    def _wrapper_for(self, scan: Scan, call: Any, ask_pool: AskPool) -> Fixed:
         """Return the wrapper around `in_workers.run_on_grid` that runs `call` on the grid.
 
         A wrapper is reused until a call brings a new function or class. One of the pool's processes
@@ -193,30 +193,32 @@ class Router:
         candidates = (
             definition
             for definition in scan.code.values()
-            if not str(definition.__module__).startswith(_PLUMBING)
+            if not str(definition.__module__).startswith(_POOL_MODULES)
         )
         name = next((definition.__qualname__ for definition in candidates), "pool")
-        code, expected, function = self._functions.get(name, ({}, {}, None))
+        code, pool_checksums, function = self._wrappers.get(name, ({}, {}, None))
         if function is not None and scan.code.keys() <= code.keys():
             return function
         code = code | scan.code
         definitions = [*code.values()]
         # 2. Ask the pool's own processes what the call would have found there.
-        if self._states is None:
-            self._states = self._initial_states(call, ask_pool)
-        expected = expected | ask_pool(partial(in_workers.describe, set(sys.modules)), call)()
+        if self._generator_states is None:
+            self._generator_states = self._initial_states(call, ask_pool)
+        pool_checksums = (
+            pool_checksums | ask_pool(partial(in_workers.describe, set(sys.modules)), call)()
+        )
         # 3. Make the checks. `bound` has the names that a function assigns.
         assigned = {
             variable for definition in definitions for variable in uses_of(definition).bound
         }
-        assigned_only_earlier = self._assigned - assigned
-        if lost := {variable for _, variable in expected} & assigned_only_earlier:
+        assigned_only_earlier = self._assigned_on_grid - assigned
+        if lost := {variable for _, variable in pool_checksums} & assigned_only_earlier:
             raise LostStateError(
                 f"{name} reads {min(lost)}, which earlier calls of its pool have assigned in only "
                 "some of the grid's workers: assign it in the pool's initializer, or omit --as-is"
             )
-        self._assigned |= assigned
-        self._check_libraries(expected)
+        self._assigned_on_grid |= assigned
+        self._check_libraries(pool_checksums)
         # 4. Build the wrapper, a partial whose arguments `run_on_grid` describes. It carries the
         # check of the user's variables, to be run when it is pickled.
         prepared = self.executor._prepare(operator.call)
@@ -224,33 +226,37 @@ class Router:
             definition for definition in definitions if definition.__module__ == "__main__"
         ]
         function = Fixed(
-            in_workers.run_on_grid, self._number, self._states, script_definitions, prepared
+            in_workers.run_on_grid,
+            self._pool_number,
+            self._generator_states,
+            script_definitions,
+            prepared,
         )
         vars(function).update(__name__=name, __qualname__=name)
         function.pool = self.executor._number
-        check = partial(self._check_script, definitions, expected)
+        check = partial(self._check_script, definitions, pool_checksums)
         function.standard_pool = StandardPool(check, self._settings)
-        if len(self._functions) >= PREPARED_MAX:
-            self._functions.clear()
-        self._functions[name] = code, expected, function
+        if len(self._wrappers) >= PREPARED_MAX:
+            self._wrappers.clear()
+        self._wrappers[name] = code, pool_checksums, function
         return function
 
-    def _check_script(self, code: list[Any], expected: Checksums) -> None:
+    def _check_script(self, code: list[Any], pool_checksums: Checksums) -> None:
         """Raise StaysLocal unless the user's variables here are those of the pool's processes."""
         script_checksums = inherited.checksums([*self._initial_code, *code])
-        for module, name in script_checksums | expected:
+        for module, name in script_checksums | pool_checksums:
             # The pool's processes have postponed the initializer, so they lack what it creates.
-            is_set_later = name in self._initialized and (module, name) not in expected
-            differs = script_checksums.get((module, name)) != expected.get((module, name))
+            is_set_later = name in self._set_by_initializer and (module, name) not in pool_checksums
+            differs = script_checksums.get((module, name)) != pool_checksums.get((module, name))
             if differs and is_user_code(module) and not is_set_later:
                 raise StaysLocal(f"its processes don't have the script's present value of {name}")
 
     @staticmethod
-    def _check_libraries(expected: Checksums) -> None:
-        """Raise StaysLocal unless the grid's workers have the libraries' `expected` variables."""
-        names = sorted(key for key in expected if not is_user_code(key[0]))
-        if any(_confirmed.get(key) != expected[key] for key in names):
-            _confirmed.update(submit(inherited.check_library_variables, names).result())
+    def _check_libraries(pool_checksums: Checksums) -> None:
+        """Raise StaysLocal unless the workers' library variables match `pool_checksums`."""
+        names = sorted(key for key in pool_checksums if not is_user_code(key[0]))
+        if any(_worker_checksums.get(key) != pool_checksums[key] for key in names):
+            _worker_checksums.update(submit(inherited.check_library_variables, names).result())
         for key in names:
-            if _confirmed[key] != expected[key]:
+            if _worker_checksums[key] != pool_checksums[key]:
                 raise StaysLocal(f"its calls use {'.'.join(key)}, which differs on other machines")

@@ -164,23 +164,23 @@ class Dependents:
         Failing a call settles its future, which calls this method again for that future's
         dependents. The inner call only adds them to the outer call's heap.
         """
-        unvisited = self._thread_state
-        if unvisited.calls is not None:
+        thread_state = self._thread_state
+        if thread_state.calls is not None:
             for call in calls:
-                heapq.heappush(unvisited.calls, call)
+                heapq.heappush(thread_state.calls, call)
             return
         heapq.heapify(calls)
-        unvisited.calls = calls
+        thread_state.calls = calls
         decided: list[_DependentCall] = []
         try:
             while calls:
                 if self._decide(call := heapq.heappop(calls)):
                     decided.append(call)
         finally:
-            unvisited.calls = None
+            thread_state.calls = None
             # If the other thread were woken sooner, it would cancel a long chain call by call.
-            if unvisited.decided is not None:
-                unvisited.decided += decided
+            if thread_state.decided is not None:
+                thread_state.decided += decided
             else:
                 for call in decided:
                     self._decided.put(call)

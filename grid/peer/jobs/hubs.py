@@ -76,16 +76,18 @@ class Hubs:
     """The hub, key and sequence numbers for each leader or helper that may be reached via a hub."""
     _waiting: dict[PeerId, deque[Letter]] = field(default_factory=dict, init=False)
     """The letters that are queued for the next bundles to each peer."""
-    _opened: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot, init=False)
+    _detour_added: trio.lowlevel.ParkingLot = field(
+        default_factory=trio.lowlevel.ParkingLot, init=False
+    )
     """`run` waits here while `_detours` is empty."""
 
     def declare(self, wiring: Wiring) -> None:
         """Handle letters, and take part in sending each message."""
         self._handlers = wiring.messages
         self.outgoing.divert = self._divert
-        wiring.message(UseHub, self._accept)
+        wiring.message(UseHub, self._accept_offer)
         wiring.message(Bundle, self._receive_bundle)
-        wiring.message(Numbered, self._take)
+        wiring.message(Numbered, self._receive_direct)
         wiring.on_down.append(lambda peer: self._detours.pop(peer, None))
         wiring.task(self.run)
 
@@ -110,7 +112,7 @@ class Hubs:
         detour.offered_s = now_s
         self.outgoing.post(peer, UseHub(detour.session, detour.key, hub))
 
-    def _accept(self, peer: PeerId, offer: UseHub) -> None:
+    def _accept_offer(self, peer: PeerId, offer: UseHub) -> None:
         """Start using the hub that the leader `peer` offers. Raises RefusedError."""
         if not self.helps(peer):
             raise RefusedError("only the leader of a job that runs here may offer a hub")
@@ -122,14 +124,14 @@ class Hubs:
 
     def _open(self, peer: PeerId, session: int, key: bytes, is_leader: bool) -> Detour:
         detour = self._detours[peer] = Detour(session, key, is_leader)
-        self._opened.unpark()
+        self._detour_added.unpark()
         return detour
 
     async def run(self) -> None:
         """Send the receipts that are due, and stop using hubs that deliver nothing."""
         while True:
             if not self._detours:
-                await self._opened.park()
+                await self._detour_added.park()
             await trio.sleep(RECEIPT_S)
             now_s = trio.current_time()
             for peer, detour in list(self._detours.items()):
@@ -199,7 +201,7 @@ class Hubs:
             elif sender == peer and self._supports_hubs(letter.to):
                 self._carry(PeerId(letter.to), letter)
 
-    def _take(self, peer: PeerId, numbered: Numbered) -> None:
+    def _receive_direct(self, peer: PeerId, numbered: Numbered) -> None:
         """Handle numbered messages that `peer` has sent directly instead of through a hub."""
         detour = self._detours.get(peer)
         if detour is not None and detour.session == numbered.session:

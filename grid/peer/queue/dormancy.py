@@ -52,7 +52,7 @@ class Dormancy:
     hosted: HostedJobs
     _connected_s: dict[PeerId, float] = field(default_factory=dict, init=False)
     """The time at which the connection to each connected peer was made."""
-    _checks: dict[JobId, float] = field(default_factory=dict, init=False)
+    _check_began_s: dict[JobId, float] = field(default_factory=dict, init=False)
     """The time at which each job was woken out of its turn."""
 
     def declare(self, wiring: Wiring) -> None:
@@ -111,31 +111,31 @@ class Dormancy:
 
         It may stay there for days, so it doesn't count towards `CHECKS_MAX`.
         """
-        self._checks.pop(held.job, None)
+        self._check_began_s.pop(held.job, None)
         self.wake(held)
 
     def check(self, held: HostedJob, *, is_urgent: bool) -> None:
         """Wake a job out of its turn, unless too many others are awake for such reasons."""
         now_s = trio.current_time()
-        for job, woken_s in list(self._checks.items()):
+        for job, woken_s in list(self._check_began_s.items()):
             other = self.hosted.jobs.hosted.get(job)
             if other is None or other.life.role is Role.DORMANT or other.life.phase not in WAITING:
-                del self._checks[job]
+                del self._check_began_s[job]
             elif now_s > woken_s + CHECK_S and _follows_leader(other):
                 # The job may be at the front of that leader's queue.
-                del self._checks[job]
+                del self._check_began_s[job]
         # An urgent check competes only with those that began within `CHECK_S`.
         since_s = now_s - CHECK_S if is_urgent else -math.inf
-        if sum(woken_s > since_s for woken_s in self._checks.values()) < CHECKS_MAX:
-            self._checks[held.job] = now_s
+        if sum(woken_s > since_s for woken_s in self._check_began_s.values()) < CHECKS_MAX:
+            self._check_began_s[held.job] = now_s
             self.wake(held)
 
     def put_to_sleep(self, run: ReplicatedRun) -> None:
         """Close a waiting job's group, if it needs no repair and its replicas have the files."""
         spec = run.spec
         life = run.output.life
-        is_new = trio.current_time() < life.since_s + SETTLE_S
-        if is_new or life.phase not in WAITING or spec.options.strict or run.is_ending:
+        is_newly_elected = trio.current_time() < life.since_s + SETTLE_S
+        if is_newly_elected or life.phase not in WAITING or spec.options.strict or run.is_ending:
             return
         if run.copies.entrust_to_replicas(dict(run.replica.info.blobs)):
             # Release 0.11.0 takes every dormant job for a queued command, and would wake others.

@@ -61,9 +61,9 @@ class Placer:
             return spec
         await self.offers.survey()
         if kind_of(spec) is JobKind.COMMANDS:
-            stays = spec.options.distrusts_leaders or script_on == "here"
-            return spec if stays else replace(spec, placement=Placement())
-        spec_with_placement = replace(spec, placement=self._placement(spec, script_on))
+            must_stay_here = spec.options.distrusts_leaders or script_on == "here"
+            return spec if must_stay_here else replace(spec, placement=Placement())
+        spec_with_placement = replace(spec, placement=self._script_placement(spec, script_on))
         if not self._could_hold(spec_with_placement):
             await self.candidates.connect_widely()
             await self.offers.survey()
@@ -76,7 +76,7 @@ class Placer:
         resting = [self.services.me] if self.services.slots.rests_because else []
         return any(peer not in resting for peer in self.fitting(spec))
 
-    def _placement(self, spec: JobSpec, script_on: str) -> Placement:
+    def _script_placement(self, spec: JobSpec, script_on: str) -> Placement:
         """Return the constraints on the machine that runs a script.
 
         By default, it must have the shared folders and secrets that the script could use here.
@@ -91,8 +91,8 @@ class Placer:
             # In a group of two, the other machine takes a job over when its user detaches.
             other = PeerId(spec.replicas[-1])
             is_pair = len(spec.replicas) == 2 and not spec.options.strict
-            moves = is_pair and not self.neighbours.reluctance(other, spec)
-            return Placement(other if moves else services.me)
+            other_takes_over = is_pair and not self.neighbours.reluctance(other, spec)
+            return Placement(other if other_takes_over else services.me)
         tags = sorted(services.slots.tags) if spec.options.network else []
         secrets = tuple(tag for tag in tags if tag.startswith("secret:"))
         return Placement(shares=tuple(share.text for share in services.shares), tags=secrets)
@@ -104,10 +104,10 @@ class Placer:
         if spec.placement is None or kind_of(spec) is JobKind.COMMANDS:
             allowed = [peer for peer in offers if self.may_help(peer, spec)]
         else:
-            allowed = self._hosts(spec, spec.placement)
+            allowed = self._script_hosts(spec, spec.placement)
         return [peer for peer in allowed if offers[peer].slots and offers[peer].total.covers(needs)]
 
-    def _hosts(self, spec: JobSpec, placement: Placement) -> list[PeerId]:
+    def _script_hosts(self, spec: JobSpec, placement: Placement) -> list[PeerId]:
         """Return the machines on which a script may start."""
         offers = self.offers.latest
         hosts = [peer for peer in offers if _meets(peer, offers[peer], placement)]
@@ -115,11 +115,11 @@ class Placer:
             # A machine shows its secrets only to jobs that it trusts.
             hosts = [peer for peer in hosts if self._has_same_owner(peer, spec)]
         default_host = placement.on or first_leader(spec)
-        is_gone = (
+        is_default_host_gone = (
             default_host != self.services.me
             and default_host not in self.candidates.mesh.connected()
         )
-        if is_gone and not any(offers[peer].slots for peer in hosts):
+        if is_default_host_gone and not any(offers[peer].slots for peer in hosts):
             # The job must outlive its submitter, so any machine may take it over.
             hosts = list(offers)
         return [peer for peer in hosts if self.may_lead(peer, spec)]
@@ -148,8 +148,10 @@ class Placer:
                 -self.offers.latest[peer].free_slots,
             )
 
-        able = [peer for peer in peers if self._unable_until_s.get((peer, key), -math.inf) < now_s]
-        return tuple(sorted(able, key=order))
+        able_peers = [
+            peer for peer in peers if self._unable_until_s.get((peer, key), -math.inf) < now_s
+        ]
+        return tuple(sorted(able_peers, key=order))
 
     def note_unable(self, peer: PeerId, spec: JobSpec) -> None:
         """Record that a machine can't start the job."""

@@ -78,7 +78,7 @@ class ActorKeeping(Extension):
             for blob, size in state.actors.blobs():
                 run.copies.add(blob, size, vital=True)
         if isinstance(scheduler.recorder, EventRecorder):
-            scheduler.recorder.keep = partial(_keep_or_restart, run)
+            scheduler.recorder.keep = partial(_replicate_or_resign, run)
 
     async def prepare(self) -> None:
         if self._actors.script_replay is not None:
@@ -122,12 +122,12 @@ async def _fetch(
     return None
 
 
-async def _keep_or_restart(run: Run, blobs: BlobSizes) -> None:
+async def _replicate_or_resign(run: Run, blobs: BlobSizes) -> None:
     """Get `blobs` onto the replicas, or resign as leader if one of them can't be fetched.
 
     The next leader continues from the log, which doesn't have the event that needs the blob.
     """
-    if run.replica is None or await _keep(run.copies, run.replica, blobs):
+    if run.replica is None or await _replicate(run.copies, run.replica, blobs):
         return
     if run.epoch >= EPOCHS_MAX:
         run.end(FAILED, None, "the data of an actor's call was lost: submit the job again")
@@ -137,7 +137,7 @@ async def _keep_or_restart(run: Run, blobs: BlobSizes) -> None:
     await trio.sleep_forever()
 
 
-async def _keep(copies: CopyManager, replica: Replica, blobs: BlobSizes) -> bool:
+async def _replicate(copies: CopyManager, replica: Replica, blobs: BlobSizes) -> bool:
     """Copy `blobs` here, and to a majority of the replicas. Return False if one of them is lost.
 
     If the replicas can't take the blobs in time, the job goes on with the copies that exist.

@@ -32,7 +32,7 @@ class Arguments:
         self._parts_by_blob: dict[bytes, list[tuple[int, bytes]]] = {}
         """The supplied parts of each blob, as (offset, bytes)."""
         self._keys_by_digest: dict[bytes, list[Keys] | None] = {}
-        self._kept = 0
+        self._cached_call_count = 0
         """The number of calls whose keys are cached in `_keys_by_digest`."""
 
     def supply(self, stored: Stored, data: bytes) -> None:
@@ -56,11 +56,11 @@ class Arguments:
             keys = None
             if data is not None and digest(data) == piece.digest:
                 keys = _split_into(piece.count, data)
-            if self._kept > KEYS_KEPT_MAX:
+            if self._cached_call_count > KEYS_KEPT_MAX:
                 self._keys_by_digest.clear()
-                self._kept = 0
+                self._cached_call_count = 0
             self._keys_by_digest[piece.digest] = keys
-            self._kept += len(keys or ())
+            self._cached_call_count += len(keys or ())
         return self._keys_by_digest[piece.digest]
 
     def keys_of(self, count: int, name: bytes, data: bytes | None) -> list[Keys] | None:

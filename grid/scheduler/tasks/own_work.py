@@ -39,53 +39,56 @@ class OwnWork:
         """Wrap the callbacks `data.stored` and `data.recover`, which must be set already."""
         self._scheduler = scheduler
         self._results: deque[Result] = deque()
-        self._stored: deque[StoredBlob] = deque(maxlen=STORED_BLOBS_MAX)
-        self._recovering: list[Task | None] = []
+        self._stored_blobs: deque[StoredBlob] = deque(maxlen=STORED_BLOBS_MAX)
+        self._tasks_in_recovery: list[Task | None] = []
         """The tasks that are waiting for this leader to recover a lost blob."""
-        self._added = trio.lowlevel.ParkingLot()
-        self._record, data.stored = data.stored, self._note_stored
-        self._recover, data.recover = data.recover, self._note_recovery
+        self._result_added = trio.lowlevel.ParkingLot()
+        self._original_stored, data.stored = data.stored, self._note_stored
+        self._original_recover, data.recover = data.recover, self._note_recovery
 
     def _note_stored(self, task: Task, blob: bytes, size: int, is_file: bool) -> None:
-        self._stored.append((blob, size, task, is_file))
-        self._record(task, blob, size, is_file)
+        self._stored_blobs.append((blob, size, task, is_file))
+        self._original_stored(task, blob, size, is_file)
 
     async def _note_recovery(self, task: Task | None, blob: bytes) -> None:
-        self._recovering.append(task)
+        self._tasks_in_recovery.append(task)
         try:
-            await self._recover(task, blob)
+            await self._original_recover(task, blob)
         finally:
-            self._recovering.remove(task)
+            self._tasks_in_recovery.remove(task)
 
     def keep(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
         """Keep a result whose tasks are about to be settled. The caller still owns `body`."""
-        stored_stage = self._scheduler.runner.store.stages[stage]
-        if (segment := stored_stage.segments.at(lo)) and (
-            digest := stored_stage.held[segment.first].digest
+        held_stage = self._scheduler.runner.store.stages[stage]
+        if (segment := held_stage.segments.at(lo)) and (
+            digest := held_stage.held[segment.first].digest
         ):
             if isinstance(body, FileSlice):
                 body.file.owners += 1
-            call = self._scheduler.ledger.stage(stage).function, segment_name(segment.first, digest)
-            self._results.append(Result(stage, *call, lo, hi, body, elapsed_us))
-            self._added.unpark_all()
+            input_ids = (
+                self._scheduler.ledger.stage(stage).function,
+                segment_name(segment.first, digest),
+            )
+            self._results.append(Result(stage, *input_ids, lo, hi, body, elapsed_us))
+            self._result_added.unpark_all()
 
     async def run(self) -> None:
         """Release the results that are committed, until the leadership ends."""
         with suppress(NotLeadingError):
             while True:
                 if not self._results:
-                    await self._added.park()
+                    await self._result_added.park()
                 await trio.sleep(KEPT_S)
-                count = len(self._results)
+                covered_count = len(self._results)
                 await self._scheduler.recorder.flushed()
-                for _ in range(min(count, len(self._results))):
+                for _ in range(min(covered_count, len(self._results))):
                     payloads.release(self._results.popleft().body)
 
     def pass_to(self, remote: RemoteScheduler, with_results: bool) -> None:
         """Make `remote` responsible for the running tasks and the kept results."""
         runner = self._scheduler.runner
         for worker in runner.workers:
-            if not self._can_go_on(worker):
+            if not self._can_outlive_term(worker):
                 worker.disown()
         if not with_results:
             self._results.clear()
@@ -97,11 +100,11 @@ class OwnWork:
                 result.body.file.owned = False
             remote.completions.result(result)
         functions = {stage.index: stage.function for stage in self._scheduler.ledger.stages}
-        remote.inherit(functions, self._stored)
+        remote.inherit(functions, self._stored_blobs)
 
-    def _can_go_on(self, worker: WorkerHandle) -> bool:
+    def _can_outlive_term(self, worker: WorkerHandle) -> bool:
         """Return True if a worker depends neither on this scheduler nor on the script's process."""
-        if worker.depends_on_leader or worker.child.running() in self._recovering:
+        if worker.depends_on_leader or worker.child.running() in self._tasks_in_recovery:
             return False
         # The script's shared memory can't be opened once the script is dead. The worker must
         # therefore have begun every bundle (batch of tasks) whose arguments are there.

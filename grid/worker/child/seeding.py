@@ -38,13 +38,13 @@ class Seeder:
         """True if a generator has been imported. While it is False, callers can skip `seed`."""
         self._job_seed = job_seed
         self._stage = -1
-        self._base = stage_seed(job_seed, -1)
+        self._stage_seed = stage_seed(job_seed, -1)
         self._seed_of: Callable[[], int] | None = None
         self.spares_torch = False
         """True if the running function's initializer has seeded PyTorch."""
         self._torch_seed: int | None = None
         """The last seed that this class gave PyTorch, or None if it is not seeding PyTorch."""
-        self._loaded: dict[str, Callable[[int], Any]] = {}
+        self._seed_functions: dict[str, Callable[[int], Any]] = {}
         """The seeding function of each imported generator, by its module's name."""
         for name in MASKS:
             if name in sys.modules:
@@ -58,12 +58,12 @@ class Seeder:
     def of(self, stage: int, index: int) -> int:
         """Return the seed of task `index` in a stage."""
         if stage != self._stage:
-            self._stage, self._base = stage, stage_seed(self._job_seed, stage)
-        return task_seed(self._base, index)
+            self._stage, self._stage_seed = stage, stage_seed(self._job_seed, stage)
+        return task_seed(self._stage_seed, index)
 
     def seed(self, seed: int) -> None:
         """Seed all imported generators."""
-        for name, function in self._loaded.items():
+        for name, function in self._seed_functions.items():
             function(seed & MASKS[name])
 
     def has_users_seed(self) -> bool:
@@ -84,7 +84,7 @@ class Seeder:
         yield
         if self.has_users_seed():
             self._torch_seed = None
-            del self._loaded["torch"]
+            del self._seed_functions["torch"]
 
     def _seed_torch(self, seed: int) -> None:
         if not self.spares_torch:
@@ -102,7 +102,7 @@ class Seeder:
         # A user's own module named `random` may have no `seed` function.
         if name not in MASKS or not callable(seed):
             return
-        self._loaded[name] = seed
+        self._seed_functions[name] = seed
         self.active = True
         # Seed only the new generator. The task may already have used or seeded the other generator,
         # and seeding that again would reset its state.

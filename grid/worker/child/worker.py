@@ -62,9 +62,9 @@ def main(sock: socket.socket, progress_fd: int) -> NoReturn:
     try:
         channel, setup = start_child(sock)
         faulthandler.enable(2)
-        cell = mmap.mmap(progress_fd, 0)
+        progress = mmap.mmap(progress_fd, 0)
         os.close(progress_fd)
-        with memoryview(cell).cast("q") as view:
+        with memoryview(progress).cast("q") as view:
             Worker(channel, setup, view).serve()
     except (ChannelClosed, frames.FrameError):
         # The peer is gone, so the error can't be reported.
@@ -74,7 +74,7 @@ def main(sock: socket.socket, progress_fd: int) -> NoReturn:
 class Worker:
     """The queue of bundles in this process, and its clock thread."""
 
-    def __init__(self, channel: Channel, setup: wire.Setup, cell: memoryview) -> None:
+    def __init__(self, channel: Channel, setup: wire.Setup, progress: memoryview) -> None:
         self._channel = channel
         self._bundles: dict[int, tuple[wire.Run, Any]] = {}
         """The bundles that have not started, by number, as (message, body). The main thread and a
@@ -85,7 +85,7 @@ class Worker:
         self._running: int | None = None
         """The number of the bundle that is running."""
         self._expected_s = 0.0
-        self._tasks = TaskLoop(channel, setup, cell, self._take)
+        self._tasks = TaskLoop(channel, setup, progress, self._handle_message)
         self._session = self._tasks.session
 
     def serve(self) -> NoReturn:
@@ -130,7 +130,7 @@ class Worker:
         if run.shared:
             self._channel.send(wire.Unmapped(number, loader.unmap()))
 
-    def _take(self, message: Any, body: Any) -> None:
+    def _handle_message(self, message: Any, body: Any) -> None:
         """Handle a message that is meant for the worker itself. Any thread may call this method."""
         kind = type(message)
         if kind is wire.Run:

@@ -387,22 +387,22 @@ class Helper:
         anything, it must call `inherit` on the returned object, and leave its `tenancy.enter`
         block.
         """
-        place = tenancy.place
+        workspace = tenancy.place
         helped = HelpedJob(spec, term)
-        tenancy.find = partial(self._find, place.job, helped)
-        remote = helped.remote = self._new_remote(helped, place.data)
-        remote.attach(place.runner)
-        place.runner.retire()
-        if place.lease is not None:
-            place.lease.step_down()
+        tenancy.find = partial(self._find, workspace.job, helped)
+        remote = helped.remote = self._new_remote(helped, workspace.data)
+        remote.attach(workspace.runner)
+        workspace.runner.retire()
+        if workspace.lease is not None:
+            workspace.lease.step_down()
 
         async def serve() -> None:
             async with tenancy.enter():
-                await self._report(helped, remote, place)
+                await self._report(helped, remote, workspace)
 
         tenancy.pass_on()
-        self.retired[helped] = place.job
-        self._nursery.start_soon(self._help, place.job, None, helped, serve)
+        self.retired[helped] = workspace.job
+        self._nursery.start_soon(self._help, workspace.job, None, helped, serve)
         return remote
 
     def resume(self, job: JobId) -> None:
@@ -477,8 +477,10 @@ class Helper:
         # Among many helpers (`is_crowded`), asking ahead would keep the last tasks moving between
         # busy machines, faster than the leader can refer idle ones to them. We then ask ahead only
         # once the tasks' duration has been measured, and not right after a grant.
-        is_timed = any(stage.pace.per_task_s for stage in runner.store.stages.values())
-        may_ask_ahead = is_timed and trio.current_time() > helped.granted_s + AHEAD_PAUSE_S
+        is_duration_measured = any(stage.pace.per_task_s for stage in runner.store.stages.values())
+        may_ask_ahead = (
+            is_duration_measured and trio.current_time() > helped.granted_s + AHEAD_PAUSE_S
+        )
         # After many refusals in a row (`is_dry`), we ask only for slots that are really free.
         if (may_ask_ahead or not helped.remote.is_crowded) and not self._policy.is_dry(job):
             slot_count += runner.busy - runner.stuck
@@ -804,7 +806,9 @@ class Helper:
         peers = dict.fromkeys([*named_by_leader, helped.leader, *replicas])
         return [peer for peer in peers if peer != self._services.me]
 
-    async def _report(self, helped: HelpedJob, remote: RemoteScheduler, place: Workspace) -> None:
+    async def _report(
+        self, helped: HelpedJob, remote: RemoteScheduler, workspace: Workspace
+    ) -> None:
         """Send the workspace's claims and results to the leader, until `_watch` returns."""
         try:
             async with trio.open_nursery() as sending:
@@ -813,7 +817,7 @@ class Helper:
                 sending.cancel_scope.cancel()
         except BaseException:
             # The tasks of a lost lease may be running elsewhere, so nothing more is sent.
-            if place.lease is not None:
+            if workspace.lease is not None:
                 helped.remote = None
             raise
 
