@@ -1,6 +1,11 @@
 """Tells the user, before a job is sent, what its script expects but will not get.
 
 Each check appends its findings to `notes`, the messages that `grid submit` shows.
+
+Most checks read a `FileCollector`. That has searched the strings in the script's source for the
+names of files and environment variables, and has sorted what it found into lists such as `hidden`
+(files with a leading dot) and `outside` (paths and patterns outside the script's folder). `inputs`
+has the paths of the files that will be sent.
 """
 
 from __future__ import annotations

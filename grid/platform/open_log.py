@@ -4,14 +4,16 @@ A file's final content doesn't show how to merge it with other versions. For exa
 task has appended to log.txt must be added to the other tasks' lines, whereas an overwritten log.txt
 replaces them. The log records such differences.
 
-Each process of a job has one such log, in a file beside its copy of the job's folder. The fork
-server writes what only the kernel can report (see `grid.platform.open_monitor`). A worker reads and
+Each process of a job has one such log, in a file beside its copy of the job's folder. The process
+logs what its own Python code does. What only the kernel can report, such as a subprocess's opens,
+is added by the process that supervises it (see `grid.platform.open_monitor`). A worker reads and
 deletes its log after each task, so a new log file means a new task. The log of the script's process
 lasts as long as the script, and the peer reads it when it collects the output files.
 
 An entry is stored as "KIND NUMBER NAME", followed by a NUL. The constants below are the kinds. The
 number's meaning depends on the kind: it is a size for `APPENDED` and `KEPT`, a time for `BEGAN`,
-and a flag for `SOUGHT`.
+and a flag for `SOUGHT`. For example, "a 120 log.txt" says that log.txt was opened for appending
+when it had 120 bytes.
 """
 
 from __future__ import annotations
@@ -45,9 +47,13 @@ REPLACED: Final = "w"
 REMOVED: Final = "d"
 """The file or folder was missing when the job tried to remove it, so no earlier version counts."""
 READ: Final = "r"
-"""The file was opened for reading, in a process that has stubs (see `stubs.py`)."""
+"""The file was opened for reading, in a process that has stubs, which are placeholders for files
+that are downloaded on first use (see `stubs.py`).
+"""
 STALE: Final = "s"
-"""The file was opened for writing while a reader still had the machine's shared version open."""
+"""The file was opened for writing while a reader still had the version open that all processes on
+the machine share. That reader won't see the writes.
+"""
 SOUGHT: Final = "m"
 """Python looked for the path, and found nothing. The number is `BY_LIBRARY` or 0."""
 UNREAD: Final = "u"
@@ -100,7 +106,12 @@ def path_for(root: str) -> str:
 
 
 def interrupted_path(root: str) -> str:
-    """Return the path of a log that exists once a paused call of a worker here was interrupted."""
+    """Return the path of the log that marks a job as unsafe to monitor on this machine.
+
+    The kernel pauses a worker's system calls to report them. If a signal interrupts such a call,
+    the worker saves the appends that it has seen in this log. Later workers find the log, run
+    unmonitored, and use those entries instead (see `grid.api.session.interruptions`).
+    """
     return f"{os.path.dirname(root)}/.interrupted"
 
 
@@ -148,6 +159,9 @@ def origins(entries: Iterable[Entry]) -> dict[str, str]:
       to read the file, found nothing, and then wrote it.
     - `REPLACED`: that version doesn't matter, because the script overwrote or removed it unseen.
     - `SENT`: the file is an input. Later entries don't change this answer.
+
+    For example, the entries `UNREAD` and then `REPLACED` for count.txt give `KEPT`: with an earlier
+    count.txt, the script might have written another number. `REPLACED` alone gives `REPLACED`.
 
     Nothing is known of a file that the log doesn't name, because C code or a program wrote it.
     """

@@ -3,8 +3,13 @@
 Each worker needs a private, writable version of the job's files, and Linux's overlayfs provides one
 without copying. The lower layer holds the job's initial files (the base snapshot), which all
 workers share and which never changes. The kernel copies a file up into the worker's own upper layer
-before its first change. An overlay that an ordinary user has mounted differs from a plain folder in
-three ways:
+before its first change. The file a.csv of the worker with the folder W thus has three paths:
+
+    WORKSPACE/work/W/a.csv    in the overlay, where tasks see it
+    WORKSPACE/code/a.csv      in the lower layer (`Overlays._lower`)
+    /grid-work/W/a.csv        in the upper layer, once it is copied up (`Overlays.upper`)
+
+An overlay that an ordinary user has mounted differs from a plain folder in three ways:
 
 - It refuses to rename a folder of the lower layer.
 - It is a mount of its own, so nothing can be renamed or linked between it and `TMPDIR`.
@@ -12,10 +17,16 @@ three ways:
   files that were not downloaded yet) by their handles, so it would take the copy's zeros for
   content.
 
-The worker's seccomp filter therefore pauses each rename and link, and the fork server calls
-`prepare` and `cross`. The kernel also copies files up without a paused call, as for `chmod`. Such a
-copy still has its original name and the attribute `_ORIGIN`, and we treat it as the lower file
-until `adopt` registers it as a separate file.
+The worker's seccomp filter therefore pauses each rename and link, and passes it to the fork server
+(the process that starts the workers). That process makes up for the three differences in turn:
+
+- `prepare` rebuilds a lower folder in the upper layer, where it can be renamed.
+- `cross` carries out a rename or link between the two mounts.
+- `adopt` copies a file up and reports the copy, so that a stub is recognized by its new handle too.
+
+The kernel also copies files up without a paused call, as for `chmod`. Such a copy is *unadopted*.
+It still has its original name, by which we find the lower file and treat the two as one. The copy
+must therefore be adopted before it gets another name.
 
 Two differences can't be hidden: a memory map keeps showing the lower file after a write, and a
 process loses its working folder if that is rebuilt. The fork server reports both as interruptions,
@@ -56,10 +67,11 @@ class Overlays:
         return f"{UPPER}/{path.removeprefix(self.work)}"
 
     def _lower(self, path: str) -> str:
+        # The partition drops the name of the worker's folder.
         return self.snapshot + path.removeprefix(self.work).partition("/")[2]
 
     def underlying(self, path: str) -> str:
-        """Return the path of the file for which a file in an overlay stands, or "" for others."""
+        """Return a file's path in the layer that it belongs to, or "" if it is outside `work`."""
         if not path.startswith(self.work):
             return ""
         return self._lower(path) if self.is_lower(path) else self.upper(path)
@@ -70,7 +82,10 @@ class Overlays:
         return not os.path.lexists(upper) or is_unadopted(upper)
 
     def is_original(self, path: str) -> bool:
-        """Return True unless the lower file at `path` was replaced. It may have been changed."""
+        """Return True if `path` is the lower file of that name or its copy, even an edited one.
+
+        Return False if the job has put another file in its place.
+        """
         with contextlib.suppress(OSError):
             lower = os.fsencode(self._lower(path))
             return self.is_lower(path) or os.getxattr(self.upper(path), _ADOPTED) == lower  # type: ignore[attr-defined, unused-ignore]
@@ -89,7 +104,10 @@ class Overlays:
             os.chmod(upper, mode)
 
     def copy_entries_up(self, folder: str) -> None:
-        """Copy a folder's direct entries up, if it comes from the lower layer of an overlay."""
+        """Copy a folder's direct entries up, if it comes from the lower layer of an overlay.
+
+        A later copy would change the folder's ctime, and tar fails if that happens while it reads.
+        """
         if folder.startswith(self.work) and os.path.isdir(self._lower(folder)):
             for name in os.listdir(self._lower(folder)):
                 path = f"{folder}/{name}"
@@ -129,9 +147,11 @@ class Overlays:
         os.mkdir(folder := _unused_name(root))
         arrival = departure = f"{folder}/entry"
         if source.startswith(f"{root}/"):
+            # The file leaves the overlay. The second step takes place below `UPPER`.
             departure = self.upper(departure)
             target = self.upper(target)
         else:
+            # The file enters the overlay. The first step takes place below `UPPER`.
             source = self.upper(source)
             arrival = self.upper(arrival)
         try:
@@ -139,7 +159,8 @@ class Overlays:
             os.rename(departure, target)
         except OSError:
             with contextlib.suppress(FileNotFoundError):
-                # Renaming a second link onto the first leaves both in place.
+                # Undo the first step. After a link, both names are the same file, so this rename
+                # does nothing, and the unlink removes the extra name.
                 os.rename(arrival, source)
                 os.unlink(arrival)
             raise

@@ -20,6 +20,10 @@ the placeholders with real events, and proposes those to the log. For example, t
 arrive, and wait for others to share their blob. The script then prints a line. Output is urgent, so
 the wait ends: both results are stored in one blob, and the three events are proposed in order.
 
+The *budgets* below limit what the log and its blobs keep of arguments and results. Beyond a
+budget, a later run may have to repeat tasks whose results it can't find or match. That later run
+is a replay, or a new job with `--reuse`, which takes over the results of an earlier job.
+
 A job without a log, as with a plain `python job.py` or `grid.connect`, uses the base class
 `Recorder`, which records nothing.
 """
@@ -108,13 +112,15 @@ arguments with them. For further segments, only a hash is stored. If the hash of
 segments differs in a replay, all tasks of that segment run again.
 """
 ARGUMENTS_COPIED_BYTES_MAX: Final = 16 << 20
-"""Within this many of those bytes, submitted calls are also copied to another machine. A replay may
-regroup such calls, and can then recognize them only by their bytes.
+"""The arguments of *submitted calls* (from `grid.submit`, as opposed to a `map`) are also copied to
+another machine, until this many bytes of arguments are in blobs. A replay may group such calls into
+different segments, whose hashes then differ, so it can recognize the calls only by their bytes.
 """
 GROUPED_BYTES_MAX: Final = 1 << 20
 GROUPED_EVENT_BYTES: Final = 128 << 10
-"""The first of such calls go into the log itself, up to this total and this size of a page. A blob
-may be lost with the leader before it is copied, while the results of its calls are in the log.
+"""Segments with several submitted calls go into the log itself, up to `GROUPED_BYTES_MAX` in all
+and `GROUPED_EVENT_BYTES` in one event. A blob could be lost with the leader before it is copied.
+The log would then have the calls' results, but not the arguments by which to recognize them.
 """
 SINGLE_TASK_BYTES_MAX: Final = 128 << 10
 """A job keeps this many bytes of segments with a single task, so that `--reuse` can compare their
@@ -122,8 +128,9 @@ values. That is enough for the first task of each `map`, which is sent by itself
 """
 SINGLE_CALL_SIZES: Final = range(129, 64 << 10)
 SINGLE_CALLS_BYTES_MAX: Final = 4 << 20
-"""A job keeps this many bytes of single submitted calls of these sizes, so that a replay can
-compare their values. A smaller call usually holds a few scalars, whose pickle never varies.
+"""A job keeps up to `SINGLE_CALLS_BYTES_MAX` of segments that hold one submitted call and have a
+size in `SINGLE_CALL_SIZES`. Equal values can have different pickles, so a replay may need to
+compare the values. A smaller call usually holds a few scalars, whose pickle never varies.
 """
 _MAP_HEADS: Final = tuple(MAGIC + bytes([kind]) for kind in (ONE, MANY))
 _CALLS_HEAD: Final = MAGIC + bytes([CALL])
@@ -135,10 +142,13 @@ COPY_BYTES_PER_S: Final = 100e6
 is not stored if the task took less than `COPY_S` plus the time to copy the result.
 """
 SAVED_S_MAX: Final = 1.0
-"""The time that was saved by not storing results is credited to the next ones, up to this amount.
-A quick task that had to wait for a core thus still counts as quick. Storing its result would make
-further tasks wait, until all results were stored. A quota of processor time stops all workers at
-once for up to 0.1 s, so the credit must be a multiple of that.
+"""The limit on the credit that keeps an outlier among quick tasks from being stored.
+
+Each result that is not stored earns the time by which copying it would have been slower than
+computing it. A later task that seems slow, because it had to wait for a core, spends that credit
+and still counts as cheap. Otherwise storing its result would delay further tasks, which would seem
+slow in turn, until all results were stored. A CPU quota stops all workers at once for up to 0.1 s,
+so the limit must be a multiple of that.
 """
 CHEAP_BYTES_MAX: Final = 2 << 20
 """A job stores this many bytes of such cheap results anyway, so that `--reuse` repeats none of the
@@ -178,7 +188,9 @@ PATIENT: Final = (
     Unsealed,
     *get_args(ActorEvent),
 )
-"""The types of events that are not urgent. They may wait to be written with an urgent event."""
+"""The types of events that are not urgent. The log may delay a *patient* event to batch it with
+later ones. Any other event, such as the script's output, ends that delay for all before it.
+"""
 Kept = Callable[[bytes, int, float, list[PeerId]], None]
 """A callback for each stored blob. It gets the blob's hash, its size, the seconds that computing it
 took, and the other peers that have it.
@@ -325,16 +337,20 @@ class EventRecorder(Recorder):
         """The events that wait for their bytes to be stored or hashed, and all behind them."""
         self._task_blobs: dict[int, dict[int, list[Stored]]] = {}
         """The blobs that unfinished tasks have stored, by stage and task."""
+        # These count towards `BLOBS_NAMED_MAX`, `FILES_NAMED_MAX` and `INLINE_JOB_BYTES`.
         self._blob_count = 0
         self._file_count = len(self.files)
         self._inline_bytes = replica.job_state.inline_bytes
         self._argument_bytes = 0
         """The bytes of arguments that this leader has put into blobs since the last checkpoint."""
         self._unstored_bytes = 0
+        """The total size of the `_Unstored` placeholders in the queue."""
         self._urgent_count = 0
         """The number of urgent events in the queue."""
         self._wake = trio.lowlevel.ParkingLot()
+        """`run` waits here for the queue to get an event, or for the gathering to end."""
         self._storing = trio.Lock()
+        """Keeps `run` and `drain` from working on the same placeholder."""
         self.exposure = Exposure(self._append)
         # These count towards `SINGLE_TASK_BYTES_MAX`, `SINGLE_CALLS_BYTES_MAX`,
         # `GROUPED_BYTES_MAX` and `CHEAP_BYTES_MAX`.
@@ -352,7 +368,7 @@ class EventRecorder(Recorder):
         self.retirements = 0
         """The number of times that this leader has made stages obsolete, by a checkpoint."""
         self._proposed = 0
-        """The number of `appended` events that have been proposed to the log."""
+        """The number of `appended` events that have been proposed. The others are in `_queue`."""
         self._told: set[str] = set()
         self._flush_waiters = trio.lowlevel.ParkingLot()
         """`flushed` waits here until more events are proposed, or the leadership is lost."""
@@ -432,9 +448,10 @@ class EventRecorder(Recorder):
         """
         table = tuple([(count, size, digest[:DIGEST_BYTES]) for count, size, digest in pieces])
         # 1. Decide whether the bytes are useful. If each segment holds only one task, its hash
-        # identifies that task, which is enough with two exceptions.
+        # identifies that task, which is enough with two exceptions. A piece begins with its number
+        # of tasks, so `max(pieces)[0]` is the largest such number.
         hash_suffices = max(pieces)[0] == 1
-        # The first exception is a small page of one of these kinds:
+        # The first exception is small `data`, within its budget, of one of these kinds:
         # - It starts the stage. A replay can then tell the user which argument differs.
         # - It belongs to a map. Under `--reuse`, its task may be part of a larger segment.
         # - It holds the script's code (`__main__`), whose line numbers may change before `--reuse`.
@@ -747,6 +764,7 @@ class EventRecorder(Recorder):
         return not self._urgent_count and self._unstored_bytes < SHARED_BLOB_BYTES
 
     async def _gather(self) -> None:
+        """If the head of the queue needs a blob, wait briefly for more events to share it."""
         first = self._queue[0]
         if isinstance(first, _Unstored):
             wait_s = min(max(GATHER_S, GATHER_PER_STORE * self._store_s), GATHER_S_MAX)

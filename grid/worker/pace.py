@@ -13,6 +13,13 @@ Each stage has a `Pace` that estimates the duration of its tasks.
 - Near the end of a stage, bundles shrink so that every worker gets a share, unless a share would be
   too small to be worth its messages.
 
+For example, four workers share 100,000 tasks of 1 ms that must not run twice. The first bundle has
+1 task, the next 16 (`GROWTH`), and later ones 100 (`LONG_S`). When 200 tasks remain, a worker's
+share is 50, and a bundle gets half of that.
+
+Tasks are *repeatable* if they may safely run twice. A crash loses a bundle's unreported results, so
+only repeatable tasks get the longest bundles.
+
 This module reads no clock. The caller passes in all durations.
 """
 
@@ -56,12 +63,11 @@ UNSHARED_S: Final = 0.4
 FEW_SLOTS: Final = 4
 BUNDLES_PER_S: Final = 32
 LONGEST_S: Final = 0.95
-"""With more than `FEW_SLOTS`, bundles grow up to `LONGEST_S`, so that all workers together finish
-`BUNDLES_PER_S` of them. Results still arrive, and slots still become free for other jobs, about as
-often as on a small machine. `LONGEST_S` is below the time after which a leader copies the tasks of
-a machine that has finished none.
-
-This applies only to tasks that may be repeated, since a crash loses a bundle's unreported results.
+"""With more than `FEW_SLOTS` workers, a bundle of repeatable tasks aims at workers /
+`BUNDLES_PER_S` seconds or more, so that the peer handles no more than about that many a second.
+Results still arrive, and slots still become free for other jobs, about as often as on a small
+machine. `LONGEST_S` caps that aim. It is below the time after which a leader takes a machine that
+has finished no task for a straggler, and starts second copies of its tasks.
 """
 DECAY: Final = 0.7
 """The factor by which older measurements fade with each `GRAIN_S` of newly measured work."""
@@ -95,9 +101,13 @@ class Pace:
         """
         self._share_s_min = NEW_SHARE_S_MIN if has_new_values else SHARE_S_MIN
         self._cost_s: float = SHARE_S_MIN if earlier is None else earlier._cost_s
+        """The estimated overhead of one bundle, apart from its tasks (see `record_cost`)."""
         self._expected_s: float | None = (
             None if earlier is None else earlier.per_task_s or earlier._expected_s
         )
+        """The earlier stage's seconds per task, which is used until there is a measurement."""
+        # These are the sums of all measured seconds and tasks, in which older measurements have
+        # faded (see `DECAY`). Their quotient is the estimate `per_task_s`.
         self._weighted_s = 0.0
         self._weighted_tasks = 0.0
         self.largest = 0
@@ -109,13 +119,14 @@ class Pace:
         assert elapsed_s >= 0, f"the tasks' duration is negative: {elapsed_s} s"
         # A grain is the work of one normal bundle, whether by its time or by its number of tasks.
         grains = elapsed_s / limits.GRAIN_S + tasks / limits.GRAIN_TASKS_MAX
+        # With the cap of 4, the history keeps about a quarter of its weight after any one bundle.
         weight = DECAY ** min(4.0, max(GRAINS_MIN, grains))
         self._weighted_s = self._weighted_s * weight + elapsed_s
         self._weighted_tasks = self._weighted_tasks * weight + tasks
         self.largest = max(self.largest, tasks)
 
     def record_cost(self, cost_s: float) -> None:
-        """Record how much longer a bundle took from order to report than its worker needed."""
+        """Record a bundle's overhead: the time from sending to report, minus the worker's time."""
         if cost_s > self._cost_s:
             self._cost_s = min(self._cost_s * COST_STEP, limits.GRAIN_S)
         else:
@@ -150,17 +161,20 @@ class Pace:
         if per_task_s is None or remaining == 1:
             return 1
         tasks_per_worker = remaining / max(workers, 1)
+        # 1. Choose the bundle's duration. It is `LONG_SHARE` of a worker's remaining work, but at
+        # least `GRAIN_S` and at most `long_s`. Many workers raise it (see `LONGEST_S`).
         long_s = UNSHARED_S if is_repeatable and is_alone else LONG_S
         aim_s = min(long_s, max(limits.GRAIN_S, LONG_SHARE * tasks_per_worker * per_task_s))
         if is_repeatable and workers > FEW_SLOTS:
             aim_s = max(aim_s, min(LONGEST_S, workers / BUNDLES_PER_S))
+        # 2. Turn that into a number of tasks, as far as the measurements can be trusted.
         tasks_by_time = (
             min(aim_s / per_task_s, self.largest * GROWTH)
             if is_measured
             else EXPECTED_S / per_task_s
         )
-        # Hand out half of a worker's share, so that the rest can even out the stage's end, but no
-        # less than is worth a bundle's fixed cost.
+        # 3. Hand out half of a worker's share, so that the rest can even out the stage's end, but
+        # no less than is worth a bundle's fixed cost.
         tasks_by_balance = max(
             ceil(tasks_per_worker / 2), max(self._share_s_min, self._cost_s) / per_task_s
         )

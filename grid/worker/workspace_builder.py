@@ -6,7 +6,8 @@ sandbox, installs the packages, places the files, starts the processes, and yiel
 - Each workspace gets a new folder, because a previous workspace of the same job may still be
   open. The job's log and records are stored elsewhere, because they have a different lifetime.
 - Paths from the job are untrusted, and none of them may lead outside that folder.
-- A job with `--in-place` works in the user's folder instead, and only while it has a folder lease.
+- A job with `--in-place` works in the user's shared folder instead, and only while this machine has
+  a *folder lease*. That is a file which it keeps touching, in a folder called the job's *marker*.
 - The job's code never runs in the peer's own process.
 - Closing the workspace kills all of the job's processes on this machine.
 - Large input files may begin as *stubs*: placeholders that are downloaded (filled) when first
@@ -107,6 +108,8 @@ async def open_workspace(
     be fetched on demand. `leads` is True if the job's script runs here too. `key` decrypts the
     job's secret variables. `inherited` names the files that come from the job's dependencies.
     `epoch` is the leader's term, or 0 for a trial, in which neither the script nor a task will run.
+    A trial only tests whether the job could start here. `caller` is the user's own process, if that
+    runs the script through `grid.connect`. `data` gives access to the job's blobs.
 
     Raises:
 
@@ -130,6 +133,7 @@ async def open_workspace(
     sandbox_spec, spare = await _choose_sandbox(spec, services, caller)
     builder = _Builder(job, spec, services, data, sandbox_spec, spare)
     workspace = None
+    # The job's blobs stay pinned (safe from deletion) until its last workspace here has closed.
     services.pin_users.append(data.owner)
     try:
         environment = (
@@ -141,6 +145,7 @@ async def open_workspace(
         # workers find that copy, unless they are in a sandbox.
         if sandbox_spec or not caller:
             environment = await private_sqlglot.provide(environment, job, spec, services)
+        # The workers normally import the caller's own modules, but a sandbox may prevent that.
         # The sandbox hides places for private data, such as the user's home folder. It also hides
         # any folder that contains such a place, unless the machine's owner has shared that folder.
         # The caller may import modules from a hidden folder. The workers then use the copies in the
@@ -196,7 +201,11 @@ class _Builder:
         sandbox_spec: SandboxSpec | None,
         spare: ForkServer | None,
     ) -> None:
-        """Create the workspace's folder, and connect the job's `data` to it."""
+        """Create the workspace's folder, and connect the job's `data` to it.
+
+        `sandbox_spec` is None for a job without a sandbox. `spare` is a prestarted fork server (the
+        process from which workers are forked), if one suits the job.
+        """
         self._job = job
         self._spec = spec
         self._services = services
@@ -213,6 +222,8 @@ class _Builder:
         )
         self._code = folder / "code"
         self._models = model_cache.folder_in(folder) if features.MODELS in spec.needs else None
+        # The spool has the folders `held/` and `spool/`. The second is its `exchange`, whose files
+        # the peer must not trust if they come from a sandbox (`hostile`).
         self.spool = payloads.Spool(
             folder / "held", folder / "spool", hostile=sandbox_spec is not None
         )
@@ -220,6 +231,8 @@ class _Builder:
             subfolder.mkdir(parents=True, exist_ok=True)
         data.exchange = self.spool.exchange
         data.quota = Quota(services.name, services.limits.scratch_bytes)
+        # The lane is this machine's part of the job's trace. `--reuse` needs the exposure to judge
+        # whether a result may depend on something outside the job.
         data.lane = services.lane(job)
         data.exposure |= _exposure(spec, sandbox_spec)
 
@@ -242,7 +255,11 @@ class _Builder:
             await self._place_inputs(data.manifest, leads=leads, replaces=inherited is not None)
 
     async def _place_inputs(self, manifest: Path, *, leads: bool, replaces: bool) -> None:
-        """Put the input files among the code, as stubs if they are large and that is possible."""
+        """Put the input files among the code, as stubs if they are large and that is possible.
+
+        `manifest` lists the files. With `replaces`, they take the place of code files with the same
+        names, as the files from a job's dependencies do.
+        """
         from grid.storage.blobs.inputs import InputTree
 
         spec = self._spec
@@ -305,6 +322,7 @@ class _Builder:
         unsent = ""
         if spec.unsent:
             unsent = str(await data.expose(await data.path(spec.unsent.id, spec.unsent.size)))
+        # `foreign_ports` are the ports on which other programs listen before the job starts.
         ports = None
         if self._sandbox_spec is None and self._kind is JobKind.SCRIPT and not spec.options.network:
             ports = await trio.to_thread.run_sync(resources.listening_ports)

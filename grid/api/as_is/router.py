@@ -1,12 +1,24 @@
 """Decides whether the calls of one standard pool run on the grid or in the pool's own processes.
 
-With `grid submit --as-is`, each `multiprocessing.Pool` or `ProcessPoolExecutor` of an unedited
-program gets a `Router` (see `pools.py`). The program's results must stay the same.
+**The problem.** With `grid submit --as-is`, the calls of an unedited program's
+`multiprocessing.Pool` or `ProcessPoolExecutor` run on the grid, and must give the same results. But
+a function also reads global variables, whose values depend on the process:
 
-A call goes to the grid if it shares nothing with other processes, if it can be pickled, and if its
-code would find the same variables there (see `inherited.py`). One of the pool's own processes says
-what those variables should be. It is asked once for each new function or class, and its answer is
-checked again whenever the grid pickles that code anew.
+- In the *pool's own processes*, they are as they were at the fork, or after a fresh import.
+- In a *worker* of the grid, the user's variables have the script's present values, which are sent
+  with the function. A library's variables are as the worker's own import has made them.
+
+For example, a script forks a pool while `SCALE` is 1, and then sets `SCALE = 2`. A function that
+reads `SCALE` would see 1 in the pool and 2 on the grid, so its calls must stay local.
+
+**The approach.** Each pool still starts its own processes, and gets a `Router` (see `pools.py`). A
+call goes to the grid if it shares nothing with other processes, if it can be pickled, and if its
+code would find the same variables there. To find that out:
+
+1. A `Scan` collects the functions and classes in the call (see `inherited.py`).
+2. If one of them is new, a process of the pool reports checksums of the variables that they use.
+3. The checksums of libraries' variables are compared with a worker's. Those of the user's variables
+   are compared with the script's, and again whenever the grid pickles that code anew.
 
 The decision is made before a call runs. After the first call that can't run on the grid, all of the
 pool's further calls stay local too. That is correct at any time, since a pool never promises which
@@ -42,15 +54,17 @@ from grid.api.stages.futures import OnDone
 REASONS_MAX: Final = 10
 """The number of different reasons for local pools that one job prints."""
 _POOL_MODULES: Final = ("multiprocess", "concurrent.", "copyreg", "pathos.")
-"""The beginnings of the modules whose functions merely wrap the one that a pool was given."""
+"""Prefixes of the pool libraries' module names. Their functions only wrap the user's function."""
 
 AskPool = Callable[[Function, Any], Callable[[], Any]]
-"""Starts `function(argument)` in a pool's own processes, and returns what waits for the result."""
+"""Starts `function(argument)` in one of a pool's own processes. It returns a function that waits
+for the result, so `ask_pool(f, x)()` is a blocking call.
+"""
 
 _pool_numbers = itertools.count()
 _told: set[str] = set()
 _worker_checksums: Checksums = {}
-"""The variables of libraries, as a worker of the grid has last reported them."""
+"""The checksums of libraries' variables, as a worker of the grid has last reported them."""
 
 
 def say_local(reason: Exception | str) -> None:
@@ -92,21 +106,29 @@ class Router:
         forks: bool,
         uses_dill: bool,
     ) -> None:
+        """`size` limits the calls that run at once on each machine, unless it is None.
+
+        `forks` is True if the pool forks its processes, and False if they import the script afresh.
+        `uses_dill` is True for a pool of the package `multiprocess`.
+        """
         scan = Scan()
         scan.collect((initializer, initargs))
         self._initial_code = [*scan.code.values()]
+        """The functions and classes in the initializer and its arguments."""
         # This is called only to raise early if the initializer's variables can't be sent.
         inherited.checksums(self._initial_code)
-        # Without a fork, the pool pickles an initializer such as `random.seed`, which then seeds
-        # only a copy of the generator.
+        # Without a fork, the pool pickles an initializer such as `random.seed` together with its
+        # generator, so it seeds only a copy. It must have no effect on the grid either.
         if not forks and is_library_function(initializer):
             initializer = None
         self.executor = Executor(None, initializer, initargs, options=per_machine(size))
         self.is_local = False
+        """True once a call could not go to the grid. All later calls then stay local."""
         self._pool_number = next(_pool_numbers)
         self._forks = forks
         settings = PROCESS.capture()
         self._settings = {} if settings is None else {PROCESS.name: settings}
+        """The process-wide settings, such as environment variables, when the pool was made."""
         self._uses_dill = uses_dill
         self._set_by_initializer = uses_of(initializer).bound
         """The variables that the initializer assigns, which a fresh process need not have."""
@@ -181,10 +203,11 @@ class Router:
     def _wrapper_for(self, scan: Scan, call: Any, ask_pool: AskPool) -> Fixed:
         """Return the wrapper around `in_workers.run_on_grid` that runs `call` on the grid.
 
-        A wrapper is reused until a call brings a new function or class. One of the pool's processes
-        then reports the checksums of the variables that the call uses. Libraries' variables are
-        compared with a worker's at once, and the user's with the script's whenever the wrapper is
-        pickled. A difference raises StaysLocal.
+        The wrapper is a `Fixed`, which is a `functools.partial` with some attributes for the grid.
+        `scan.code` has the functions and classes in `call`.
+
+        A wrapper is reused until a call brings a new function or class. The variables are then
+        compared as the module's docstring describes, and a difference raises StaysLocal.
 
         Raises LostStateError if the call reads a variable that only earlier calls on the grid
         assign, since just some of the workers would have that value.
@@ -201,13 +224,16 @@ class Router:
             return function
         code = code | scan.code
         definitions = [*code.values()]
-        # 2. Ask the pool's own processes what the call would have found there.
+        # 2. Ask the pool's own processes for the random generators' states and the variables that
+        # the call would have found there. A checksum's key is (module name, variable name).
         if self._generator_states is None:
             self._generator_states = self._initial_states(call, ask_pool)
         pool_checksums = (
             pool_checksums | ask_pool(partial(in_workers.describe, set(sys.modules)), call)()
         )
-        # 3. Make the checks. `bound` has the names that a function assigns.
+        # 3. Check for lost state, and compare the libraries' variables. `uses_of(f).bound` has the
+        # variables that `f` assigns. State is lost if, say, `pool.map(load, ...)` has set a global
+        # in the workers that ran it, and this call reads that global without assigning it.
         assigned = {
             variable for definition in definitions for variable in uses_of(definition).bound
         }
@@ -220,7 +246,8 @@ class Router:
         self._assigned_on_grid |= assigned
         self._check_libraries(pool_checksums)
         # 4. Build the wrapper, a partial whose arguments `run_on_grid` describes. It carries the
-        # check of the user's variables, to be run when it is pickled.
+        # check of the user's variables, to be run when it is pickled. `prepared(f)` runs the pool's
+        # initializer if the worker has not done so yet, and then calls `f`.
         prepared = self.executor._prepare(operator.call)
         script_definitions = [
             definition for definition in definitions if definition.__module__ == "__main__"
@@ -233,6 +260,7 @@ class Router:
             prepared,
         )
         vars(function).update(__name__=name, __qualname__=name)
+        # This is the key of the pool's initializer, and unrelated to `_pool_number`.
         function.pool = self.executor._number
         check = partial(self._check_script, definitions, pool_checksums)
         function.standard_pool = StandardPool(check, self._settings)
@@ -245,7 +273,8 @@ class Router:
         """Raise StaysLocal unless the user's variables here are those of the pool's processes."""
         script_checksums = inherited.checksums([*self._initial_code, *code])
         for module, name in script_checksums | pool_checksums:
-            # The pool's processes have postponed the initializer, so they lack what it creates.
+            # A process of the pool runs the initializer only before its first local call (see
+            # `in_workers.postpone`), so it may still lack the variables that the initializer sets.
             is_set_later = name in self._set_by_initializer and (module, name) not in pool_checksums
             differs = script_checksums.get((module, name)) != pool_checksums.get((module, name))
             if differs and is_user_code(module) and not is_set_later:

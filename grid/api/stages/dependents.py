@@ -1,10 +1,15 @@
 """Holds back the calls that have futures among their arguments, until those futures are done.
 
 In `b = grid.submit(g, a)`, where `a` is a future, `b` is a *dependent call* and `a` is its
-*dependency*. A future is *settled* once it is done. A call is *decided* once it is known to be
-ready, or to end with a dependency's failure or cancellation. A dependent call's stage reserves a
-task number for it at submission, and gets its arguments from this module when all values are there.
-docs/design/dependent-calls.md has the design.
+*dependency*. A dependent call's stage reserves a task number for it at submission, and gets its
+arguments from this module when all values are there. docs/design/dependent-calls.md has the design.
+
+- A future is *settled* once it is done. `future.settled` is then its position in the order of
+  completion, and -1 before. `future.kept` is its result or error, still pickled.
+- A call is *decided* once it is known to be ready, or to end with a dependency's failure or
+  cancellation.
+- A call also *inherits files*: it sees those that its dependencies' tasks have written. They travel
+  as *layers*, each of which is a blob with one task's file changes (see `inherited_files.py`).
 
 The call `b` takes these steps:
 
@@ -19,12 +24,11 @@ Three rules hold:
 
 - A call waits for one dependency at a time, in the order of its arguments. It therefore fails with
   the error of the first failed argument, whichever failed first in time.
-- A failure or cancellation is passed on by the thread that has settled the dependency, before that
-  thread settles any other future, and in the order of the calls. A call that is submitted after its
-  dependency has failed gets the same place in the order of completion as if it had been waiting
-  (see `OrderedFuture.rank`). The order in which futures complete then depends only on the order in
-  which results arrive, which is the same when the script is replayed after a failure. Failures are
-  propagated by a loop, and not by recursion, because chains can be long.
+- Futures must complete in the same order when a new leader replays the script. A replay repeats the
+  order in which results arrive, so nothing else, such as the timing of threads, may matter. The
+  thread that settles a dependency therefore passes its failure or cancellation on at once, in the
+  order of the calls. If `b` is submitted only after `a` has failed, it gets the same place in the
+  order of completion as if it had been waiting (see `OrderedFuture.rank`).
 - Everything else happens in a thread of this module. Storing a large value means waiting for the
   peer, which the thread that receives results must never do. As a shortcut, the receiving thread
   does send a call itself if it is the only one to become ready and its values are small. A chain
@@ -54,7 +58,7 @@ from grid.api.stages.outcomes import CANCELLED, Outcome, PickledSegment, Refs
 from grid.ipc import wire
 
 FUTURES = "futures"
-"""The name of the feature in `grid.protocol.features`."""
+"""The protocol feature that a job with dependent calls needs (see `grid.protocol.features`)."""
 BATCH_CALLS_MAX = 256
 """The most calls that are filled in before they are sent. It bounds the delay of the first."""
 HINTS_MAX = 64
@@ -75,6 +79,7 @@ class _DependentCall:
         self.owner = owner
         self.future = future
         self.item = item
+        """The pickled arguments, with a placeholder for each future."""
         self.dependencies = dependencies
         self.succeeded = 0
         self.unread = [
@@ -82,16 +87,19 @@ class _DependentCall:
             for dependency in dependencies
             if folder.current is None or not dependency.was_read()
         ]
-        """The dependencies whose files the call inherits. The files of a future that has been read
-        are in the caller's folder, where the caller may have changed them since. The folder of
-        `grid.connect` is not sent with calls.
+        """The dependencies whose files the call inherits.
+
+        Reading a future's result puts its files into the caller's folder, which is sent with each
+        call. The caller may have changed them since, so they must not be inherited as well. Under
+        `grid.connect`, no folder is sent (`folder.current` is None), so all dependencies count.
         """
 
     def can_send_inline(self) -> bool:
         """Return True if the call can be sent without running the user's code or waiting for the
         peer.
         """
-        # `settled` is -1 until a future is done. A session has a `judge` only under `--reuse`.
+        # A call that has already failed has nothing to send. A session has a `judge`, which decides
+        # whether an earlier job's result still applies, only under `--reuse`.
         if self.future.settled >= 0 or self.owner.session.judge is not None:
             return False
         size = self.item.size
@@ -107,11 +115,15 @@ class _DependentCall:
         return size < OUT_OF_BAND_BYTES
 
     def __lt__(self, other: _DependentCall) -> bool:
+        # `future.call` numbers the calls in the order of submission.
         return bool(self.future.call < other.future.call)
 
 
 class _ThreadState(threading.local):
-    """The work that one thread has in hand. Each list is None outside the method that it names."""
+    """Lets a nested call of `advance` find the lists of an outer method in the same thread.
+
+    Each list is None while its method is not running in this thread.
+    """
 
     calls: list[_DependentCall] | None = None
     """A heap of the calls that this thread has yet to look at, inside `Dependents.advance`."""
@@ -152,8 +164,9 @@ class Dependents:
     def discard_later(self, value: Ref[Any]) -> None:
         """Have a stored value deleted once neither its future nor a dependent call needs it.
 
-        A submitted job keeps these values, because its log refers to the same blobs. It frees only
-        those of `stored_results.py`.
+        This applies only to a script without a job folder, as under `grid.connect`. A submitted job
+        keeps these values, because its log refers to the same blobs. It frees only those of
+        `stored_results.py`.
         """
         if not self.session.worker and folder.current is None:
             weakref.finalize(value, self._decided.put, wire.Discard((value.name,))).atexit = False
@@ -162,7 +175,8 @@ class Dependents:
         """Check calls that are new or whose awaited dependency is done, and queue the decided ones.
 
         Failing a call settles its future, which calls this method again for that future's
-        dependents. The inner call only adds them to the outer call's heap.
+        dependents. The inner call only adds them to the outer call's heap, because recursion would
+        overflow the stack on a long chain.
         """
         thread_state = self._thread_state
         if thread_state.calls is not None:
@@ -178,7 +192,8 @@ class Dependents:
                     decided.append(call)
         finally:
             thread_state.calls = None
-            # If the other thread were woken sooner, it would cancel a long chain call by call.
+            # The calls are queued only now. If `_serve` got them one by one, it would cancel a long
+            # chain call by call. Inside `sending_inline`, that method takes them instead.
             if thread_state.decided is not None:
                 thread_state.decided += decided
             else:
@@ -187,7 +202,10 @@ class Dependents:
 
     @contextlib.contextmanager
     def sending_inline(self) -> Iterator[None]:
-        """If the block makes just one call ready, and it is light, send it in this thread."""
+        """Collect the calls that the block decides, and then queue them for `_serve`.
+
+        If there is just one, and it `can_send_inline`, send it in this thread instead.
+        """
         decided: list[_DependentCall] = []
         self._thread_state.decided = decided
         try:
@@ -211,11 +229,12 @@ class Dependents:
             # If the dependency is not done, it passes the call to `advance` again once it is.
             if dependency.notify_later(call):
                 return False
-            outcome = dependency.kept  # The result or error, still pickled.
+            outcome = dependency.kept
             if outcome is CANCELLED or outcome.failed:
                 # `follow` has the dependencies' printed text shown before this call's own. The
                 # failure was certain once the last of the checked futures had completed, so the
-                # call ranks directly after that one in the order of completion.
+                # call ranks directly after that one in the order of completion. `settled_with`
+                # holds that future's position, which is the first item of its `rank()`.
                 checked_futures = dependencies[: call.succeeded + 1]
                 future.follow(checked_futures)
                 future.settled_with = max(each.rank()[0] for each in checked_futures)
@@ -245,6 +264,7 @@ class Dependents:
             else:
                 unsent_by_stage.setdefault(entry.future.stage, [])
                 self._release(entry)
+            # Don't keep the call's futures and values alive while waiting for the next entry.
             del entry
             batch_size += 1
             if batch_size >= BATCH_CALLS_MAX or self._decided.empty():
@@ -272,15 +292,15 @@ def _fill_arguments(call: _DependentCall) -> Pickled:
     GridError.
     """
     future = call.future
-    # Each value becomes a small segment, which replaces its future's placeholder in the arguments.
-    # For a large value, the segment only names a blob, and `argument_segment` adds that blob to
-    # `refs`.
+    # Each value becomes a small *segment* (a framed pickle), which replaces its future's
+    # placeholder in the arguments. For a large value, the segment only names a blob, and
+    # `argument_segment` adds that blob to `refs`.
     refs: Refs = []
     segments = [
         dependency.kept.argument_segment(dependency.index, refs) for dependency in call.dependencies
     ]
-    # A layer is a blob with the file changes of one earlier task. The layers travel as a wrapper
-    # around the first value.
+    # The stage's tasks already see the files of futures that settled before `seen_until`. The other
+    # layers travel as a wrapper around the first value.
     if layers := inherited_files.inherit(call.unread, future.stage.seen_until):
         future.layers = layers
         segments[0] = placeholders.segment_of(inherited_files.WithLayers(layers, segments[0]))

@@ -15,6 +15,15 @@ hub does (`grid.protocol.detour`). A sender that gets no *receipt* (acknowledgem
 them again directly.
 
 A message also goes directly if it is large, or if a task or the script may be waiting for it.
+
+**The layers.** The leader and a helper each keep a `Detour` for the other, with their hub, a shared
+key and the sequence numbers. Suppose that helper B sends a heartbeat to leader A through hub H:
+
+1. B gives it a sequence number (`Numbered`), and encrypts that for A (`Letter`).
+2. B sends H a `Bundle` with its waiting letters (`_divert`, `_carry`).
+3. H puts the letter into its own next bundle for A, beside those of other helpers
+   (`_receive_bundle`).
+4. A decrypts the letter and handles the heartbeat. Its next message to B carries the receipt.
 """
 
 from __future__ import annotations
@@ -51,7 +60,9 @@ BUNDLE_S: Final = 0.1
 RECEIPT_S: Final = 0.5
 """A receipt that no message has carried is sent by itself within this time."""
 SILENCE_S: Final = 2.0
-"""A hub is given up after this time without a receipt. A helper's lease is then at least 6 s."""
+"""A hub is given up after this time without a receipt. That is well before the leader would take
+the silent helper's tasks away, since a lease lasts at least 6 s when helpers are this many.
+"""
 OFFER_S: Final = 20.0
 """The leader renews its offer this often. An offer lapses after three times as long."""
 WAITING_MAX: Final = 8 * LETTERS_MAX
@@ -123,6 +134,7 @@ class Hubs:
         self.mesh.connect_soon(PeerId(offer.hub))
 
     def _open(self, peer: PeerId, session: int, key: bytes, is_leader: bool) -> Detour:
+        """Start numbering the messages to and from `peer`. `session` identifies this numbering."""
         detour = self._detours[peer] = Detour(session, key, is_leader)
         self._detour_added.unpark()
         return detour
@@ -162,7 +174,9 @@ class Hubs:
         new_messages = [] if message is _RECEIPT else [cast(Ordered, message)]
         size = sum(len(messages.encode(each)) for each in new_messages)
         hub = detour.hub if self._supports_hubs(detour.hub) else b""
-        # A helper runs out of tasks when a stage ends, and the script then waits for its results.
+        # `Awaited` lists the types of message for which someone always waits. Results (`Completed`)
+        # count too if this helper has run out of tasks: a stage is then ending, and the script
+        # waits for its last results.
         is_awaited = isinstance(message, messages.Awaited) or (
             isinstance(message, messages.Completed) and self.has_idle_slots()
         )

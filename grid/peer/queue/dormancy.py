@@ -1,18 +1,24 @@
 """Closes the Raft groups of waiting jobs, and opens them again when they are needed.
 
-An open replica costs file descriptors and heartbeats, and thousands of jobs may be queued. Most of
-them are therefore *dormant*: their replicas exist only on disk (see `grid.replication.dormant`).
-`JobQueue` calls this module to wake a job for one of two reasons:
+Each job has its own Raft group. An open replica costs file descriptors and heartbeats, and
+thousands of jobs may be queued. Most of them are therefore *dormant*, or asleep: their replicas
+exist only on disk (see `grid.replication.dormant`). A dormant job has no leader, so nothing can be
+written to its log. `JobQueue` calls this module to wake a job in one of two ways:
 
-- The job is near the front of the queue (`keep_awake`).
-- It needs a leader briefly, for example to replace a lost replica (`check`). The need for a repair
-  is found by comparing the group's members with the connected peers, so no event can be missed.
+- `keep_awake` is for a job near the front of the queue, which may start soon.
+- `check` is for a job that needs a leader only briefly. Such a waking is called a *check*. An
+  urgent check handles a dependency (`--after`) or a limit on the waiting time. Other checks replace
+  a lost replica, or bring a stale one up to date. The need for those is found by comparing the
+  group's members with the connected peers, so no event can be missed.
+
+For example, a machine with replicas of 2,000 queued jobs is lost. The jobs are checked `CHECKS_MAX`
+at a time. Each elects a leader, gets a new replica, and is closed again by `put_to_sleep`.
 
 A job with `--strict` stays awake, because its group must shrink while a member is leaving.
 
-A *check* is such a brief waking. Only a few run at once (`CHECKS_MAX`), so the loss of one machine
-doesn't open thousands of replicas. In this package, `held` is this peer's record of a job of which
-it has a replica, open or dormant.
+`held` is always this peer's record of a job of which it has a replica, open or dormant. `held.life`
+has the job's `phase`, this peer's `role` in the group, and the time `since_s` at which that role
+began. For a dormant job, that is when its replica began to close.
 """
 
 from __future__ import annotations
@@ -53,15 +59,19 @@ class Dormancy:
     _connected_s: dict[PeerId, float] = field(default_factory=dict, init=False)
     """The time at which the connection to each connected peer was made."""
     _check_began_s: dict[JobId, float] = field(default_factory=dict, init=False)
-    """The time at which each job was woken out of its turn."""
+    """The checks that are under way, each with the time at which it woke its job."""
 
     def declare(self, wiring: Wiring) -> None:
-        """Follow the connections."""
+        """Register the callbacks that keep `_connected_s` up to date."""
         wiring.on_up.append(lambda peer, _: self._connected_s.update({peer: trio.current_time()}))
         wiring.on_down.append(lambda peer: self._connected_s.pop(peer, None))
 
     def queued_on(self, held: HostedJob) -> PeerId | None:
-        """Return the peer in whose queue a waiting job is, or None if it has no members yet."""
+        """Return the peer in whose queue a waiting job is, or None if it has no members yet.
+
+        That is its last known leader if that is reachable, or else the reachable member with the
+        lowest id. Members that see the same peers thus agree without an election.
+        """
         if (group := held.replica or held.dormant) is None:
             return None
         me = self.hosted.jobs.me
@@ -78,6 +88,7 @@ class Dormancy:
         if held.dormant is None:
             return False
         responsible = self.queued_on(held)
+        # A member that was disconnected may have missed a waking of the rest of the group.
         return any(
             self._connected_s.get(peer, -math.inf) > held.life.since_s
             for peer in held.dormant.members
@@ -93,6 +104,8 @@ class Dormancy:
         jobs = self.hosted.jobs
         if any(jobs.archived.was_removed(JobId(dependency.job)) for dependency in held.spec.after):
             return True
+        # `waits_for` has the dependencies that were not seen to end. `jobs.board` has the latest
+        # announcement from each job's leader.
         for job in (JobId(dependency.job) for dependency in held.waits_for):
             is_seen = job in jobs.hosted or recently_live(jobs.board.get(job))
             is_due = held.dormant and trio.current_time() > held.life.since_s + UNSEEN_S
@@ -115,14 +128,16 @@ class Dormancy:
         self.wake(held)
 
     def check(self, held: HostedJob, *, is_urgent: bool) -> None:
-        """Wake a job out of its turn, unless too many others are awake for such reasons."""
+        """Wake a job briefly, unless `CHECKS_MAX` checks are under way. The queue asks again."""
         now_s = trio.current_time()
+        # Forget the checks that are over: the job is gone, sleeps again or has started.
         for job, woken_s in list(self._check_began_s.items()):
             other = self.hosted.jobs.hosted.get(job)
             if other is None or other.life.role is Role.DORMANT or other.life.phase not in WAITING:
                 del self._check_began_s[job]
             elif now_s > woken_s + CHECK_S and _follows_leader(other):
-                # The job may be at the front of that leader's queue.
+                # Another peer leads the job and keeps it awake, perhaps because it is at the front
+                # of that peer's queue. That may last for days, so it must not block other checks.
                 del self._check_began_s[job]
         # An urgent check competes only with those that began within `CHECK_S`.
         since_s = now_s - CHECK_S if is_urgent else -math.inf
@@ -131,21 +146,29 @@ class Dormancy:
             self.wake(held)
 
     def put_to_sleep(self, run: ReplicatedRun) -> None:
-        """Close a waiting job's group, if it needs no repair and its replicas have the files."""
+        """Close a waiting job's group, if it needs no repair and its replicas have the files.
+
+        `run` is this peer's execution of the job as its leader.
+        """
         spec = run.spec
         life = run.output.life
         is_newly_elected = trio.current_time() < life.since_s + SETTLE_S
         if is_newly_elected or life.phase not in WAITING or spec.options.strict or run.is_ending:
             return
+        # This asks the replicas to keep the job's code and inputs, and is True once they do.
         if run.copies.entrust_to_replicas(dict(run.replica.info.blobs)):
-            # Release 0.11.0 takes every dormant job for a queued command, and would wake others.
+            # `feature` is what the members' releases must support. Release 0.11.0 has `DORMANT`,
+            # but takes every dormant job for a queued command, and would wake any other job.
             is_simple_batch_job = kind_of(spec) is JobKind.COMMANDS and not spec.after
             feature = features.DORMANT if is_simple_batch_job else features.QUEUE
             self.hosted.replicas.put_to_sleep(run.replica, feature)
 
 
 def _follows_leader(held: HostedJob) -> bool:
-    """Return True if the replica hears from a leader whose history is not provisional."""
+    """Return True if the replica hears from a leader whose history is not provisional.
+
+    A history is provisional if a minority of the replicas has begun it, and it isn't confirmed yet.
+    """
     replica = held.replica
     if replica is None or held.life.role is not Role.FOLLOWER:
         return False

@@ -1,11 +1,22 @@
-"""Says which machines could hold a job's reservation, and in which order they are preferred.
+"""Says on which machines a queued job could start, and in which order they are preferred.
 
-A reservation sets aside the resources of one task for a queued job. The commands of a batch job may
-run on any machine that accepts the job. A script runs on the job's leader, and moving it must
-neither change its result nor weaken trust. The submitter therefore writes a `Placement` into the
-spec of each detached job (`grid submit -d`), which limits the machines to which the job may move.
+A job leaves the queue when it gets a *reservation*: one machine sets aside the resources of one
+task for it. Each machine reports its total and free resources in an *offer* (see `offers.py`).
+
+The commands of a batch job may run on any machine that accepts the job. A Python script runs on the
+job's leader, so starting it elsewhere moves the leadership. That must neither change the script's
+result nor weaken trust. The submitter therefore writes a `Placement` into the spec (the job's
+signed description) of each *detached* job, one that was submitted with `grid submit -d`:
+
+    Placement(on=peer)                 only that machine
+    Placement()                        any machine
+    Placement(shares=..., tags=...)    any machine that has these shared folders and secrets
+
 For example, if the submitter shares /data with its jobs, the script by default moves only to
 machines that share /data too. A script without a placement doesn't queue, and starts at once.
+
+`Placer.place` chooses the placement, once, at submission. While the job waits, the queue calls
+`fitting` for the machines that qualify, and `preferred` to rank them.
 """
 
 from __future__ import annotations
@@ -43,12 +54,17 @@ class Placer:
     offers: Offers
     services: Services
     candidates: Candidates
+    """Knows the connected peers, and which of them may lead a job."""
     neighbours: Neighbours
+    """Rates a machine as a host for a script. Its `reluctance` is 0 for the best machines, and
+    higher for those that are, for example, paused or about to leave.
+    """
     may_help: MayRun
     """A function that returns True if a peer may run a job's tasks."""
     _unable_until_s: BoundedTable[Hashable, float] = field(
         default_factory=lambda: BoundedTable(limits.JOBS_KNOWN_MAX), init=False
     )
+    """The time until which a machine is passed over, by (peer, `trial_key` of the job)."""
 
     async def place(self, spec: JobSpec, script_on: str) -> JobSpec:
         """Return a new detached job's spec with its placement, given the value of `--script-on`.
@@ -59,20 +75,24 @@ class Placer:
         """
         if kind_of(spec) not in (JobKind.SCRIPT, JobKind.COMMANDS):
             return spec
+        # Wait for up-to-date offers.
         await self.offers.survey()
         if kind_of(spec) is JobKind.COMMANDS:
+            # `distrusts_leaders` means `--verify` or `--replicas 1`, which show that the user
+            # doesn't trust every machine to lead the job.
             must_stay_here = spec.options.distrusts_leaders or script_on == "here"
             return spec if must_stay_here else replace(spec, placement=Placement())
         spec_with_placement = replace(spec, placement=self._script_placement(spec, script_on))
         if not self._could_hold(spec_with_placement):
+            # Only connected machines make offers, so connect to more before giving up.
             await self.candidates.connect_widely()
             await self.offers.survey()
         return spec_with_placement if self._could_hold(spec_with_placement) else spec
 
     def _could_hold(self, spec: JobSpec) -> bool:
         """Return True if some machine could reserve the job's resources, now or later."""
-        # This machine doesn't count while it rests. A workstation rests while its user types, and
-        # that user's own script should start at once rather than wait for it.
+        # This machine doesn't count while it *rests* (runs no tasks). A workstation rests while its
+        # user types, and that user's own script should start at once rather than wait for it.
         resting = [self.services.me] if self.services.slots.rests_because else []
         return any(peer not in resting for peer in self.fitting(spec))
 
@@ -88,11 +108,15 @@ class Placer:
             return Placement()
         # If leaders are distrusted or there is no sandbox here, the script is tied to one machine.
         if spec.options.distrusts_leaders or not self.neighbours.profile.trust.policy.sandbox:
-            # In a group of two, the other machine takes a job over when its user detaches.
+            # That is normally this one. But if the job has just two replicas, the other machine
+            # takes it over anyway when the user detaches, provided that it is well suited and the
+            # job is not `--strict`. The script then starts there.
             other = PeerId(spec.replicas[-1])
             is_pair = len(spec.replicas) == 2 and not spec.options.strict
             other_takes_over = is_pair and not self.neighbours.reluctance(other, spec)
             return Placement(other if other_takes_over else services.me)
+        # A stored password appears as the machine's tag "secret:NAME". It matters only to a job
+        # that may use the network.
         tags = sorted(services.slots.tags) if spec.options.network else []
         secrets = tuple(tag for tag in tags if tag.startswith("secret:"))
         return Placement(shares=tuple(share.text for share in services.shares), tags=secrets)
@@ -114,6 +138,7 @@ class Placer:
         if placement.tags:
             # A machine shows its secrets only to jobs that it trusts.
             hosts = [peer for peer in hosts if self._has_same_owner(peer, spec)]
+        # The default host is the machine that the placement names, or else the submitter.
         default_host = placement.on or first_leader(spec)
         is_default_host_gone = (
             default_host != self.services.me
@@ -130,8 +155,8 @@ class Placer:
 
     def preferred(self, peers: Iterable[PeerId], spec: JobSpec) -> tuple[PeerId, ...]:
         """Return those of `peers` that have not failed to start such a job, the best one first."""
-        # Jobs with the same `trial_key` need the same software and sandbox to start.
         submitter = first_leader(spec)
+        # Jobs with the same `trial_key` need the same software and sandbox to start.
         key = trial_key(spec)
         now_s = trio.current_time()
 
@@ -139,8 +164,9 @@ class Placer:
             # A detached job avoids its submitter, whose user may switch it off. Any other job
             # prefers this machine, where it starts soonest.
             is_avoided = peer == submitter if spec.placement else peer != self.services.me
+            # The criteria are in order of importance, and False or a lower number is better.
             return (
-                not self.offers.takes_reservations(peer),
+                not self.offers.takes_reservations(peer),  # Its release is too old.
                 is_avoided,
                 self.neighbours.reluctance(peer, spec),
                 not self._has_same_owner(peer, spec),
@@ -170,7 +196,10 @@ def _meets(peer: PeerId, offer: Offer, placement: Placement) -> bool:
 
 
 def _has_share(offer: Offer, wanted: str) -> bool:
-    """Return True if a machine shares this folder or one above it, with at least its rights."""
+    """Return True if a machine shares this folder or one above it, with at least its rights.
+
+    A share is "PATH" if it is read-only, and otherwise "PATH:rw". So "/data:rw" covers "/data/a".
+    """
     for share in offer.shares:
         folder = share.removesuffix(":rw").rstrip("/")
         has_rights = share.endswith(":rw") or not wanted.endswith(":rw")

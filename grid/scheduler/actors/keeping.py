@@ -1,11 +1,21 @@
 """Connects a job's actors to its storage and its log, so that they outlive the leader.
 
-A lost result can be computed again, but a call that an actor has received can't be made again. An
-event about an actor therefore enters the log only when its blobs would outlive the leader. The
-recorder holds back all later events meanwhile. The actor and its callers don't wait.
+**The problem.** An actor is an object that lives in a worker and keeps state between calls. The
+job's log records the calls and their answers, so that a new leader can restore the actors. Large
+arguments and answers are in blobs, which the log only names. A task's lost result can be computed
+again, but a call that an actor has received can't be made again, so these blobs must not be lost.
 
-`ActorKeeping` also supplies the functions that store and fetch *volumes*, the blobs into which old
-calls are moved (see `volumes.py`).
+**The rule.** An event about an actor enters the log only after its blobs have been copied to a
+majority of the replicas, or that has timed out (`_replicate`). The recorder, which writes the log,
+holds back all later events meanwhile. The actor and its callers don't wait.
+
+For example, a task on machine B calls an actor with a large array. The leader fetches that blob
+from B, has it copied, and then logs the call. If B dies before the fetch, the call can never be
+logged. The leader then resigns, and the next leader continues from the log, which lacks the call.
+
+The classes that run actors don't know the job's storage. `ActorKeeping` gives them callbacks for
+it, including `_put` and `_fetch` for *volumes*. Those are the blobs into which old calls are moved
+to keep the log's state small (see `volumes.py`).
 """
 
 from __future__ import annotations
@@ -35,12 +45,16 @@ COPY_S: Final = 60.0
 COPY_BYTES_PER_S: Final = 1e6
 """Copying may take `COPY_S` + size / `COPY_BYTES_PER_S`. The rate is that of poor Wi-Fi."""
 AGAIN_S: Final = 1.0
-"""The interval at which the current replicas are looked up while a copy is awaited."""
+"""The pause between two attempts to fetch a volume. A wait for copies also starts afresh at this
+interval, because the replicas may have changed.
+"""
 QUIET_TRIES_MAX: Final = 60
 """The number of failed attempts to fetch a volume before the user is notified."""
 EPOCHS_MAX: Final = 100
-"""The script is restarted if the data of an actor's call is lost before the call is logged. That
-can't be counted in the log, so the job fails instead if it has had this many leaders.
+"""From this epoch (Raft term) on, a lost blob fails the job instead of making the leader resign.
+
+This ends a job that loses a blob in every run. The log can't count the losses, because the event
+that needs the blob blocks it. Each resignation starts a new epoch, so we count those instead.
 """
 
 
@@ -56,8 +70,15 @@ class ActorKeeping(Extension):
         delete: DeleteBlobs,
         run: Run | None,
     ) -> None:
-        """`delete` deletes blobs once the events so far are committed."""
+        """Give `actors` its callbacks, and restore the actors that the job's log has.
+
+        `data` has the job's blobs on this machine. `delete` deletes blobs once the events so far
+        are committed. `run` is this peer's execution of the job as its leader. Without a `run`, the
+        actors get only local storage.
+        """
         self._actors = actors
+        # 1. Local storage. `actors.record` has the table of the actors' calls and answers. It holds
+        # their blobs against deletion, within a share of the quota.
         quota_bytes = data.store.quota_bytes
         if data.quota is not None and data.quota.size:
             quota_bytes = min(quota_bytes, data.quota.size)
@@ -67,16 +88,22 @@ class ActorKeeping(Extension):
         actors.record.volume_store.disk_failed = lambda error: actors.fail(str(error.strerror))
         if run is None:
             return
+        # 2. Ending the job. `None` is the exit code, and the caller adds the reason.
         actors.fail_job = partial(run.end, FAILED, None)
         if (replica := run.replica) is not None:
+            # 3. The replicated log. A failed disk now only makes this peer give up the leadership.
             actors.record.committed = lambda: replica.job_state.actors
             actors.record.volume_store.disk_failed = run.disk_failed
+            # `needs` lists the features that the job has used. The restarted script skips the calls
+            # that it made before its checkpoints, so `restore` must know those.
             if features.ACTORS in (state := replica.job_state).needs:
                 actors.restore(
                     state.actors, [checkpoint.calls for checkpoint in state.checkpoints.values()]
                 )
+            # A `vital` blob is one that can't be computed again, so it must be kept replicated.
             for blob, size in state.actors.blobs():
                 run.copies.add(blob, size, vital=True)
+        # 4. The recorder awaits `keep` before it logs an event that refers to blobs.
         if isinstance(scheduler.recorder, EventRecorder):
             scheduler.recorder.keep = partial(_replicate_or_resign, run)
 
@@ -92,10 +119,12 @@ async def _put(data: JobData, volume: bytes) -> bytes:
     """Store a volume on this machine, and return its hash. Raises OSError or StoreFull."""
     blob = await data.store.put(volume, owner=data.owner)
     if data.is_closed:
-        # The run has released its blobs already, and is about to cancel this call.
+        # The run has ended during the write, and has already unpinned its blobs. (A pin protects a
+        # blob from deletion.) Remove the pin that `put` has just added, and await cancellation.
         data.store.unpin(data.owner, blob)
         await trio.sleep_forever()
-    # No table names the blob yet, so a checkpoint may have released it in the meantime.
+    # A checkpoint releases the blobs that the job no longer refers to. Nothing refers to this one
+    # yet, so a checkpoint during the write may have unpinned it, or even deleted it.
     if not data.store.has(blob):
         raise FileNotFoundError(errno.ENOENT, "a checkpoint has deleted the new volume")
     data.store.pin(data.owner, blob)
@@ -107,7 +136,8 @@ async def _fetch(
 ) -> bytes | None:
     """Return a volume's bytes, or None if no machine offers it at present.
 
-    Raises OSError, StoreFull or BlobLostError.
+    After None, the caller tries again, and `tries` counts its earlier attempts. Raises OSError,
+    StoreFull or BlobLostError.
     """
     # Asking for one byte downloads the whole blob to this machine.
     if copies is None or await copies.fetch(Stored(volume.id, volume.size, 0, 1)):
@@ -144,6 +174,7 @@ async def _replicate(copies: CopyManager, replica: Replica, blobs: BlobSizes) ->
     """
     for blob, size in blobs.items():
         try:
+            # As in `_fetch`, asking for one byte brings the whole blob to this machine.
             body = await copies.fetch(Stored(blob, size, 0, min(size, 1)))
         except (OSError, StoreFull):
             return False
@@ -151,6 +182,8 @@ async def _replicate(copies: CopyManager, replica: Replica, blobs: BlobSizes) ->
             return False
         payloads.release(body)
         copies.add(blob, size, vital=True)
+    # `durable` waits up to `AGAIN_S` for a majority of the given peers to have all the blobs.
+    # `willing` leaves out the replicas that have refused one, for example because of a full disk.
     with trio.move_on_after(COPY_S + sum(blobs.values()) / COPY_BYTES_PER_S):
         while not await copies.durable(blobs, copies.willing(replica.voters, blobs), AGAIN_S):
             pass

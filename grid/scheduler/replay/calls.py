@@ -9,6 +9,10 @@ The job's log stores arguments in *segments*, each of which holds consecutive ca
 has only one call, the segment's digest (its hash) is the key. Otherwise the keys must be computed
 from the segment's bytes, which are either in the log or in a blob. This module does no I/O, so the
 caller must read the blobs and pass their bytes to `Arguments.supply`.
+
+For example, the first run sent f(1) and f(2) in one segment, and the second run sends f(2) alone.
+`Arguments` splits the recorded segment (a `Piece`) into the keys of its two calls. A `Pool` indexes
+the calls by key, and `Pool.take` finds the second one under the new segment's digest.
 """
 
 from __future__ import annotations
@@ -106,8 +110,11 @@ class Pool:
 
     def __init__(self, calls: Iterable[tuple[Keys, Call]], stale_at: float = math.inf) -> None:
         self.stale_at = stale_at
-        """If some calls were left out, the number of used calls at which to build a new index."""
+        """An index has a limited size, and may leave calls out. `matching.py` then builds a new one
+        once the replay has matched this many calls in all.
+        """
         self._calls: dict[bytes, list[Call]] = {}
+        """The calls by key. Each list has its lowest turn last, where `pop` takes it."""
         for keys, call in sorted(calls, key=lambda one: one[1], reverse=True):
             for key in keys:
                 self._calls.setdefault(key, []).append(call)

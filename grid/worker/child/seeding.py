@@ -8,7 +8,12 @@ seeded only if its module has been imported. If a task imports the module, the g
 during that import.
 
 A set-up (a function passed to `grid.setup`), a pool's initializer or an imported module may call
-`torch.manual_seed`. That seed is the user's choice, so the worker then stops seeding PyTorch.
+`torch.manual_seed`. That seed is the user's choice, so the worker then stops seeding PyTorch. It
+notices such a call because `torch.initial_seed()` differs from the seed that it last set.
+
+- After a set-up or an import has chosen a seed, the worker never seeds PyTorch again (`loading`).
+- After a pool's initializer has chosen one, only that pool's function is exempt (`spares_torch`).
+- A seed that a task sets is overwritten before the next task, as usual.
 """
 
 from __future__ import annotations
@@ -23,7 +28,9 @@ from grid.api.session.seeds import stage_seed, task_seed
 from grid.api.settings import import_hook
 
 MASKS = {"random": -1, "numpy.random": 0xFFFFFFFF, "torch": -1}
-"""The bits of a seed that each generator accepts. numpy's legacy generator takes only 32."""
+"""The bits of a seed that each generator accepts. numpy's legacy generator takes only 32. The mask
+-1 keeps all bits.
+"""
 
 
 class Seeder:
@@ -37,11 +44,14 @@ class Seeder:
         self.active = False
         """True if a generator has been imported. While it is False, callers can skip `seed`."""
         self._job_seed = job_seed
+        # These cache the seed of the last stage that `of` was asked about. -1 is the script.
         self._stage = -1
         self._stage_seed = stage_seed(job_seed, -1)
         self._seed_of: Callable[[], int] | None = None
         self.spares_torch = False
-        """True if the running function's initializer has seeded PyTorch."""
+        """True while PyTorch must not be seeded, because the running function's pool initializer
+        has done so. The worker's task loop sets this for each function.
+        """
         self._torch_seed: int | None = None
         """The last seed that this class gave PyTorch, or None if it is not seeding PyTorch."""
         self._seed_functions: dict[str, Callable[[int], Any]] = {}
@@ -90,7 +100,7 @@ class Seeder:
         if not self.spares_torch:
             torch = sys.modules["torch"]
             self._torch_seed = seed
-            # `manual_seed` also covers GPUs, but takes a hundred times as long.
+            # `torch.manual_seed` also covers GPUs, but takes a hundred times as long.
             has_devices = torch.backends.cuda.is_built() or torch.backends.mps.is_built()
             (torch if has_devices else torch.default_generator).manual_seed(seed)
 

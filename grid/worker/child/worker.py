@@ -85,6 +85,7 @@ class Worker:
         self._running: int | None = None
         """The number of the bundle that is running."""
         self._expected_s = 0.0
+        """The time that the running bundle should take, according to the peer."""
         self._tasks = TaskLoop(channel, setup, progress, self._handle_message)
         self._session = self._tasks.session
 
@@ -115,11 +116,13 @@ class Worker:
     def _run(self, number: int) -> None:
         if (queued := self._bundles.pop(number, None)) is None:
             return
+        # The peer may also take a bundle back through shared memory, which `claim` checks.
         if not self._tasks.claim(number):
             self._channel.send(wire.Returned(number))
             return
         run, body = queued
         loader = self._tasks.loader
+        # The loader notes if a task forks, because the child may keep the arguments mapped.
         loader.forked = False
         self._running = number
         self._expected_s = run.expected_us / 1e6
@@ -161,6 +164,7 @@ class Worker:
         with contextlib.suppress(ChannelClosed):
             while True:
                 previous_bundle = self._running
+                # This is the thread's sleep, during which it samples the running tasks' durations.
                 self._tasks.stopwatch.watch(NESTED_TICK_S if self._session.nested else tick_s)
                 self._tasks.prints.tick()
                 is_same_bundle = previous_bundle is not None and previous_bundle == self._running

@@ -23,6 +23,17 @@ and starts to install the job's packages. After a second it declines the grant, 
 tasks again. When the installation ends, B asks again. A's queue is empty by then, so A refers B to
 peer C, which grants B half of its own queue.
 
+**The parts.** `StealPolicy` decides whom to ask and when, and `Helper.run` sends its requests. Each
+workspace has a `HelpedJob`, and a `RemoteScheduler` (`remote`) that queues the granted tasks and
+reports to the leader. The *board* has each job's latest announcement, as an `Entry`. An *epoch* is
+a Raft term. A workspace lives in these nested calls:
+
+    _open       starts a trio task when the first grant arrives
+    _help       handles the workspace's failure, and forgets it at the end
+    _serve      opens the workspace
+    _report     sends heartbeats and results to the leader
+    _watch      returns when the workspace should close
+
 Further rules:
 
 - A workspace is opened when the job's first grant arrives. It stays open until the job ends, or
@@ -184,6 +195,7 @@ class HelpedJob:
         self.shunned_until_s = -math.inf
         """This peer asks for no tasks of the job before this time. See `TOO_LONG_PAUSE_S`."""
         self.granted_s = -math.inf
+        """The time of the last grant that this workspace took."""
 
     def follow(self, term: Term) -> None:
         """Switch to another leader."""
@@ -214,6 +226,7 @@ class Helper:
         self.find_here: Callable[[FindBlob], Awaitable[Holders]]
         """Finds a blob's holders if this peer is the job's leader. `JobMessages` assigns it."""
         self.unfit = BoundedTable[JobId, Unfit](limits.JOBS_KNOWN_MAX)
+        """The jobs that have failed to run on this machine, and when to try each again."""
         self._services = services
         self._identity = identity
         self._board = board
@@ -226,7 +239,10 @@ class Helper:
         self._rng = rng
         self._policy = StealPolicy(rng, lambda: mesh.neighbours())
         self._bids: dict[JobId, Bid] = {}
-        """A bid for slots for each job that the policy knows."""
+        """A bid for each job that the policy knows. A bid competes for a free slot on behalf of
+        tasks that are still elsewhere. When it wins, it *holds* the slot empty during our request.
+        `slots.fill()` lets other tasks have the slot again once the request is over.
+        """
         self._wake = trio.lowlevel.ParkingLot()
         services.slots.on_free.append(self._slots_free)
 
@@ -244,7 +260,8 @@ class Helper:
     def handle(self, job: JobId, peer: PeerId, message: Message) -> None:
         """Pass a message to the workspaces that it may concern. Raises RefusedError."""
         remotes = self.remotes(job)
-        # A relayed message is for one worker. If that is gone, the newest workspace gets it.
+        # A `Relay` is the leader's message for the one worker that its `token` names. If that is
+        # gone, the newest workspace gets it.
         if isinstance(message, Relay):
             remotes = [
                 remote
@@ -273,7 +290,7 @@ class Helper:
             self._stop_asking(job)
             return
         # Under `--verify`, a job fails if its leader knows of no machine that could check results.
-        # A machine that is only busy for the moment must therefore make itself known.
+        # A machine that is only busy for the moment must therefore make itself known (`greet`).
         slots = self._services.slots
         greet = bool(entry.spec.options.verify and slots.total and not slots.draining)
         epoch = entry.announcement.epoch
@@ -374,6 +391,7 @@ class Helper:
             helped.follow(term)
 
     def _retire(self, job: JobId) -> None:
+        """Let the job's workspace finish the tasks that its workers have, and take no others."""
         helped = self.jobs.pop(job)
         self.retired[helped] = job
         if helped.remote is not None:
@@ -383,9 +401,11 @@ class Helper:
     def inherit(self, spec: JobSpec, term: Term, tenancy: Tenancy) -> RemoteScheduler:
         """Take over the workspace in which this peer has led a job during `term`, and retire it.
 
-        Its running tasks finish, and their results go to the next leader. Before the caller awaits
-        anything, it must call `inherit` on the returned object, and leave its `tenancy.enter`
-        block.
+        Its running tasks finish, and their results go to the next leader.
+
+        `tenancy` keeps the workspace open while it passes from the trio task that led the job to a
+        new one. Only one of them may use it at a time. Before the caller awaits anything, it must
+        therefore leave its `tenancy.enter` block, and call `inherit` on the returned object.
         """
         workspace = tenancy.place
         helped = HelpedJob(spec, term)
@@ -422,6 +442,7 @@ class Helper:
     def _slots_free(self) -> None:
         """Return the tasks that can't run here, and wake `run` if a request for more may be due."""
         slots = self._services.slots
+        # `closes_s` is the time at which a borrowed machine leaves.
         is_borrowed = slots.closes_s < math.inf
         may_refuse = slots.rests_because or is_borrowed or slots.was_resized
         for helped in self.jobs.values():
@@ -473,6 +494,7 @@ class Helper:
         if helped is None or helped.remote is None:
             return slot_count
         runner = helped.remote.runner
+        # `openings` is the number of further tasks that memory and the job's own limits allow.
         slot_count = min(slot_count, max(0, runner.openings))
         # Among many helpers (`is_crowded`), asking ahead would keep the last tasks moving between
         # busy machines, faster than the leader can refer idle ones to them. We then ask ahead only
@@ -577,9 +599,12 @@ class Helper:
                 self._board.close(ask.job)
                 self.over(ask.job)
                 return _Answer()
+            # A leader with many helpers may ask for longer pauses between requests (`pause_ms`), or
+            # that we ask our neighbours instead of it for a while (`away_ms`).
             self._policy.paced(ask.job, answer.pause_ms / 1e3)
             self._policy.sent_away(ask.job, answer.away_ms / 1e3, trio.current_time())
-            # If the other peer knows a newer leader, ask that peer for the latest announcements.
+            # `fence` is the newest epoch that the other peer knows. If that is newer than ours, ask
+            # it for the latest announcements.
             if answer.fence > steal.epoch:
                 self._outgoing.post(ask.victim, JobsWanted())
             return _Answer(
@@ -816,7 +841,8 @@ class Helper:
                 await self._watch(remote.job, helped, remote)
                 sending.cancel_scope.cancel()
         except BaseException:
-            # The tasks of a lost lease may be running elsewhere, so nothing more is sent.
+            # A job with `--in-place` runs here under a lease on the user's folder. If that was
+            # lost, the tasks may be running elsewhere already, so nothing more is sent.
             if workspace.lease is not None:
                 helped.remote = None
             raise
