@@ -30,7 +30,7 @@ ENDED = "finished", *UNSUCCESSFUL
 STATES = *LIVE, *ENDED, "removed"
 SYNONYMS = {"queued": "pending", "done": "finished"}
 USUAL_STATES = {"jobs": STATES, "cancel": LIVE, "retry": UNSUCCESSFUL, "forget": ENDED}
-"""The states that a command searches for without `--state`. The others take all jobs that exist."""
+"""The states that a command searches for without `--state`. Other commands take all but removed."""
 OUTCOME_COMMANDS = "wait", "result", "retry"
 """The commands that default to the last job, and for which a retry replaces its earlier attempt."""
 FATAL_CODES = "peer-lost", "no-peer", "interrupted"

@@ -1,6 +1,14 @@
 """`grid.setup`, which repeats a script's preparations in every worker.
 
-`session/setups.py` keeps the list of these functions, and calls them in workers.
+A function that is passed to it is called a *set-up*. `SETUPS` (see `session/setups.py`) calls it,
+keeps the list of set-ups, and repeats them in workers. This module decides how a worker gets one:
+
+- Normally the function is pickled and sent.
+- If a module calls `grid.setup` while it is being imported, only the module's name is sent. The
+  worker imports the module, which makes the same call there.
+
+The *session* is this process's connection to the grid, and is None until the first use of the grid.
+A task may call `grid.setup` too, and `session.worker` is then true.
 """
 
 from __future__ import annotations
@@ -51,15 +59,19 @@ def setup(function: F, /) -> F:
             "pass the function without calling it, as in grid.setup(prepare)"
         )
     session = current.attached()
-    # A set-up inside another one is repeated as a part of the outer one.
+    # In two cases the function is only called, and not registered. A set-up inside another one is
+    # repeated as a part of the outer one. With GRID_IN_PROCESS, a script runs its tasks itself, so
+    # no worker needs the set-up.
     if SETUPS.is_running or (current.wants_in_process() and not (session and session.worker)):
         function()
         return function
     if session is None:
-        # The script's classes need repeatable identifiers, and there is no job's id yet.
+        # Pickling gives each class an identifier, which must be the same if the script is run
+        # again. It is normally derived from the job's id, but there is no job yet.
         set_namespace("setup")
     elif not session.worker and not current.is_forked():
         _warn_of_running_maps(session)
+    # From now on, the list of set-ups is sent along with each function.
     process_state.include_setups()
     if module_frame := _importable_module_frame(session):
         SETUPS.add_import(function, function_name(function), module_frame)
@@ -69,6 +81,7 @@ def setup(function: F, /) -> F:
 
 
 def _warn_of_running_maps(session: Session) -> None:
+    """Warn about each earlier `grid.map` that still has unread results."""
     for stage in list(session.stages.maps):
         if stage.unread:
             warn(
@@ -82,6 +95,7 @@ def _importable_module_frame(session: Session | None) -> types.FrameType | None:
 
     Return None if there is no such module, or if workers can't import it.
     """
+    # Find the innermost caller that is the top-level code of a module other than the script.
     for frame, _ in traceback.walk_stack(sys._getframe(1)):
         name = frame.f_globals.get("__name__", "")
         module = sys.modules.get(name)
@@ -89,14 +103,16 @@ def _importable_module_frame(session: Session | None) -> types.FrameType | None:
             break
     else:
         return None
+    # In a worker, the module has evidently been imported.
     if session is not None and session.worker:
         return frame
-    # A module that was loaded from a file by its path has neither of these marks.
-    if not getattr(module.__spec__, "_initializing", False) and name not in getattr(
-        importlib, "_RELOADING", ()
-    ):
+    # importlib marks a module while it imports or reloads it. A module that was loaded from a file
+    # by its path has neither mark, and a worker could not import it by name.
+    is_importing = getattr(module.__spec__, "_initializing", False)
+    if not is_importing and name not in getattr(importlib, "_RELOADING", ()):
         return None
-    # After `grid.connect`, other machines get no copy of a newly imported module of the user.
+    # `session.callers` exists only after `grid.connect`. Other machines then get no copy of a newly
+    # imported module of the user, so its code must travel inside the pickles.
     if session is not None and session.callers and not is_installed(module.__file__ or ""):
         cloudpickle.register_pickle_by_value(module)
         return None

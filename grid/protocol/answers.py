@@ -25,7 +25,9 @@ from grid.ipc.answers.values import Count, Hash, Hex
 from grid.protocol.codec import CodecError
 
 Position = Annotated[int, msgspec.Meta(ge=-1, le=1 << 62)]
+"""An offset in a stream, or a counter. A poll passes -1 to skip a stream."""
 Leadership = Annotated[str, msgspec.Meta(pattern=r"^(([0-9a-f]{2})+:[0-9]+)?\Z", max_length=128)]
+"""A leader and its epoch (Raft term), as "HEX_ID:EPOCH", or ""."""
 
 VALUES_MAX: Final = 1_000_000
 """The maximum number of JSON values in one answer, which is enough for a job with 100,000 stages. A
@@ -54,7 +56,9 @@ class Poll(Struct):
     prints: list[tuple[int, int, int, str, Count]]
     """The stage, index, file descriptor, machine and length of each print in the body."""
     print_next: Position
+    """The number of the task print at which the next poll continues."""
     final: bool
+    """True if the job has ended, and this answer reaches the end of its output."""
     exit_code: int | UnsetType | None = UNSET
     error: str | UnsetType = UNSET
     history: Hex | UnsetType = UNSET
@@ -110,6 +114,7 @@ _SHAPES: Final[dict[str, Any]] = {
     "explain": Explanation,
     "task_log": TaskLog,
 }
+"""The type of the answer to each method of `Ask`. None means that the JSON must be null."""
 
 
 def write(answer: object) -> bytes:

@@ -54,6 +54,7 @@ class Relays:
         self._deliver = deliver
         self._fail = fail
         self._waiting: dict[_Child, deque[Relay]] = {}
+        """The queued frames of each task. A task has an entry only while its frames are delayed."""
         self._new_queues: list[tuple[_Child, deque[Relay]]] = []
         """The new queues for which `run` has not started a download yet."""
         self._wake = trio.lowlevel.ParkingLot()

@@ -4,7 +4,8 @@ Callers address a peer by its id, and the mesh opens, reuses and closes connecti
 Incoming traffic goes to a `MeshHandler`. Each pair of peers has one control connection, which
 carries messages and requests in both directions. Blobs use a separate connection, so that a
 heartbeat never waits behind megabytes of data. A `Link` is one connection of either kind, and to
-dial a peer means to open a connection to it.
+dial a peer means to open a connection to it. A `Hello` is the description that a peer gives of
+itself in the handshake.
 
 - `send`, `request` and `read_blob` connect on demand. Concurrent callers share one attempt.
 - A peer that can't be dialled is reached through another member (see `grid.transport.paths`).
@@ -139,6 +140,12 @@ class Mesh:
         self._offer_methods()
 
     def _build_parts(self, rng: random.Random, relay_bytes_per_s: float) -> None:
+        """Create the objects that do the mesh's other jobs.
+
+        They get lambdas for whatever is assigned later: `acceptor`, the callbacks, and the nursery,
+        which exists only while `run` is running.
+        """
+
         def nursery() -> Supervisor:
             return self.running
 
@@ -234,6 +241,7 @@ class Mesh:
             self._remotes.tidy()
 
     def _found_route(self, peer: PeerId, member: Member) -> None:
+        """Handle a new route to `peer`: allow a dial at once, and call `on_route`."""
         if (remote := self._remotes.get(peer)) is not None:
             remote.retry_at = 0.0
         if peer != self.id:
@@ -360,12 +368,15 @@ class Mesh:
             return await (await self._reach(peer, message)).request(message)
 
     async def _reach(self, peer: PeerId, message: bytes) -> Link:
+        """Check the size of `message`, and return the link to `peer`, connecting if necessary."""
         check_size(message)
         link = self._remotes.of(peer).link
+        # A link that is being closed answers no new requests, so wait and make a new one.
         if link is not None and link.finishing:
             await link.ended.wait()
         remote = self._remotes.of(peer)
         if remote.link is None:
+            # After a failed dial, fail at once until the pause ends, unless a dial is under way.
             if remote.dial is None and trio.current_time() < remote.retry_at:
                 raise PeerUnreachable(peer, remote.why)
             await self.connect(peer)
@@ -374,6 +385,11 @@ class Mesh:
         return remote.link
 
     async def _answer(self, remote: Remote, kind: int, message: bytes) -> bytes:
+        """Answer an incoming request. The mesh handles two kinds itself, and the handler the rest.
+
+        `TWIN` warns that another process uses this peer's key. `DIAL_ME` asks this peer to open a
+        connection for blobs, because the sender can't.
+        """
         if kind == TWIN:
             return self.duplicates.answer_report(remote, message)
         if kind == DIAL_ME:

@@ -1,17 +1,26 @@
 """Sends the calls that one process makes to actors, and completes their futures.
 
-Calls are numbered in the order in which the caller makes them, whichever actor they go to, and are
-sent in that order. The leader recognises a repeated call by its number. An isolated call is sent at
-once, and calls in quick succession share a message.
+An actor is an object that lives in a worker process, as in Ray or Dask. Every call of its methods
+goes through the job's leader. The caller is the script or a task.
+
+A call's *position* is its number among all of the caller's calls, whichever actor they go to. Calls
+are sent in that order, and the leader recognises a repeated call by its position. An isolated call
+is sent at once. Calls in quick succession to one actor share a message, the *batch*.
 
 A caller ends only when all its calls are answered, even if it fails. A call can't be cancelled,
 because it may already have taken effect.
 
-After a failure, the script is *replayed*: it runs again and repeats its calls. The leader then
-sends the recorded answers *ahead*, before the script has made their calls. Each comes with the
-call's *digest*, a short hash of the actor, the method and the arguments. If the call with that
-number (its *position*) has the same digest, the script takes the answer. It needs no round trip
-for each call, and reports the calls to the leader afterwards.
+After a failure, the script is *replayed*: it runs again and repeats its calls. A round trip for
+each repeated call would be slow, so the leader sends the recorded answers *ahead* of the calls.
+Each comes with its call's *digest*, a short hash of the actor, the method and the arguments.
+Suppose that the first run made `counter.add(5)` at position 0, and got 5:
+
+1. The leader sends "position 0: digest of `counter.add(5)`, answer 5" to the restarted script.
+2. The script calls `counter.add(5)`. The digests match, so the future is done at once.
+3. A later batch reports the call to the leader, with its digest but without its arguments.
+
+Two threads meet here. The calling thread runs `call`, and the *reader* thread, which receives the
+peer's messages, runs `on_actor`.
 """
 
 from __future__ import annotations
@@ -40,7 +49,7 @@ from grid.ipc import wire
 UNANSWERED_BYTES_MAX: Final = 1 << 20
 """A further call blocks while the caller's unanswered calls take more than this in messages."""
 STORED_DIVISOR: Final = 64
-"""Arguments in blobs count against that limit with their size divided by this."""
+"""Arguments in blobs count against `UNANSWERED_BYTES_MAX` with their size divided by this."""
 BATCH_CALLS_MAX: Final = 128
 """The most calls in one message. A larger batch would leave the actor idle while it fills."""
 UNREAD_ERRORS_MAX: Final = 3
@@ -51,7 +60,14 @@ _unread_errors = itertools.count()
 
 
 class ActorCalls(open_stages.Stage):
-    """The unanswered calls of one process. The session treats them like one of its stages."""
+    """The unanswered calls of one process.
+
+    The session is this process's connection to the grid. It treats this object like one of its
+    stages, so it flushes it, fails it and waits for it at the end.
+
+    Each call enters two places. It stays in `_batch` until it is sent, and in `_futures` until it
+    is answered. In a replay, the answer may come first.
+    """
 
     number = wire.ACTOR_CALLS
 
@@ -60,6 +76,7 @@ class ActorCalls(open_stages.Stage):
         self._lock = threading.RLock()
         """Guards the numbering and sending of calls. The reader thread never takes it."""
         self._changed = threading.Condition()
+        """Callers wait here for answers."""
         # The futures of the unanswered calls, by position.
         self._futures: dict[int, ActorFuture] = {}
         self._recorded_answers: dict[int, tuple[bytes, wire.Parcel]] = {}
@@ -71,10 +88,11 @@ class ActorCalls(open_stages.Stage):
         )
         """The answers that have blobs, and whose futures may still be read."""
         self._droppable_until = 0
-        """The position before which all calls are answered, and no answer's blobs are needed."""
+        """The last end of `_droppable_range`, from which its next search continues."""
         # Running totals of the calls' sizes. Their difference is the size of the unanswered calls.
         self._sent_bytes = self._answered_bytes = 0
         self._is_stalled = False
+        """True if the leader has asked this waiting task to give up its slot (see `idle`)."""
         self._batch_actor, self._batch_start = b"", 0
         """The actor that all calls in `_batch` go to, and the position of the first of them."""
         self._batch: list[tuple[bytes, wire.Parcel]] = []
@@ -84,10 +102,11 @@ class ActorCalls(open_stages.Stage):
 
     @property
     def idle(self) -> bool:
-        """True if the process does not count as waiting for an actor.
+        """True if this process has no wait for an actor that should free its slot.
 
-        That holds if all calls are answered. It also holds in a task that has unanswered calls,
-        because such a task keeps its slot. That ends when the leader sends `ActorStalled`.
+        A task that waits for other tasks gives up its slot. A task that waits for an actor keeps
+        it, and so counts as idle here, until the leader sends `ActorStalled`. That message says
+        that an actor may need the slot.
         """
         return not self._futures or (self._session.worker and not self._is_stalled)
 
@@ -95,7 +114,8 @@ class ActorCalls(open_stages.Stage):
         """Send or buffer a call, and return its future. Raises GridError if the session failed."""
         session = self._session
         future = ActorFuture(self._session, self)
-        # 1. If too much is unanswered, wait until that has fallen to half of the limit.
+        # 1. Apply flow control. If the unanswered calls exceed `UNANSWERED_BYTES_MAX`, wait until
+        # they have fallen to half of that.
         future.size = len(arguments.data) + wire.ACTOR_ITEM_BYTES * (1 + len(arguments.blobs))
         future.size += parcels.stored_bytes(arguments) // STORED_DIVISOR
         if self._sent_bytes - self._answered_bytes > UNANSWERED_BYTES_MAX:
@@ -129,22 +149,23 @@ class ActorCalls(open_stages.Stage):
             self._batch_bytes += (
                 wire.ACTOR_ITEM_BYTES if arguments is wire.ANSWERED_AHEAD else future.size
             )
-            # 4. Send the batch if it is full, if nothing was sent for a while, or if the caller
-            # may be about to wait for the leader. In a replay, that is when the next recorded
-            # answer has not arrived. Otherwise it is when this is the only unanswered call. A
-            # batch that is held back is sent by the session's flusher shortly afterwards.
+            # 4. Decide when to send. Holding the batch back must not delay a caller that is about
+            # to wait for the leader. In a replay, it will wait if the next recorded answer has not
+            # arrived. Otherwise it probably will if this is its only unanswered call.
+            may_wait_next = (
+                future.index + 1 not in self._recorded_answers
+                if was_ahead
+                else len(self._futures) == 1
+            )
             if (
-                (
-                    future.index + 1 not in self._recorded_answers
-                    if was_ahead
-                    else len(self._futures) == 1
-                )
+                may_wait_next
                 or len(self._batch) >= BATCH_CALLS_MAX
                 or self._batch_bytes >= wire.ACTOR_FRAME_BYTES
                 or time.monotonic() - self._flushed_at > FLUSH_S
             ):
                 self.flush()
             elif len(self._batch) == 1:
+                # The flusher is a thread that sends the batch if no further call does.
                 session.flusher.soon(self)
         if session.error is not None:
             self.fail(session.error)
@@ -164,14 +185,17 @@ class ActorCalls(open_stages.Stage):
             position = session.caller.calls
             batch = self._batch
             recorded_digest, answer = self._recorded_answers.get(position, _NO_RECORD)
-            # Line by line, `call` must take over if: the call differs from the record; it can't
-            # join the open batch; it must send that batch; its answer is more than a plain value;
-            # or it would overtake earlier calls or their callbacks.
+            # In any of these cases, the caller has to use `call`.
             if (
+                # The call differs from the recorded one.
                 recorded_digest != digest
+                # There is no open batch that the call continues.
                 or not (batch and position == self._batch_start + len(batch))
+                # The next call may have to wait for the leader, so the batch must be sent.
                 or position + 1 not in self._recorded_answers
+                # The answer is more than a plain value.
                 or (answer.blobs or answer.error or answer.printed)
+                # The future would be done before earlier ones, or before their callbacks.
                 or (self._futures or not session.callbacks.idle)
             ):
                 return None
@@ -213,12 +237,13 @@ class ActorCalls(open_stages.Stage):
     def _droppable_range(self, first: int) -> tuple[int, int]:
         """Return the range of positions whose recorded answers the peer may drop if it must.
 
-        The range begins at the caller's last `grid.resume`. It ends at `first`, or earlier at a
-        call that is unanswered or whose answer has blobs that may still be read.
+        The range begins at the caller's last `grid.resume`, where its checkpointed loop starts. It
+        ends at `first`, the start of the batch that is being sent. It ends earlier at a call that
+        is unanswered, or whose answer has blobs that may still be read.
         """
         position = min(self._droppable_until, first)
-        # The reader thread adds an answer to `_unread_answers` before it removes the answer's
-        # future.
+        # The reader thread adds an answer to `_unread_answers` before it removes the future, so a
+        # needed answer is always in one of the two tables.
         while position < first and position not in self._futures:
             if (answer := self._unread_answers.get(position)) is not None and not answer.was_read:
                 break
@@ -227,6 +252,7 @@ class ActorCalls(open_stages.Stage):
         return self._session.caller.loop_start, position
 
     def on_actor(self, message: wire.ActorAnswers | wire.ActorAhead | wire.ActorStalled) -> None:
+        """Handle answers, recorded answers that come ahead, or a request to give up the slot."""
         if isinstance(message, wire.ActorStalled):
             self._is_stalled = bool(self._futures)
             return
@@ -253,16 +279,17 @@ class ActorCalls(open_stages.Stage):
         return True
 
     def _answer(self, position: int, answer: wire.Parcel) -> None:
-        """Complete one call. A dropped `_Error` is reported when this method returns, and thus
-        before `on_actor` wakes the caller.
+        """Complete one call, and keep the text that its method has printed.
+
+        If the caller has dropped the future of a failed call, `_Error.__del__` reports the error
+        when this method returns. That is before `on_actor` wakes the caller.
         """
         if (future := self._futures.get(position)) is None:
             return
         if answer.printed:
             task_output.arrive(TaskEffects(printed=[_text_of(answer)]), (future.call, 0))
         outcome = _Error(answer) if answer.error else _Answer(answer)
-        # `_droppable_range` must not let the peer drop these blobs while the answer may still be
-        # read.
+        # The peer must keep these blobs while the answer may be read (see `_droppable_range`).
         if answer.blobs:
             self._unread_answers[position] = outcome
         self._complete(position, outcome)

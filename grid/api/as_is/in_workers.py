@@ -1,9 +1,17 @@
 """The functions that wrap a pool's calls, in the grid's workers and in the pool's own processes.
 
-With `--as-is`, a standard pool such as `multiprocessing.Pool` still starts its local processes, but
-`router.py` sends its calls to the grid where possible. The local processes have two uses. They
-report the state that a call would have found in them (`describe`, `generator_states`), and they run
-the calls that must stay local (`run_locally`). In a worker, `run_on_grid` imitates such a process.
+`grid submit --as-is` runs an unedited program that uses a standard pool, such as
+`multiprocessing.Pool`. The pool still starts its local processes, but `router.py` sends a call to
+the grid if it would give the same result there. The functions here run in two places:
+
+- In the pool's own processes. These show the router what a call would have found in them: its
+  global variables (`describe`) and the random generators (`generator_states`). They also run the
+  calls that must stay local (`run_locally`).
+- In the grid's workers, where `run_on_grid` imitates a process of the pool.
+
+For example, a pool's initializer calls `numpy.random.seed(0)`. In a real pool, a process's second
+call then continues the sequence of its first. `run_on_grid` gives the same behaviour in a worker,
+by saving the generator's state after each call and restoring it before the next.
 """
 
 from __future__ import annotations
@@ -30,13 +38,15 @@ GENERATORS: Final = {
 # ---- in the pool's own processes ----
 
 _postponed_initializer: list[functools.partial[Any]] = []
+"""The user's initializer with its arguments. The list is empty if there is none, or it has run."""
 _barrier: Any = None
+"""A barrier for two processes, or None if the pool forks (see `generator_states`)."""
 
 
 def postpone(initializer: Function | None, args: Args, barrier: Any) -> None:
-    """Replace a pool's initializer, and save the real one for the process's first local call.
+    """Stand in for a pool's initializer, and save the real one for the first local call.
 
-    The real one must not run in a process that gets no call.
+    If all calls go to the grid, the real one must not run here, because it may have side effects.
     """
     global _barrier
     _barrier = barrier
@@ -55,9 +65,10 @@ def run_locally(call: tuple[Any, Args, Kwargs]) -> Any:
 
 
 def describe(loaded: set[str], call: Any) -> inherited.Checksums:
-    """Return the checksums of the variables that `call` and the initializer would use here.
+    """Return the checksums of the global variables that `call` and the initializer would use here.
 
-    `loaded` names the modules that the script has imported.
+    The router compares them with the values that the call would get on the grid. `loaded` names the
+    modules that the script has imported.
     """
     scan = inherited.Scan()
     scan.collect((_postponed_initializer, call))
@@ -65,9 +76,12 @@ def describe(loaded: set[str], call: Any) -> inherited.Checksums:
 
 
 def generator_states(call: Any) -> dict[str, bytes]:
-    """Return the generators' states, now that unpickling `call` has imported its modules.
+    """Return the state of each imported random generator in this process.
 
-    A pool with a barrier is asked twice, and the barrier makes two different processes answer.
+    `call` is not used. Unpickling it has imported its modules, which may seed a generator.
+
+    In a pool that doesn't fork, only a comparison of two processes shows whether a generator was
+    seeded. The router therefore asks twice, and the barrier keeps one process from answering both.
     """
     if _barrier is not None:
         _barrier.wait()
@@ -86,17 +100,21 @@ def run_on_grid(
 ) -> Any:
     """Run one call of the pool with the number `pool`, in a worker of the grid.
 
+    The router binds the first four arguments in advance, and `call` is (function, args, kwargs).
+    `initial_states` has the generators that begin alike in all of the pool's own processes.
     `prepared(f)` runs the pool's initializer if this worker has not done so, and then calls `f`.
     `code` is never read. The call's pickle refers to the script's functions and classes only by
     name, and passing them here makes the grid send their definitions and variables.
 
     The grid reseeds the random generators before each task. In a standard pool, a generator that
-    was inherited or seeded at the start goes on from call to call. We therefore restore such
-    generators before each call, beginning with `initial_states`, and save them afterwards.
+    was inherited or seeded at the start goes on from call to call. We therefore restore these
+    *persistent* generators before each call, and save them afterwards.
     """
     states = _generators_of(pool)
     is_first = not states
     if is_first:
+        # b"" marks a generator that is not persistent. These entries also keep `states` from being
+        # empty at the next call.
         states.update(dict.fromkeys(GENERATORS, b"") | initial_states)
     persistent_generators = [name for name, state in states.items() if state]
     for name in persistent_generators:
@@ -111,6 +129,7 @@ def run_on_grid(
             ]
         function, args, kwargs = call
         return prepared(functools.partial(function, *args, **kwargs))
+    # The script expects the standard pool's own class of this error.
     except BrokenExecutor as error:
         from concurrent.futures.process import BrokenProcessPool
 

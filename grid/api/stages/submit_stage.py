@@ -1,19 +1,26 @@
 """The stage that sends the calls of `grid.submit` to the peer, and the futures of those calls.
 
-A `SubmitStage` holds the submitted calls of one function, and `grid.api.calls` chooses the stage
-for each call. The reader is the thread that receives the peer's messages. The session is the object
-through which this process makes calls on the grid. To settle a future means to mark it as done.
+A script may call `grid.submit` once, or a million times in a loop. One message for each call would
+make the loop slow, and always batching would delay the single call. A `SubmitStage`, which holds
+the calls of one function, therefore sends an isolated call at once and batches the others:
 
-- Calls that follow each other in quick succession are buffered and sent together, in a message
-  called a page. An isolated call is sent at once, by the thread that makes it.
+    call       gets the next number in its stage, and its arguments are pickled
+    segment    the pickled arguments of consecutive calls, which a worker loads as a whole
+    page       one message to the peer, with one or more segments
+
+The *session* is this process's connection to the grid. Its *reader* thread receives the results and
+*settles* the futures, which means that it marks them as done. Its *flusher* thread sends a page
+that has waited for `FLUSH_S`.
+
 - While the stage is `held`, the peer has asked for a pause, and calls are only buffered.
 - The arguments are copied before `submit` returns, so the caller may change them afterwards.
-- A call with futures among its arguments only reserves its number. `dependents.py` supplies its
-  arguments later, and they are sent in a page of their own, even if the stage is closed by then.
+- A *dependent* call has futures among its arguments, and at first only reserves its number.
+  `dependents.py` supplies its arguments later, and they are sent in a page of their own, even if
+  the stage is closed by then.
 - The stage's lock is never held while the user's code runs or futures are settled. The reader can
   therefore take the lock without risking a deadlock.
-- A future is removed from its stage only after it was passed to `Callbacks`, which runs its
-  callbacks. An exiting script waits for the stages and for `Callbacks`, so it can't miss a future.
+- A future is removed from its stage only after it was passed to `session.callbacks`, which runs its
+  callbacks. An exiting script waits for both, so it can't miss a future.
 - A worker (a process that runs tasks) can also submit calls, but may have no reader thread. A
   thread that waits for a future then reads the peer's messages itself, whether it waits in
   `result`, `concurrent.futures.wait` or `as_completed`.
@@ -53,17 +60,26 @@ PENDING_BYTES_MAX = 64 << 20
 `submit` blocks.
 """
 OWN_SEGMENT_BYTES = 4 << 10
-"""In a job with a log, a call of this size gets a segment of its own. A replay then recognizes it
-by the segment's hash. It needs no copy of the arguments, for which a job has only limited room.
+"""In a job with a log, a call of at least this size gets a segment of its own. After a failure, the
+script runs again (a *replay*), and its calls are matched with those in the log. Such a call is
+recognized by its segment's hash, so the job need not keep a copy of its arguments, for which it has
+only limited room.
 """
 
 
 class SubmitStage(Stage):
     """The calls of one function that were submitted one by one.
 
-    The base class defines the state of sending. `sent` is the next call's number, and `flushed` the
-    number at which the next page starts. `total` is None until the stage is closed. `_writer` holds
-    the current segment, a batch of pickled arguments, which `_cut` queues for the next page.
+    The base class `Stage` defines the state of sending:
+
+        sent         the next call's number, so it counts the buffered calls too
+        flushed      the number at which the next page starts; the calls in [flushed, sent) are
+                     buffered
+        _writer      the open segment, which `_cut` ends and moves to `_segments`
+        _segments    the ended segments, of `_segment_bytes` in all; `_send_page` cuts the open
+                     segment and sends them all
+        total        the final number of calls, or None until the stage is closed
+        over         True once the stage has finished, failed or been cancelled
 
     Suppose that call 1 of three has a future as an argument:
 
@@ -82,6 +98,7 @@ class SubmitStage(Stage):
     ) -> None:
         """Open a stage for `function`. `args` holds all argument values of the first call."""
         self._futures: dict[int, GridFuture] = {}
+        """The futures of the unfinished calls, by number."""
         self._released: list[tuple[int, Pickled]] = []
         """A heap of the reserved calls that are ready to be sent, as (number, arguments)."""
         self._announced_until = 0
@@ -89,7 +106,10 @@ class SubmitStage(Stage):
         self._reserved_until = 0
         """The number after that of the last reserved call."""
         self.seen_until = 0 if folder.current is None else next_settled()
-        """The stage's tasks see the files of the futures whose `settled` is below this number."""
+        """The stage's tasks get the job's folder with the file changes of the futures that were
+        settled before this point in the order of completion. A dependent call must bring the
+        changes of later ones with it (see `inherited_files.py`).
+        """
         super().__init__(
             session,
             function,
@@ -114,9 +134,11 @@ class SubmitStage(Stage):
 
         Return False if the stage is closed. Raises GridError if the session has failed.
         """
+        # After `grid.connect`, the tasks' output is shown in the context that made the call.
         if self.session.callers is not None:
             self.session.callers.note(self.number)
-        # 1. Pickle the arguments. A `Pickled` may share memory with them until `freeze` copies it.
+        # 1. Pickle the arguments. The result is plain bytes, or a `Pickled`, which may share memory
+        # with the arguments until `freeze` copies it.
         item = pickle_call(args, kwargs, self.classes)
         is_large = False
         if type(item) is not bytes:
@@ -127,6 +149,7 @@ class SubmitStage(Stage):
             if not is_large:
                 item.freeze()
         size = len(item) if isinstance(item, bytes) else item.size
+        # Only a job with a log has `identities` (see `OWN_SEGMENT_BYTES`).
         gets_own_segment = is_large or (
             size >= OWN_SEGMENT_BYTES and self.session.functions.identities is not None
         )
@@ -146,6 +169,7 @@ class SubmitStage(Stage):
             elif gets_own_segment:
                 self._send_page()
             future.index = index = self.sent
+            # `future.call` counts the calls of all stages. Tasks' files are merged in that order.
             future.stage, future.call = self, next(siblings.calls)
             self.sent = index + 1
             self._futures[index] = future
@@ -207,7 +231,8 @@ class SubmitStage(Stage):
             future.stage, future.call = self, next(siblings.calls)
             self.sent = self.flushed = self._reserved_until = index + 1
             self._futures[index] = future
-            # In a replay, the peer numbers a stage when its first page arrives.
+            # The first call is announced at once, because in a replay the peer numbers the stages
+            # in the order in which their first pages arrive.
             if not index:
                 self._announce()
         session.flusher.soon(self)
@@ -249,7 +274,8 @@ class SubmitStage(Stage):
         # The call may have been cancelled since it was released.
         if first_index not in self._futures:
             return
-        # A value may be a Ref or contain some, which the task must get resolved.
+        # A dependency's value may be or contain a `grid.Ref`, a handle to a stored object. The flag
+        # makes the worker resolve those.
         writer.flags = segment_format.HAS_REFS
         writer.add_pickled(item)
         while released and writer.size < SEGMENT_BYTES and not item.refs:
@@ -257,7 +283,8 @@ class SubmitStage(Stage):
             if index != first_index + writer.count or index not in self._futures or item.refs:
                 break
             writer.add_pickled(heapq.heappop(released)[1])
-        # A page's tasks are numbered from `flushed`, so rewind it to the reserved number.
+        # A page's tasks are numbered from `flushed`, so rewind it to the reserved number. No other
+        # call is buffered, because this method began by sending them all.
         self.flushed = first_index
         try:
             self._send_page()
@@ -267,6 +294,11 @@ class SubmitStage(Stage):
     # ---- what arrives ----
 
     def on_result(self, lo: int, hi: int, body: Body, path: str, skip: int = 0) -> None:
+        """Settle the futures of the tasks [lo, hi).
+
+        Their results are a segment, in the file `path` if there is one and otherwise in `body`. The
+        segment's first `skip` values belong to other tasks.
+        """
         data = serialize.map_file(path) if path else body
         # The byte after the magic is the segment's kind. `IN_BLOB` means that we got only the name
         # of a large result, which has stayed on its machine (see `stored_results.py`).
@@ -274,11 +306,13 @@ class SubmitStage(Stage):
         segment = (StoredResult if is_stored else PickledSegment)(
             self.session, body, path, skip - lo
         )
+        # Flow control: let the peer send as many bytes of further results.
         self._give_credit(segment.size)
         failure = self._arrive_files(lo, hi, data, skip)
-        # Open a file of results now, so that it can be read even after the session has ended. Once
-        # too many files are mapped, opening means reading into memory. A script with dependent
-        # calls reads few of its results, so in that case it opens them on first use instead.
+        # A file of results is normally opened now, so that it can be read even after the session
+        # has ended. Once too many files are mapped (`can_map` is false), opening means reading into
+        # memory. A script with dependent calls reads few of its results, so it then puts off
+        # opening until the first use.
         dependents = self.session.dependents
         opens_now = path and not is_stored and (dependents is None or can_map())
         outcome = failure or Values(segment, segment.open() if opens_now else None, lo, hi)
@@ -307,6 +341,7 @@ class SubmitStage(Stage):
         """
         try:
             for position, task_effects in effects.in_segment(data).items():
+                # `position` counts the segment's values, as `skip` does (see `on_result`).
                 index = lo + position - skip
                 if lo <= index < hi and (future := self._futures.get(index)) is not None:
                     task_output.arrive(task_effects, (future.call, 0))
@@ -317,6 +352,7 @@ class SubmitStage(Stage):
         return None
 
     def _complete(self, indexes: Sequence[int], outcome: Outcome) -> None:
+        """Settle the futures of these calls with `outcome`, and then remove them from the stage."""
         futures = self._futures
         self.session.callbacks.complete(
             [future for future in map(futures.get, indexes) if future is not None], outcome
@@ -327,6 +363,7 @@ class SubmitStage(Stage):
             self._notify_idle()
 
     def _notify_idle(self) -> None:
+        """Wake the threads that wait for the stage, and end it if it is closed and has no calls."""
         with self.changed:
             # `total`, the final number of calls, is set only after the last call was added. Read it
             # before `_futures`, or a call that is added between the two reads could be missed.
@@ -391,6 +428,8 @@ class GridFuture(OrderedFuture):
     """The future of one submitted call.
 
     It never enters the state "running", because this process is not notified when a task starts.
+    The inherited `settled` is -1 until the future is done, and then its place in the order of
+    completion.
     """
 
     stage: SubmitStage | None = None
@@ -417,6 +456,7 @@ class GridFuture(OrderedFuture):
             self._waiters = _Waiters(session)
 
     def __hash__(self) -> int:
+        # The hash is the same in a replay, so a set of futures is iterated in the same order.
         assert self.stage is not None
         return hash((self.stage.number, self.index))
 

@@ -1,11 +1,17 @@
 """Builds a batch job's list of commands when the job starts, if the job has dependencies.
 
-That list, the plan, is normally written at submission. But with `--after prepare --each-line
-list.txt`, the job `prepare` may still have to write the list, or even to build the program.
+A batch job runs a command once for each *item*, such as a file or a line of a list. An option that
+supplies items, such as `--each-line list.txt`, is a *source*. The resulting list of commands is the
+*plan*, a file with one `plan.Call` on each line.
+
+The plan is normally written at submission. But with `--after prepare --each-line list.txt`, the job
+`prepare` may still have to write the list, or even to build the program.
 
 - At submission, `recipe_of` records the program and the options that list the items in a `Recipe`.
   The plan that is written then serves to choose the files to send.
 - When the job starts, `main` runs as its script. It reads the lists, and builds the final plan.
+  Patterns of `--each` keep their matches from the submission, and only cause a warning if those
+  have changed.
 
 After a failover, the new leader must get the same plan. It normally does, because it starts from
 the same files. With `--in-place` the files may have changed, so the first leader saves the plan in
@@ -150,6 +156,7 @@ def _calls(recipe: Recipe, sample: plan.Call) -> Iterator[plan.Call]:
     )
     template = Template(program.words, command.headings)
     first_source, _ = recipe.sources[0]
+    # With `--commands`, each item is a whole shell line, and has no placeholders to fill.
     has_shell_lines = first_source.option == "--commands"
     # `unsent` has the files that stayed on the user's machine. Their names are relative to the root
     # of the unpacked tarball, `setup.code`.

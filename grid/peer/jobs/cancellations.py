@@ -50,9 +50,12 @@ class Cancellations:
         self._queries = queries
         self._nursery = nursery
         self._force_by_job = BoundedTable[bytes, bool](REMEMBERED_MAX)
+        """All remembered cancellations. The value is True if the user gave `--force`."""
         self._asking: set[JobId] = set()
+        """The jobs for which a repeated request is under way."""
         self._whole_path = path.with_name(f"{path.name}.all")
         self._latest = _read(path)
+        """The cancellations since the whole list was last written, which the small file holds."""
         self._force_by_job.update(_read(self._whole_path) | self._latest)
 
     async def cancel(self, job: JobId, force: bool) -> Cancelled:

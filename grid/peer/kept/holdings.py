@@ -2,9 +2,11 @@
 
 A job's parts are the blobs with its output files, and its *record*. The record consists of the
 outcome, the script's printed output, and the proof that its holder may answer for the job. It takes
-the job's id in place of a blob's name, so that all parts can be counted and copied alike.
+the job's id in place of a blob's name, so that all parts can be counted and copied alike. A job J
+with one output blob B thus has the parts (J, J) and (J, B).
 
-No list of holders is stored, because it would be outdated whenever a machine is lost.
+No list of holders is stored, because it would be outdated whenever a machine is lost. A caller such
+as `repair.py` takes a *census* instead: it asks the machines which of some parts they have now.
 """
 
 from __future__ import annotations
@@ -35,7 +37,9 @@ if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
 
 ABSENT, CACHED, KEPT = range(3)
-"""The states of a part on one machine. A cached part can be read, but may be evicted."""
+"""The states of a part on one machine. A kept part stays as long as its job does. A cached one can
+be read, but may be evicted.
+"""
 CONNECT_S: Final = 3.0
 """The time limit for connecting to further machines."""
 ASK_S: Final = 10.0
@@ -84,6 +88,7 @@ class Holdings:
     async def state_of(self, part: Part) -> int:
         """Return the state of a part on this machine."""
         job, name = part
+        # This part is the job's record.
         if name == job:
             entry = self.jobs.archived.entries.get(job)
             hosted = self.jobs.hosted.get(job)
@@ -144,6 +149,8 @@ class Holdings:
                 for (job, name), state in zip(wanted.parts, answer.states, strict=False):
                     if state != ABSENT:
                         census.states[JobId(job), name][peer] = state
+            # A peer's hello, from its handshake, says whether it is borrowed. There is no hello for
+            # this machine itself.
             hello = self.mesh.hello(peer)
             tenure = placement.tenure(hello.info) if hello else self.profile.tenure
             if is_staying:

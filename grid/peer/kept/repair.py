@@ -1,10 +1,16 @@
 """Keeps two copies of each part of an ended job, and hands the last ones over before leaving.
 
-A job's parts are its outcome and the blobs of its output files (see `holdings.py`). Each machine
-that has some, a *holder*, repairs those itself, so no leader or shared record is needed. It counts
-the copies when a job has ended, when a machine that it counts on is lost, and now and then in any
-case. If a part has too few copies, `CopyPlan` chooses the machines for further ones. It ranks them
-alike on every holder, so two holders that repair the same part choose the same machine.
+A job's *parts* are the blobs of its output files, and its record with the outcome. A part is a pair
+(job, name), in which the job's own id stands for the record (see `holdings.py`).
+
+An ended job has no leader. Each machine that has some parts, a *holder*, therefore repairs those
+itself. It takes a *census*, which asks the other machines which of these parts they have. It does
+so when a job has ended, when a machine that it counts on is lost, and now and then in any case. If
+a part has too few copies, `CopyPlan` chooses the machines for further ones. It ranks them alike on
+every holder, so two holders that repair the same part choose the same machine.
+
+For example, A and B hold a job's output, and B is switched off. A's census finds only A's own copy,
+so A asks C to *adopt* the parts: to download them and keep them with the job.
 
 - A part should have two copies, of which one is on a machine that is not borrowed (joined with
   `--until`).
@@ -90,7 +96,7 @@ class Repair:
 
     The background loop (`_run`) and a departure (`hand_over`) use the same four levels:
 
-    1. `_meet` takes a *census* of a batch of jobs: it asks the machines which parts they have.
+    1. `_meet` tries to meet some goals for a list of jobs, and takes a census of each batch.
     2. `_copy_for_goal` takes one `Goal`, and ranks the machines for each job that misses it.
     3. `_copy_job` takes one job, and has a `CopyPlan` assign its parts to those machines.
     4. `_send` asks one machine, and enters its new copies in the census.
@@ -107,12 +113,14 @@ class Repair:
     _under_replicated: dict[JobId, None] = field(default_factory=dict, init=False)
     """The jobs that lacked copies after their last check."""
     _holders: dict[PeerId, None] = field(default_factory=dict, init=False)
-    """The machines whose copies have been counted."""
+    """The other machines whose copies this one counts on. The loss of one starts a check."""
     _changed: trio.Event = field(default_factory=trio.Event, init=False)
+    """Wakes `_run`."""
 
     def declare(self, wiring: Wiring) -> None:
         """Check the jobs in the background, whenever one ends or the machines change."""
         self.jobs.on_archived.append(lambda job: self._check_soon([job]))
+        # A new machine may take the missing copies, and a disconnected holder may be lost.
         wiring.on_up.append(lambda peer, hello: self._check_soon(self._under_replicated))
         wiring.on_down.append(lambda peer: peer in self._holders and self._changed.set())
         wiring.task(self._run)
@@ -166,10 +174,12 @@ class Repair:
         With `strict`, raise ControlError if output files would be lost. The caller must set
         `Holdings.is_leaving` first.
         """
+        # Wait until the jobs that have just ended are archived, so that they are included.
         await self.adoption.settled()
         only_here = await self._meet(HANDED_OVER, list(self.jobs.archived), note)
-        # A part that is named by its job's id is the outcome, and holds no output files.
+        # A part that is named by its job's id is the record, and holds no output files.
         file_parts = [(job, blob) for job, blob in only_here if blob != job]
+        # Peers of earlier releases take no part in a census, but may have the blobs all the same.
         on_older_releases = await self.holdings.on_earlier_peers([blob for _, blob in file_parts])
         jobs_at_risk = dict.fromkeys(
             job for job, blob in file_parts if blob not in on_older_releases
@@ -228,8 +238,8 @@ class Repair:
     async def _own_parts(self, jobs: Sequence[JobId]) -> list[Part]:
         """Return the parts of `jobs` that this machine keeps.
 
-        The job's own id names its outcome. Blobs after the first `output_blobs` serve only
-        `--reuse`, and are not repaired.
+        An archived job lists the blobs of its output files first, and `output_blobs` is their
+        number. Its other blobs serve only `--reuse`, and are not repaired.
         """
         entries = [self.jobs.archived.entries[job] for job in jobs if job in self.jobs.archived]
         parts = [
@@ -273,18 +283,20 @@ class Repair:
         # This machine is not in `counted` if it is leaving, or is borrowed and the goal excludes
         # such machines. As a departing peer, it is a source whose own copies don't count.
         plan.set_departing([] if me in counted else [me])
+        # Only machines that are marked as up take part in the plan.
         for peer in counted:
             plan.up(peer)
         for _, name in goal.unmet(census):
-            # The part's present holders enter the plan as unconfirmed, so they count only once
-            # `_send` has reported them. `spread` marks an output file, and `vital` exempts it from
-            # the plan's limit on the number of blobs.
+            # The plan counts a copy only once its holder has confirmed it. The present holders
+            # enter as unconfirmed, so the plan asks them too, and `_send` reports their answers.
+            # `spread` marks an output file, and `vital` exempts it from the plan's limit on the
+            # number of blobs.
             size = self.adoption.size_of(ended, name)
             sources = census.states[job, name]
             plan.add(name, size, goal.copies, vital=True, spread=True, unconfirmed=sources)
-        # The plan is always given the time 0, so its retry delays never expire, and a machine that
-        # has refused a part is not asked again. A negative `wake_s` means that the plan has not
-        # scanned all parts yet.
+        # Each order asks one machine to keep some parts. The plan is always given the time 0, so
+        # its retry delays never expire, and a machine that has refused a part is not asked again. A
+        # negative `wake_s` means that the plan has not scanned all parts yet.
         while (orders := plan.plan(0.0)) or plan.wake_s() < 0:
             await for_each(partial(self._send, ended, plan, census), orders)
             # Stop if the job was removed meanwhile, or if this machine has begun to leave while the

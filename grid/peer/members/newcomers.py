@@ -53,6 +53,7 @@ class Newcomers:
     mesh: Mesh
 
     def __post_init__(self) -> None:
+        # A file that can't be decoded is moved aside, and the list starts empty.
         saved = aside.read(
             self.home.path,
             self.home.admitted,
@@ -94,6 +95,7 @@ class Newcomers:
                 "read the error on that machine, and type there: grid join -d. "
                 "This machine keeps dialling it",
             )
+        # A machine that showed no certificate chain was not a member before.
         return Newcomer(hello.id.hex(), name, where, joined=not hello.chain)
 
     def _remember(self, key: bytes, address: Address) -> None:

@@ -4,13 +4,19 @@ A new leader normally restarts the script, and replays its tasks' results from t
 without tasks, such as one that has trained a model for hours, would lose all its work that way,
 although nothing is wrong with its machine.
 
-When this peer loses the leadership, it therefore keeps the process and its reservation in the
-queue. If another peer wins the election, that peer finds the reservation and moves the job back
-(see `grid.peer.queue`). The next run here (a `ReplicatedRun`, one for each term) adopts the
-process.
+A *run* (`ReplicatedRun`) is this peer's leadership of the job during one term, or epoch. Such a
+script's process is passed from one run to the next:
 
-A process is adopted only if the new run's log shows no later start of the script, and has all of
-its output but the part that is still in memory. Otherwise the script starts again.
+1. This peer loses the leadership, and `keep` takes the process. The job also keeps its reservation,
+   the room that the job queue has set aside for it on this machine.
+2. If another peer wins the election, it finds that reservation and moves the job back here (see
+   `grid.peer.queue`).
+3. The next run here calls `check`. If the script may go on, the run adopts the process by removing
+   it from `by_job`.
+
+The script may go on only if nobody has started it again meanwhile, and if no output has been lost:
+whatever the log lacks must still be in this peer's memory. Otherwise the process is killed, and the
+script starts again. It is also killed if no run adopts it in time (see `_watch`).
 """
 
 from __future__ import annotations
@@ -33,16 +39,24 @@ if TYPE_CHECKING:
     from grid.worker.workspace import Services
 
 NOTE: Final = "script"
-"""The key of the note that names the term in which the script's process was started."""
+"""The key of a note, which is a key-value record in the job's log. Before a leader starts the
+script, it sets this note to its own id and term.
+"""
 
 
 class LastStart(NamedTuple):
-    """The evidence in a log of the script's latest start."""
+    """The evidence in a log of the script's latest start.
+
+    It is read when the script is kept, and again before it is adopted. A changed `note`, or a new
+    entry in `others`, shows that the script has started again in between.
+    """
 
     note: bytes
-    """The value of `NOTE`, which is a key-value record in the log, or b"" if there is none."""
+    """The value of `NOTE`, or b"" if there is none."""
     others: frozenset[Leadership]
-    """The other peers that have run the script. Those of earlier releases write no note."""
+    """The other peers that have run the script, each with its epoch. This reveals a start by an
+    earlier release, which writes no note.
+    """
 
     @classmethod
     def of(cls, replica: Replica) -> LastStart:
@@ -53,7 +67,7 @@ class LastStart(NamedTuple):
 
 
 class Kept(NamedTuple):
-    """A script that waits for a run."""
+    """A script whose process is still running, and waits for a run to adopt it."""
 
     script: Script
     start: LastStart
@@ -70,9 +84,10 @@ class KeptScripts:
     by_job: dict[JobId, Kept] = field(default_factory=dict, init=False)
 
     def keep(self, replica: Replica, script: Script, began_s: float) -> None:
-        """Take the script of an abandoned run, and kill it unless a later run adopts it."""
+        """Take the script of a run that has lost the leadership, until a later run adopts it."""
         kept = self.by_job[replica.job] = Kept(script, LastStart.of(replica), began_s)
-        # The tenancy keeps the script's workspace (its folder and processes) open between runs.
+        # The tenancy owns the script's folder and processes, and closing it kills them. `pass_on`
+        # keeps the old run from closing it.
         script.tenancy.pass_on()
         self.services.nursery.start_soon(self._watch, replica.job, replica.spec, kept)
 
@@ -84,7 +99,8 @@ class KeptScripts:
         written = kept.script.written
         start = LastStart.of(replica)
         is_latest = start.note == kept.start.note and start.others <= kept.start.others
-        # `next_stage` is nonzero if the log has tasks, and `written` is the script's output.
+        # `next_stage` is nonzero if the log has tasks. `written` records the script's output, and
+        # can continue if it still holds all that the log lacks.
         if is_latest and not state.next_stage and written and written.can_continue(state):
             return kept
         await self.kill(replica.job)
@@ -99,6 +115,7 @@ class KeptScripts:
         """Kill a kept script once it can't be adopted, or at the latest after `LEADERLESS_S`."""
         deadline_s = trio.current_time() + LEADERLESS_S
         while self.by_job.get(job) is kept:
+            # This machine is leaving the grid, or its policy has come to refuse the job.
             must_go = self.profile.leaving or self.services.refusal(spec)
             if must_go or self._is_useless(job, kept) or trio.current_time() > deadline_s:
                 await self.kill(job)
@@ -107,6 +124,8 @@ class KeptScripts:
     def _is_useless(self, job: JobId, kept: Kept) -> bool:
         """Return True if the job is ending, or has started on another machine."""
         jobs = self.profile.jobs
+        # `run` exists if this peer leads the job again. `entry` has the job's latest announcement,
+        # from whichever peer leads it.
         run = jobs.led.get(job)
         entry = jobs.board.get(job)
         if not kept.script.tenancy.is_open or jobs.has_ended(job):

@@ -25,12 +25,20 @@ For example, a laptop starts a job and is then switched off. A server without th
 the election and waits. When the laptop is back and reports that it is ready, the server resigns in
 its favour.
 
-A *note* is a key and a value in the job's log. A run is *abandoned* when this peer loses the
-leadership, which cancels whatever the run is awaiting. Replicas that are cut off from the majority
-may continue the job in a *branch* (or history), which is their own fork of the log.
-`minority.unmet(replica, replica.voters)` lists the earlier Raft groups of which such a branch lacks
-a majority, so it is nonempty in a minority partition. With `()` in place of the voters, it also
-lists the groups whose return the log has not recorded yet.
+These terms recur below:
+
+- A *note* is a key and a value in the job's log.
+- A run is *abandoned* when this peer loses the leadership. That cancels whatever it is awaiting.
+- A *helper* is another peer that runs the job's tasks. Its heartbeats *claim* the tasks it holds.
+- A machine's *readiness* says whether it can start the job. It finds that out by a trial start.
+- A job with `--in-place` works directly in a folder on a shared file system. Machines recognize
+  that folder by the job's *marker* in it, which is removed when the job ends.
+- Replicas that are cut off from the majority may continue the job in a *branch* (or history), which
+  is their own fork of the log. The original history's branch has an empty name.
+- If C continues without A and B, the old Raft group {A, B, C} is *unmet* until A or B joins C's
+  branch. `minority.unmet(replica, replica.voters)` returns the groups that are unmet now, so it
+  means "this is a minority partition". `minority.unmet(replica, ())` also includes the groups whose
+  return the log has not recorded yet, so it means "this is one, or was until a moment ago".
 """
 
 from __future__ import annotations
@@ -93,7 +101,9 @@ if TYPE_CHECKING:
 STARTABLE: Final = "startable"
 """The key of a note in the log, whose value is `YES` once a machine was able to start the job."""
 FAILING: Final = "failing"
-"""The key of a note that a leader commits before it fails the job. Nothing reads the note."""
+"""The key of a note that a leader commits before it fails the job. Nothing reads the note. Its
+commit only proves that the leader still has its voters (see `_weigh_failure`).
+"""
 YES: Final = b"yes"
 NO: Final = b""
 DELAY_S: Final = 5.0
@@ -101,8 +111,8 @@ DELAY_S: Final = 5.0
 has started runs again on the next leader, and repeats its side effects.
 """
 CLAIMS_S: Final = 5.0
-"""The time that a previous leader which is still connected gets to claim its tasks, if second
-copies of them are forbidden. It may have been deposed only because it is slow.
+"""The time that a previous leader which is still connected gets to report its running tasks, if
+they must not run twice. It may have been deposed only because it is slow.
 """
 REJOIN_S: Final = 20.0
 """Before a job fails in a minority partition, the former voters that are connected again get this
@@ -156,6 +166,7 @@ class ReplicatedRun(JobRun):
     _was_running = False
     """True if, before this run began, an earlier leader had announced the job as running."""
     _has_timer = False
+    """True once `_start_timer` has started to enforce `--timeout`."""
     _may_start: trio.Event | None = None
     """The event that `delayed_start` sets at its end, or None if no delay was requested."""
     _error_code = ""
@@ -209,8 +220,10 @@ class ReplicatedRun(JobRun):
                 # has failed. A failed `_attempt` thus leads to `_wait` in the next iteration.
                 is_refused = self._services.refusal(self.spec)
                 must_wait = is_refused or self.readiness.is_in_doubt(self.job)
+                # The queue's note records how much of `--timeout` the job has already used up.
                 has_used_timeout = queueing.read_note(self.replica.job_state.notes).counted_s > 0
-                # In these cases, time counts towards `--timeout` before the script starts here.
+                # In these cases, time counts towards `--timeout` before the script starts here. An
+                # epoch above 1 means that this peer has taken the job over.
                 if must_wait or has_used_timeout or self.epoch > 1:
                     self._start_timer(nursery)
                 if must_wait:
@@ -218,7 +231,7 @@ class ReplicatedRun(JobRun):
                     await self._kept.kill(self.job)
                     outcome = await self._wait()
                     if outcome is None:
-                        # The job has given up its reservation meanwhile.
+                        # A waiting job gives up its place on this machine, so it queues again.
                         await self._await_turn(self)
                 outcome = outcome or await self._attempt()
             nursery.cancel_scope.cancel()
@@ -265,9 +278,14 @@ class ReplicatedRun(JobRun):
     async def _attempt(self) -> Outcome | None:
         """Run the job and return its outcome, or return None if this machine failed to run it.
 
-        The kind of failure decides two things. One is whether the attempt has proved the job to be
-        startable. The other is whether it counts towards the few tries after which this machine
-        gives the job up (`readiness.interrupted`).
+        The kind of failure decides whether the attempt has proved the job to be startable, and
+        whether it counts towards the few tries after which this machine gives the job up:
+
+            failure                               proves it startable    counts as a try
+            the `--in-place` folder is away       yes                    no
+            the setup, before the script          no                     no
+            the workers can't start               no                     yes
+            the disk, while the script runs       yes                    unless it stays full
         """
         was_startable = self._is_startable
         try:
@@ -311,6 +329,7 @@ class ReplicatedRun(JobRun):
     async def _before_start(self) -> None:
         """Remove replicas that are too old, and record in which term a queued script starts."""
         lines = await minimum_version.enforce(self.replica, self.copies, self.candidates)
+        # "floor" is the key under which the log remembers that the user has been told.
         events = self.notice("floor", lines)
         if is_placed_script(self.spec) and self.script is None:
             events.append(Noted(kept_scripts.NOTE, codec.encode(self.term)))
@@ -318,6 +337,7 @@ class ReplicatedRun(JobRun):
             await self.commit(events)
 
     def _replicas_have(self, feature: str) -> bool:
+        """Return True if every connected replica supports this feature of the protocol."""
         hellos = map(self.candidates.mesh.hello, self.replica.members)
         return all(feature in hello.features for hello in hellos if hello is not None)
 
@@ -357,6 +377,7 @@ class ReplicatedRun(JobRun):
         """
         state = self.replica.job_state
         data = "".join(f"grid: {line}\n" for line in lines).encode(errors="backslashreplace")
+        # `output_length[2]` is the length of stderr so far, where the lines are appended.
         return [Told(key, state.output_length[2], data)] if data and key not in state.told else []
 
     async def _undo_start(self, *, is_startable: bool) -> None:
@@ -364,6 +385,7 @@ class ReplicatedRun(JobRun):
         if self.place is None:
             return
         if self._recorder is not None:
+            # The recorder writes the attempt's results and output to the log. Stop it.
             self._recorder.lose()
         self._has_attempted = True
         self._execution = Execution()
@@ -409,17 +431,20 @@ class ReplicatedRun(JobRun):
 
     def _other_voters(self, scheduler: Scheduler) -> list[PeerId]:
         """Return the connected voters, apart from the previous leader, which is probably gone."""
+        # `granted.leaders` lists the job's earlier leaders as (peer, epoch), the latest last.
         previous = [peer for peer, _ in scheduler.granted.leaders[-1:]]
         connected = filter(self.candidates.mesh.hello, self.replica.voters)
         return [peer for peer in connected if peer not in (scheduler.me, *previous)]
 
     async def _await_previous_leader(self, scheduler: Scheduler) -> None:
         """Give the previous leader time to report running tasks that must not run twice."""
+        # The tasks of a pure stage may safely run twice.
         if all(stage.opened.options.pure for stage in self.replica.job_state.stages.values()):
             return
         with trio.move_on_after(CLAIMS_S):
-            # `leaders[-1:]` holds the previous leader and its epoch, or nothing. The wait ends with
-            # its first claims, or if it is disconnected or of a release without `QUEUE`.
+            # This loop runs once for the previous leader, or not at all if there was none. The wait
+            # ends when that peer's claims arrive. It also ends if the peer disconnects, and is
+            # skipped if its release predates the feature `QUEUE`.
             for peer in (PeerId(peer) for peer, _ in scheduler.granted.leaders[-1:]):
                 mesh = self.candidates.mesh
                 claims = scheduler.claims
@@ -428,7 +453,11 @@ class ReplicatedRun(JobRun):
 
     @property
     def _can_move(self) -> bool:
-        """False in a local grid, whose peers share one disk and whose user is waiting."""
+        """True if another machine could take the job over after a failure of this one's disk.
+
+        It is False with `grid submit --local`, whose peers share one disk and whose user is
+        waiting.
+        """
         return not self._services.is_local_grid
 
     def disk_failed(self, error: OSError) -> None:
@@ -473,12 +502,15 @@ class ReplicatedRun(JobRun):
         is_over = self.is_ending or self.output.outcome or self._services.refusal(self.spec)
         if is_over or script is None or scheduler is None or tenancy.place.runner.closed:
             return
+        # This run is ending, so it can no longer handle an exceeded resource limit.
         tenancy.place.processes.on_exceeded = tenancy.place.runner.fail
         # `next_stage` is 0 until the script opens its first stage.
         if not scheduler.ledger.next_stage:
             if self._may_keep(script):
                 self._kept.keep(self.replica, script, self.began_s)
         elif scheduler.own_work and not in_place.always_starts_afresh(self.spec):
+            # `own_work` holds the tasks that run on this machine. They pass to `remote`, the
+            # helper's side of the job, which offers their results to the next leader.
             remote = self._helper.inherit(self.spec, self.term, tenancy)
             scheduler.own_work.pass_to(remote, scheduler.results_outlast_term)
             script.driver.kill("ended")
@@ -489,13 +521,17 @@ class ReplicatedRun(JobRun):
         With `--strict` it never may, because the majority could start it elsewhere meanwhile.
         """
         replica = self.replica
+        # A leader that has resigned in this epoch has given the job up on purpose.
         if self.spec.options.strict or replica.resigned_term == self.epoch:
             return False
+        # The replica has failed, or its disk is refusing writes.
         if replica.stuck or replica.stop_reason in (StopReason.FAILED, StopReason.BROKEN):
             return False
         # A script that has failed without the majority is not kept, because its exit status must
         # not become the outcome of another history.
         has_failed_alone = script.driver.status and minority.unmet(replica, ())
+        # Only a script that the queue has placed has a reservation that brings the job back here.
+        # It is independent until it asks the scheduler for something, such as running a task.
         return is_placed_script(self.spec) and script.is_independent and not has_failed_alone
 
     # ---- failing without the majority ----
@@ -503,15 +539,21 @@ class ReplicatedRun(JobRun):
     async def _weigh_failure(self, recorder: EventRecorder) -> Branch | None:
         """Return the branch if the job has failed in a minority partition, and otherwise None.
 
-        If the failure may stem from a time without the majority, but machines have come back, the
-        script starts again and this call is cancelled. See `grid.replication.minority`.
+        A machine that is cut off often lacks the rest of the network too, so its failure may say
+        nothing about the job (see `grid.replication.minority`). There are three cases:
+
+        - The job had its majority all along. The failure is final, and None is returned.
+        - The majority is still missing. The branch is returned, so that the failure can yield to a
+          history that is still running.
+        - Machines have come back since tasks failed without them. The script starts again, and this
+          call is cancelled.
         """
         replica = self.replica
         # Remember the situation at the time of the failure. Machines may return during the waits.
         was_alone = bool(minority.unmet(replica, ()))
         present_before = minority.present(replica)
-        # The lease says only that the majority was there a moment ago. A commit shows that it has
-        # outlasted the failure, and brings all failed tasks into the state.
+        # Raft's leader lease says only that the voters were there a moment ago. A commit shows that
+        # they have outlasted the failure, and brings all failed tasks into `job_state`.
         await recorder.drain()
         await self.commit([Noted(FAILING, YES)])
         # A new branch may not end the job until it is confirmed (see `grid.replication.recovery`).
@@ -576,6 +618,7 @@ class ReplicatedRun(JobRun):
             readiness = self.readiness.check(self.job, self.spec, self.key)
             self._own_readiness = None if self._services.refusal(self.spec) else readiness
             if readiness == READY and not self._has_attempted:
+                # `recruit` is a peer that the search has asked to add as a voter.
                 self.search = replica.recruit = None
                 self.advance(Event.ADMITTED)
                 return None
@@ -601,6 +644,7 @@ class ReplicatedRun(JobRun):
                         code=self._error_code,
                     )
                 else:
+                    # Connect to more members of the grid, to ask them in the next round.
                     await search.widen()
             await search.pause()
 
@@ -622,11 +666,10 @@ class ReplicatedRun(JobRun):
         mesh = self.candidates.mesh
         answers = [self._own_readiness, *(self.search.answers.values() if self.search else ())]
         reasons = [answer.reason for answer in answers if answer]
-        # Machines recognize the shared folder of `--in-place` by a marker that the job has there.
+        # Case 1. The file server may come back.
         if any(map(marker.reports_timeout, reasons)):
-            # The file server may come back.
             return False
-        # A queued job may lose its submitter before it has either started or been copied.
+        # Case 2. A queued job may lose its submitter before it has either started or been copied.
         submitter = first_leader(self.spec)
         store = self._services.store
         is_submitter_away = submitter != me and mesh.hello(submitter) is None
@@ -638,9 +681,10 @@ class ReplicatedRun(JobRun):
         ):
             return False
         if not self._is_startable or any(map(marker.reports_removal, reasons)):
-            # The machines that are missing may be the only ones with the job's files. They may also
-            # have finished the job, which removes its marker.
+            # Case 3. The machines that are missing may be the only ones with the job's files. They
+            # may also have finished the job, which removes its marker.
             return not minority.unmet(self.replica, self.replica.voters)
+        # Case 4. `mesh.hello` is None for a peer that is not connected.
         return self.readiness.has_given_up(self.job) and all(
             peer == me or mesh.hello(peer) for peer in self.replica.members
         )

@@ -1,20 +1,30 @@
-"""Gets a job's packages from other members when this machine's index fails.
+"""Gets a job's packages from other members of the grid when this machine's package index fails.
 
-The index is tried first, but without uv's usual retries. If it can't be reached or lacks a package,
-members are asked one after the other, so that only one of them downloads each wheel. The index then
-gets a second chance for whatever is still missing. Once the index has been unreachable, later jobs
-skip the first attempt, and so lose no time on it.
+A compute node without internet access, for example, can't reach PyPI. It can still install numpy if
+the submitter's laptop downloads the wheel for it. This module asks, and `supplier.py` answers.
 
-Members are not trusted. A wheel is accepted only if the job's lock (its list of pinned packages)
-has its hash. The lock has the hashes of all platforms' wheels, however, and a wheel's name is not
-hashed. The platform that is recorded inside the wheel is therefore checked too.
+The job's *lock* lists its packages, each in a line (a *pin*) with a version and hashes. `obtain`
+installs them in up to three steps:
 
-One package has no hash: msgspec, which peergrid itself needs in a job (see `own_package.py`). It is
-trusted by its origin, which is called its *voucher*. A test of `wanted.vouchers` therefore means
-"this is that package".
+1. It tries the index, but without the usual retries of uv, the installer. This step is skipped if
+   the index `is_suspect`, which means that it was recently unreachable.
+2. It looks for each wheel in the cache, and then asks members. They are asked one after the other,
+   so that only one of them downloads each wheel. This peer can be among them: if its index lacks
+   only one package, its own `Supplier` downloads the others as single wheels.
+3. It gives the index a second chance for whatever is still missing.
 
-This peer can be among the members that are asked. Its own `Supplier` then downloads single wheels
-from the index, as it would for others. The index `is_suspect` if it was recently unreachable.
+Members are not trusted. A wheel is accepted only if the lock has its hash. The lock has the hashes
+of all platforms' wheels, however, and a wheel's name is not hashed. The platform that is recorded
+inside the wheel is therefore checked too.
+
+One package is in no lock: msgspec, which peergrid itself needs in a job (see `own_package.py`).
+Without a hash, a copy is trusted by its origin. The cache records that as the copy's *voucher*:
+
+    this peer's id        this peer got it from its own index or installation
+    the submitter's id    the submitter supplied it, so it may serve that submitter's jobs
+    a job's id            another member supplied it, so it may serve only that job
+
+`wanted.vouchers` lists the vouchers that a search accepts, and is empty for every other package.
 """
 
 from __future__ import annotations
@@ -102,6 +112,7 @@ class _Search:
     tags: tuple[str, ...]
     """The wheel tags that the job's Python can load, best first, such as "py3-none-any"."""
     ranks: Ranks
+    """The rank of each of `tags`. The best has rank 0."""
     use: Callable[[Path, str], object]
     """A blocking function that takes the path and the name of a wheel that has been checked."""
     reasons: dict[str, dict[PeerId, str]] = field(default_factory=dict)
@@ -114,7 +125,11 @@ class _Search:
 
 @dataclass
 class Borrower:
-    """The peer's implementation of `grid.worker.processes.members.Members`, for one job."""
+    """Finds the wheels of one job.
+
+    The code that builds a job's environment calls it through the interface
+    `grid.worker.processes.members.Members`.
+    """
 
     job: JobId
     spec: JobSpec
@@ -140,15 +155,17 @@ class Borrower:
     ) -> list[Pin]:
         """Install `pins` from the index, or else collect their wheels in `folder`.
 
-        Return the pins whose wheels are in `folder`, which the caller must still install. Raises
-        EnvironmentFailed if neither the index nor a member supplies a package.
+        `from_index(pins, variables)` runs uv with these environment variables, and `python` is the
+        job's interpreter. Return the pins whose wheels are in `folder`, which the caller must still
+        install. Raises EnvironmentFailed if neither the index nor a member supplies a package.
         """
         index = self.supplier.index
         was_suspect = index.is_suspect
+        # Step 1.
         if await self.try_index(partial(from_index, pins)):
             return []
-        # The quick attempt has failed or was skipped, so look for single wheels. Leave out the pins
-        # (lines of the lock) for other platforms, and those that have a URL instead of a version.
+        # Step 2. The quick attempt has failed or was skipped. Leave out the pins for other
+        # platforms, and those that have a URL instead of a version.
         target = await Target.of(python, folder.parent)
         pins = await trio.to_thread.run_sync(list, filter(target.needs, pins))
         package_by_pin = {pin: Wanted.of(pin) for pin in pins if pin.version}
@@ -164,6 +181,7 @@ class Borrower:
         supplied_pins = [
             pin for pin, package in package_by_pin.items() if package.key not in search.missing
         ]
+        # Step 3. `watched` notes whether uv reaches the index, which sets `is_suspect`.
         if remaining_pins := [pin for pin in pins if pin not in supplied_pins]:
             try:
                 with index.watched():
@@ -327,9 +345,11 @@ class Borrower:
         fetcher = self.services.fetcher
         blob = BlobId(wheel.blob.id)
         assert fetcher is not None, "a peer with a mesh has a fetcher"
+        # Only msgspec has vouchers, and it has a lower limit on its size.
         size_max = own_package.UNPACKED_BYTES_MAX if wanted.vouchers else WHEEL_BYTES_MAX
         is_from_this_peer = member == self.services.me
         was_stored = store.has(blob)
+        # A file has no rank unless its name says that it is a fitting wheel of this package.
         if wanted.rank(wheel.name, search.ranks) is None or wheel.blob.size > size_max:
             search.note(wanted.key, member, "it has offered a file that doesn't fit")
             return
@@ -377,6 +397,7 @@ class Borrower:
 
     @contextmanager
     def _pinned(self, blob: BlobId) -> Iterator[None]:
+        """Keep a blob from being evicted from the store. This is not a pin of the lock."""
         owner = f"wheel-{id(trio.lowlevel.current_task())}"
         self.services.store.pin(owner, blob)
         try:
@@ -388,6 +409,7 @@ class Borrower:
         """Return the message for a failed search. `detail` is uv's error, which names a package."""
         missing = list(search.missing.values())
         words = re.findall(r"[\w-]+", detail)
+        # Explain the missing package that uv's error names, or else the first one.
         wanted = next((each for each in missing if each.name in words), missing[0])
         by_reason: dict[str, list[PeerId]] = {}
         for member, reason in search.reasons.get(wanted.key, {}).items():
@@ -413,6 +435,7 @@ def _check(path: Path, wanted: Wanted, ranks: Ranks) -> str:
     if wanted.rules_out(sha256):
         raise ValueError(f"its hash {sha256} is not in the job's lock")
     with zipfile.ZipFile(path) as wheel:
+        # The file WHEEL lists the tags of the platforms for which the wheel was built.
         names = [x for x in wheel.namelist() if re.fullmatch(r"[^/]+\.dist-info/WHEEL", x)]
         if len(names) != 1 or wheel.getinfo(names[0]).compress_type > zipfile.ZIP_DEFLATED:
             raise ValueError(f"it is not a wheel: its descriptions are {names[:3]}")

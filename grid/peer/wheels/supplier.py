@@ -113,8 +113,11 @@ class Supplier:
             allowed_packages |= await self._locked(job, spec, peer)
         if not all(key in allowed_packages for key in request.packages):
             raise RefusedError("a requested package is not in the job's lock")
+        # `refusal` is the code with which new downloads are refused, or "". Cached wheels are
+        # offered in any case.
         refusal = "" if is_live else "ended"
-        # A machine that lacks only the role to run the job may still download for it.
+        # If this machine would not run the job itself, it still downloads for a submitter that it
+        # trusts. It may merely lack the role of a worker.
         if self._access.refusal(spec) in (Refusal.ROLE, Refusal.TRUST):
             refusal = "" if is_live and self._access.trusts(spec) else "untrusted"
         packages = [allowed_packages[key] for key in dict.fromkeys(request.packages)]

@@ -7,11 +7,16 @@ answer questions about a job. The caller must verify an announcement before it i
 After a network partition, a job may have several histories, called branches, each with its own
 leader. `branches.wins` decides whether an announcement replaces the stored one.
 
-A job that has ended stays in the table, so that users can ask for its outcome. A stored outcome is
-replaced only by the outcome of a branch that wins against it, except that a minority failure (one
-that was reached without most of the job's replicas) also gives way to a running branch. The
-outcomes of losing branches are remembered as conflicts. When the table is full, the job that has
-been silent longest is evicted, but running jobs last.
+A job that has ended stays in the table, so that users can ask for its outcome.
+
+- A stored outcome is replaced only by the outcome of a branch that wins against it. The outcomes of
+  losing branches are remembered as *conflicts*, because users may have seen them.
+- The exception is a *minority failure* (the message `LoneFailure`), which was reached without most
+  of the job's replicas. It also gives way to a branch that is still running.
+- A new branch hides its output from users until it is confirmed. `branch.is_shown` is false during
+  that time, and the branch's outcome then counts as no conflict.
+
+When the table is full, the job that has been silent longest is evicted, but running jobs last.
 """
 
 from __future__ import annotations
@@ -43,7 +48,10 @@ largest number of peers that can store the log at one time.
 
 
 def standing(announcement: Announcement) -> Standing:
-    """Return the parts of an announcement that `branches.wins` compares."""
+    """Return the parts of an announcement that `branches.wins` compares.
+
+    The last part says whether the job has ended: False, True or `MINORITY_FAILURE`.
+    """
     return (
         announcement.branch,
         announcement.epoch,
@@ -123,8 +131,10 @@ class Entry:
 
 
 class JobBoard:
-    """The table of jobs. Each of `listeners` is called with a job's id when `hear` changes its
-    entry.
+    """The table of jobs.
+
+    Each of `listeners` is called with a job's id when `hear` changes its entry. `needs` records the
+    features of the protocol that a peer must have to take part in each job.
     """
 
     def __init__(self) -> None:
@@ -187,6 +197,7 @@ class JobBoard:
         elif self.is_newer(job, announcement):
             is_new = True
             self._replace(entry, announcement, now_s)
+            # Move the entry to the end, as the one that was heard last.
             self._entries[job] = self._entries.pop(job)
         else:
             is_new = self.is_conflict(job, announcement)

@@ -9,6 +9,10 @@ Section numbers refer to Diego Ongaro's dissertation on Raft.
 - It acknowledges entries only after they are on disk (3.8).
 - It accepts the chunks of a snapshot in order. All entries that a snapshot covers are committed
   (5.1).
+
+Replies carry two fields that plain Raft lacks, for the leader's lease. `sent_us` echoes the time at
+which the leader sent its message. `grace_ms` is the time by which this member promises to extend
+its election timeout. A `Point` is only a label for a step that writes or sends, which tests use.
 """
 
 from __future__ import annotations

@@ -1,11 +1,16 @@
 """Handles a job whose machines run out of room for output files, on the job's leader.
 
-Each machine decides for itself when to stop starting tasks (`grid.worker.room`), and a helper says
-so in its heartbeats. The leader then does two things:
+A large file that a task writes is stored as a blob. The script's folder gets only a *stub*, a
+placeholder that is filled with the blob's content when the script opens it. The blob normally stays
+even if the script removes the file, because a queued task or a restarted script may still read it.
+A job that writes and removes a thousand large files thus fills the disks with all of them.
 
-- It frees the tasks' files that the job has since removed or overwritten. They are kept while there
-  is room, because a replay or a queued task may still read them. If that happens after all, the
-  script restarts and their tasks run again (`grid.scheduler.lost_blobs`).
+A machine that is short of room stops starting tasks (`grid.worker.room`). A *helper*, which is any
+other machine that runs the job's tasks, reports that in its heartbeats. The leader then does two
+things:
+
+- It deletes the blobs of the files that the job has removed or overwritten. If one is needed after
+  all, the script restarts and the file's task runs again (`grid.scheduler.lost_blobs`).
 - If no machine is left to run tasks, it tells the user that the job is paused.
 """
 
@@ -47,19 +52,27 @@ NOTICE_S: Final = 60.0
 ARRIVALS_MAX: Final = 1 << 16
 """This many of the latest files can be freed early. The others stay until the job ends."""
 NAME_CHARS_MAX: Final = 1024
+"""File names come from the job's own code, and are cut to this length to bound memory."""
 
 
 def is_paused(helpers: Helpers) -> bool:
     """Return True if tasks are waiting, and all machines that could run them lack disk space."""
     runner = helpers.scheduler.runner
-    # A helper has a reason only if it can't run the job's tasks.
+    # `reasons` says why each helper can't run the job's tasks, and has None for one that can.
     reasons = [helpers.reasons.get(peer) for peer in helpers.machines]
+    # If the leader runs tasks itself, its own disk must be short. If it has no working slots, some
+    # helper must be stopped by its disk. In both cases, no helper may be able to work.
     lacks_room = runner.room.is_short if runner.slots.working else NO_ROOM in reasons
     return lacks_room and all(reasons) and not helpers.scheduler.is_idle
 
 
 class Pauses(Extension):
-    """Watches the room of one job. `root` returns the script's own copy of the job's folder."""
+    """Watches the room of one job.
+
+    `place` is the job's workspace on this machine, and `root` returns the script's own copy of the
+    job's folder. As an `Extension` of the job's run, this object declares a background task in
+    `tasks`, and a handler for a message from the script in `requests`.
+    """
 
     def __init__(
         self, run: Run, helpers: Helpers, place: Workspace, root: Callable[[], Path]
@@ -75,6 +88,7 @@ class Pauses(Extension):
         self.requests = {wire.Arrived: self._note_delivery}
 
     async def _note_delivery(self, post: object, message: wire.Arrived, body: bytes) -> None:
+        """Remember a task's file in the script's folder. A blob's id has 32 bytes."""
         self._delivered_files.append((message.name[:NAME_CHARS_MAX], message.blob[:32]))
 
     def script_ended(self, is_clean: bool) -> None:
@@ -101,18 +115,21 @@ class Pauses(Extension):
                 with suppress(OSError, PeerError, trees.TooDeepError):
                     await self._free_removed_files()
             extra_sleep_s = SLEEP_PER_SEARCH * (trio.current_time() - began_s)
+            # Let this machine start tasks again if it has room by now.
             room.look()
             if not is_paused(helpers):
                 is_pause_reported = False
             elif not is_pause_reported and began_s >= quiet_until_s:
                 is_pause_reported = True
                 quiet_until_s = began_s + NOTICE_S
+                # The first argument is a key. Each key is shown only once, so each pause gets its
+                # own.
                 helpers.scheduler.recorder.tell(f"paused {helpers.epoch} {began_s:.0f}", PAUSED)
 
     async def _free_removed_files(self) -> None:
-        """Delete the files that have arrived in the script's folder and are not there any more."""
-        # Copy the (name, blob) pairs first. The search may miss a file that arrives meanwhile, and
-        # that file must not count as removed.
+        """Delete the blobs of the delivered files that are no longer in the script's folder."""
+        # 1. List the folder. Copy the (name, blob) pairs first: the search may miss a file that
+        # arrives meanwhile, and that file must not count as removed.
         arrived = dict.fromkeys(self._delivered_files)
         data = self._place.data
         blob_by_name = await trio.to_thread.run_sync(blobs_by_name, self._place, self._root())
@@ -120,13 +137,15 @@ class Pauses(Extension):
         copies = self._run.copies
         if replica is None or copies is None or not self._is_script_running:
             return
-        # The tasks that wrote a checkpoint's files have left the log, and can't run again.
+        # 2. Find the files that are gone. A blob is still needed if any stub stands for it, or if
+        # it holds input files or a checkpoint's files. The tasks that wrote the latter have left
+        # the log, and can't run again.
         checkpoint_blobs = (
             blob for each in replica.job_state.checkpoints.values() for blob, _ in each.blobs
         )
         needed_blobs = {*blob_by_name.values(), *checkpoint_blobs, *copies.inputs}
-        # A task's file arrives as a stub (a placeholder for its blob), and becomes an ordinary
-        # file, b"" in `blob_by_name`, when the script opens it. Such a file doesn't count as gone.
+        # A stub that the script has opened is an ordinary file, with b"" in `blob_by_name`. Such a
+        # file doesn't count as gone.
         removed_files = {
             (name, blob)
             for name, blob in arrived
@@ -136,11 +155,16 @@ class Pauses(Extension):
         self._delivered_files = deque(
             (each for each in self._delivered_files if each not in removed_files), ARRIVALS_MAX
         )
-        # Several tasks may have written the same bytes, so each file drops only one reference.
+        # 3. Drop one reference for each file, since several tasks may have written the same bytes.
+        # `freed` maps each blob that has lost its last reference to the tasks that wrote it.
         freed = {blob: tasks for blob in blobs if (tasks := data.counts.discard(blob)) is not None}
+        # 4. Delete those blobs. `copies.remove` ends a blob's replication and returns its holders,
+        # which are told to delete it. `data.discarded` records the deletion in the job's log, and
+        # returns the blobs for this machine to delete.
         self._helpers.discard({blob: copies.remove(blob) for blob in freed})
         data.delete(data.discarded(freed))
         for blob in freed:
-            # A blob in `counts.freed` is never recovered. The script has not discarded this one, so
-            # it must be recomputed if a task asks for it.
+            # Step 3 has also listed the blob in `counts.freed`, as if the script had given it up
+            # with `grid.discard`. Such a blob is never recomputed, but this one must be if a task
+            # asks for it.
             data.counts.freed.pop(blob, None)

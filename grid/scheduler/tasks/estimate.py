@@ -1,12 +1,18 @@
 """Estimates when a stage's last task will end. Every "time left" of a job comes from here.
 
-Dividing the remaining tasks by the rate so far fails, because even tasks end in waves. After the
-first result on 96 slots, that rate is 96 times too low: the other 95 tasks are nearly done too.
+Dividing the remaining tasks by the rate so far fails, because tasks of equal length end in waves,
+one task for each slot. After the first result on 96 slots, that rate is 96 times too low: the other
+95 tasks are nearly done too.
 
-The leader therefore counts the running and the ended tasks once per heartbeat. Assuming that the
-oldest tasks end first, the counts tell when each running task began, and for how long an ended one
-held its slot. The mean of those times is right in any order, and also for tasks far shorter than a
-heartbeat (Little's law). The remaining tasks then go to the slots in turn.
+The estimate therefore needs a task's duration and the start of each running task. The leader gets
+both from a *sample* at each heartbeat, which only counts the running and the ended tasks:
+
+1. It keeps one start time for each busy slot. When n more tasks have ended, it assumes that they
+   were the n oldest, and that the tasks which replace them begin now.
+2. A task's duration is the time for which the ended tasks held slots, divided by their number. That
+   mean is right even if tasks end in another order, or are far shorter than a heartbeat (Little's
+   law).
+3. `left_s` deals the waiting tasks out to the slots in turn, and finds the end of the last one.
 
 For example, tasks take 10 s, two slots began theirs at 20 s and 24 s, and three more tasks wait.
 The first slot gets two of those, so the stage ends at 50 s.
@@ -25,7 +31,9 @@ RESOLUTION_S: Final = 2.0
 STEADY_S: Final = 4.0
 """Workers start one after another, so more are expected until none has come for this long."""
 BUSY_SAMPLES: Final = 4
-"""A slot counts as busy for this many samples, since one may catch it between two tasks."""
+"""The number of busy slots is the maximum over this many samples, because a single sample may catch
+a slot between two tasks.
+"""
 TOTALS_MAX: Final = 120
 """A task's duration is the mean over this many of the latest samples in which tasks have ended."""
 TOLERANCE: Final = 0.2
@@ -41,7 +49,9 @@ class Estimate:
         self._starts_s: list[float] = []
         """The time at which each running task began, oldest first."""
         self._totals = deque([(0, 0.0)], maxlen=TOTALS_MAX)
-        """Running totals of the ended tasks, and of the seconds for which they held slots."""
+        """Cumulative pairs of (ended tasks, seconds for which they held slots), one for each sample
+        in which tasks have ended. The mean duration comes from the last pair minus the first.
+        """
         self._task_s = 0.0
         """The time for which a task holds a slot, or 0 until a whole wave has been measured."""
         self._is_first_wave = True
@@ -52,11 +62,13 @@ class Estimate:
     def sample(
         self, now_s: float, ended: int, running: int, unsettled: int, timed_s: float
     ) -> None:
-        """Take the stage's counts.
+        """Take the stage's counts, and update the start times and the task's duration.
 
-        `ended` leaves out the tasks that failed at once, and the results of earlier leaders or
-        jobs. `timed_s` is a task's duration as some worker has measured it, or 0.
+        `ended` counts the tasks that have run to their end. It leaves out those that failed at
+        once, and the results of earlier leaders or jobs. `unsettled` counts the tasks that run or
+        wait. `timed_s` is a task's duration as some worker has measured it, or 0.
         """
+        # Step 1: retire the oldest start times, and add the time for which they held slots.
         previously_ended, held_s = self._totals[-1]
         if newly_ended := ended - previously_ended:
             held_s += sum(now_s - start_s for start_s in self._starts_s[:newly_ended])
@@ -65,15 +77,17 @@ class Estimate:
         # If a task has ended, at least one slot was busy, even if no sample saw it running.
         self._busy_counts.append(max(running, min(newly_ended, 1)))
         slots = min(max(self._busy_counts), unsettled)
+        # Keep exactly one start time for each busy slot. A slot without one has begun a task now.
         self._starts_s = (self._starts_s + [now_s] * slots)[:slots]
         if slots > self._peak_slots:
             self._peak_slots = slots
             self._peak_reached_s = now_s
         base_ended, base_held_s = self._totals[0]
-        # The mean needs a whole wave (one task per slot), and `RESOLUTION_S` of work per slot.
+        # Step 2: the mean needs a whole wave, and `RESOLUTION_S` of work for each slot.
         if 0 < slots <= ended - base_ended and held_s - base_held_s >= slots * RESOLUTION_S:
             self._task_s = (held_s - base_held_s) / (ended - base_ended)
-            # The first wave may have waited for imports, or have begun under an earlier leader.
+            # The first wave may have waited for imports, or have begun under an earlier leader. If
+            # its mean disagrees with the workers' own timing, drop it and measure the next wave.
             if self._is_first_wave and not math.isclose(self._task_s, timed_s, rel_tol=TOLERANCE):
                 self._totals = deque([(ended, held_s)], maxlen=TOTALS_MAX)
                 self._task_s = 0.0
@@ -92,10 +106,13 @@ class Estimate:
         ended = self._totals[-1][0]
         slots = len(starts_s)
         waiting = total - failed_at_once - ended - slots
-        # Tasks may or may not go on failing at once. The geometric mean errs least in both cases.
+        # A task that fails at once takes no time. If the share of such tasks stays as it is, the
+        # fraction ended / (ended + failed_at_once) of the waiting ones will run. If the failures
+        # stop, all will. The square root is the geometric mean of these two cases.
         waiting = round(waiting * math.sqrt(ended / (ended + failed_at_once)))
         # The last task runs on `slot`, which has `waves` tasks to run after its current one.
         waves, slot = divmod(slots + waiting - 1, slots)
         left_s = max(starts_s[slot] + task_s - now_s, 0) + waves * task_s
+        # If even the newest task has taken twice the usual time, the mean no longer applies.
         is_overdue = now_s - starts_s[-1] > 2 * task_s + RESOLUTION_S
         return None if is_overdue or left_s < max(RESOLUTION_S, TOLERANCE * task_s) else left_s

@@ -104,9 +104,10 @@ def explain(right: bytes, other: bytes) -> str:
     names_float_type = any(code in _TEXT and text in _FLOAT_TYPES for code, text in ours)
     float_opcodes = (_FLOAT, *_BYTES) if names_float_type else (_FLOAT,)
     only_floats_differ = all(
-        code == other and code in float_opcodes and len(a) == len(b)
-        for (code, a), (other, b) in differing_pairs
+        code == their_code and code in float_opcodes and len(a) == len(b)
+        for (code, a), (their_code, b) in differing_pairs
     )
+    # `NUMERIC` says that the task used code whose rounding depends on the processor.
     return DRIFT if only_floats_differ and right[FLAGS_AT] & NUMERIC else ""
 
 

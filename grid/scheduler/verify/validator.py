@@ -1,5 +1,9 @@
 """Decides which results `--verify` checks, which peer checks them, and when a result is accepted.
 
+With `--verify`, the leader does not believe that other peers return true results, and has tasks run
+again to catch liars. A peer that is caught is *quarantined*, which bars it from the job. A peer
+earns *trust* through a streak of results that others have confirmed (see `trust.py`).
+
 Each run of a task is a *vote* for the hash of its result, and the votes on one task form a
 *ballot*. The peer that ran the task first is the ballot's *author*. A *checker* is a peer that is
 asked to run the task again. A ballot ends with a *decision*, which says which result counts.
@@ -14,6 +18,11 @@ asked to run the task again. A ballot ends with a *decision*, which says which r
   worker watches for honest causes of the difference, such as reading the clock.
 - An undisputed result is held back briefly in its author's `Escrow`. If the author is caught lying
   during that time, the task is checked again.
+
+For example, with a quorum of 2, the untrusted peer A returns 144, and B is asked to check it. If B
+also returns 144, the ballot is decided, and the script gets 144 once the escrow releases it. If B
+returns 145, the ballot is disputed, and the leader probes the task. `decision.decide` then weighs
+the runs, and says which result counts.
 
 A ballot goes through these steps:
 
@@ -106,7 +115,13 @@ class DecidedTask(NamedTuple):
 class Validator:
     """Keeps the ballots of one job on its leader, which is the peer `me`.
 
-    `explain` returns an honest cause for the difference between two results, or "".
+    `mode` is the parsed value of `--verify`: `quorum` owners must agree on a checked result,
+    `share` is the fraction of a trusted peer's results that are checked, and `probation` is the
+    number of confirmed results that earn trust. `explain` returns an honest cause for the
+    difference between two results, or "".
+
+    `ballots` is the primary state. `open`, `disputed` and the counters of open ballots are indexes
+    of it, which `close` updates together.
     """
 
     def __init__(
@@ -186,6 +201,7 @@ class Validator:
         is_sampled = False
         for task, vote in votes.items():
             ballot = ballots.get(task)
+            # The task's first vote opens its ballot.
             if ballot is None:
                 # One random draw covers a range of results (see `DRAW_RESULTS`).
                 if len(new_ballots) % (1 + escrows[vote.peer].count // DRAW_RESULTS) == 0:
@@ -194,6 +210,7 @@ class Validator:
                 new_ballots.append(ballot)
                 self.open[stage].add(task, task + 1)
                 self._open_count += 1
+                # A trusted peer's success outside the sample needs no check.
                 if not (is_sampled or vote.failed) and self._trusts(vote.peer, stage):
                     ballot.votes, ballot.decision = [vote], Decision(Basis.TRUSTED, [vote])
                     continue
@@ -268,8 +285,9 @@ class Validator:
         escrows = self._escrows[stage]
         liars = self.trust.quarantined
         expects_more_results = now.queued and self._open_count < BALLOTS_MAX
-        # The lag is the number of later results that a held result waits for. All lags together
-        # stay within half of `BALLOTS_MAX`, so that the later tasks can start.
+        # The lag is the number of the author's later results that a held result waits for, since
+        # their checks may expose the author. Held ballots are open, so all lags together must stay
+        # within half of `BALLOTS_MAX`, or those later tasks could not start.
         full_lag = (
             min(LAG_RESULTS, BALLOTS_MAX // 2 // len(now.able))
             if expects_more_results and now.able
@@ -283,9 +301,8 @@ class Validator:
                 assert ballot.decision is not None
                 if trusted is None:  # Most escrows release nothing, so this is looked up late.
                     trusted = self._trusts(peer, stage)
-                if (trusted or ballot.decision.basis is Basis.AGREED) and not any(
-                    vote.peer in liars for vote in ballot.votes
-                ):
+                is_believed = trusted or ballot.decision.basis is Basis.AGREED
+                if is_believed and not any(vote.peer in liars for vote in ballot.votes):
                     decisions.append(
                         DecidedTask(ballot.task, ballot.decision, self.close(stage, ballot.task))
                     )
@@ -323,14 +340,17 @@ class Validator:
                 now,
             )
             if decision is not None:
+                # Update the voters' trust, and quarantine those that the decision shows to lie.
                 liars = self.trust.learn(stage, decision, self.mode)
-                # The task counts towards `VARYING_MIN` only if each difference has a convincing
-                # cause. An inconclusive one (`DOUBTS`) or a failure on some machine doesn't do.
+                # `VARIES` means that the results differ without anybody being blamed. `dissent`
+                # gives the cause of each difference. The task counts towards `VARYING_MIN` only if
+                # all causes are convincing, unlike those in `DOUBTS` and a failure on some machine.
                 if decision.basis is Basis.VARIES:
                     self._varying_task_counts[stage] += all(
                         why not in (*DOUBTS, FAILS) for _, why in decision.dissent
                     )
                 # An undisputed success stays in escrow. Any other ballot is closed at once.
+                # `witnesses` are the votes for the result that counts.
                 if ballot.held and not (ballot.disputants or decision.witnesses[0].failed):
                     ballot.decision = decision
                     ballot.asked = []
@@ -338,6 +358,7 @@ class Validator:
                 else:
                     decisions.append(DecidedTask(task, decision, self.close(stage, task), liars))
             elif ballot.checker is not None:
+                # There is no decision yet, so queue the task for the checker that was chosen.
                 ballot.deadline_s = now.now_s + (
                     PATIENCE_S + PATIENCE_TASKS * now.task_s
                 ) * 2 ** len(ballot.asked)
@@ -392,6 +413,7 @@ class Validator:
             vote.peer: -1 if leader_probe is None or vote.hash == leader_probe.hash else 1
             for vote in votes
         }
+        # Limit the cost of a dispute. Beyond this many probes, only the tie-breaker is asked.
         has_enough_probes = len(probes) > 2 * (self.mode.quorum + 1)
         candidates = [
             peer

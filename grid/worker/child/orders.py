@@ -51,7 +51,10 @@ class Find(wire.Message, tag=3, frozen=True):
 
 
 class Filled(wire.Message, tag=4, frozen=True):
-    """The answer to the `Fill` with this number. The server then checks the paused call again."""
+    """Says that the file of the report `Fill` with this number has been downloaded.
+
+    The server then checks the paused system call again.
+    """
 
     number: int
 
@@ -99,6 +102,9 @@ class Fill(wire.Message, tag=24, frozen=True):
     number: int
     path: bytes
     keeps_inode: bool
+    """True if the stub must be filled in place, and not replaced by a hard link. Programs such as
+    `cp` refuse a file whose inode changes between their `stat` and their `open`.
+    """
 
 
 Order: TypeAlias = Fork | Kill | Find | Filled | Expire

@@ -68,7 +68,10 @@ TRACED_BYTES_MIN: Final = 16 << 10
 
 
 class Result(NamedTuple):
-    """The results of the tasks [lo, hi), with the names of their function and arguments."""
+    """The results of the tasks [lo, hi).
+
+    `function` and `segment` identify the function and the batch of arguments that produced them.
+    """
 
     stage: int
     function: bytes
@@ -81,9 +84,12 @@ class Result(NamedTuple):
 
 @dataclass(slots=True)
 class _Batch:
+    """One signed message of results and failures."""
+
     message: Completed
     ranges: list[TaskRange]
     blobs: list[bytes]
+    """The blobs of large results and exceptions, which are pinned until the acknowledgement."""
     size: int
     """The size of the results, including those in blobs."""
     sent_us: int
@@ -118,14 +124,18 @@ class CompletionQueue:
         self._to_resend: deque[_Batch] = deque()
         """The batches that a previous leader did not acknowledge."""
         self._sent: OrderedDict[int, _Batch] = OrderedDict()
+        """The batches of this session that await an acknowledgement, by number."""
         self._discard_count = 0
+        """The number of calls of `discard`, by which `_gather` notices one during its awaits."""
         self._last_batch_number = 0
         self._last_repeat_number = 0
         """The number of the last batch that repeats old results in this session. Old results are
         those that were first sent to a previous leader.
         """
         self.session = int(self.last_exchange_s * 1e6)
-        """The number of the current session. An acknowledgement for any other is ignored."""
+        """The number of the current session. An acknowledgement for any other is ignored. It comes
+        from the clock, so that a later queue for the same job doesn't repeat it.
+        """
 
     # ---- adding results ----
 
@@ -210,6 +220,7 @@ class CompletionQueue:
         self.last_exchange_s = trio.current_time()
         for batch_number in [sent for sent in self._sent if sent <= number]:
             batch = self._sent.pop(batch_number)
+            # The lane is this machine's part of the job's trace, which shows the upload as a span.
             lane = self._data.lane
             if batch.size >= TRACED_BYTES_MIN:
                 span = Span(UPLOAD, 0, batch.sent_us, lane.now_us(), count=1, size=batch.size)
@@ -388,6 +399,7 @@ class CompletionQueue:
         return batch
 
     async def _store(self, body: Payload) -> bytes:
+        """Store `body` as a blob and return its id. A whole, owned file is moved, not read."""
         if isinstance(body, FileSlice) and body.whole and body.file.owned:
             return await self._data.put(body.file.path, b"")
         return await self._data.put("", payloads.read(body))

@@ -1,20 +1,24 @@
 """Returns what tasks on other machines write to the script's temporary files, or fails the job.
 
-The folder for temporary files is not part of the job's folder, and each machine has its own. A
-script may call `mkstemp` and pass the path to a task. On the script's machine the task fills that
-file, but elsewhere it creates a *copy*, which is a file of the same name on another disk.
+Each machine has its own folder for temporary files, so this script would silently lose data:
 
-Only the script knows which random names `tempfile` has given it. Workers therefore report all that
-may be a copy, and the script ignores the rest:
+    _, path = tempfile.mkstemp()         # /tmp/tmpab12cd34, on the script's machine
+    grid.submit(write_to, path).result()
+    print(open(path).read())             # empty, if the task ran elsewhere
 
-- If a task's Python code has opened the file, its contents go with the task's result. The script
-  takes them if the task has overwritten the file, or has started from the script's contents.
-- Of any other new entry, such as a folder or a program's output, only a hash of the name is sent.
-  It may belong to a task that is still running, or to another program. If the name is one of the
-  script's, the job fails.
+On another machine, the task creates a *copy*: a file of the same name on another disk.
 
-`Entries.take` makes the first kind of report, `Entries.new` makes the second, and the script checks
-both in `receive`.
+The module has a half for each side. In the script, `watch_script` remembers the names that
+`tempfile` hands out. Workers don't know those names, so their `Entries` reports everything that may
+be a copy. The script passes the reports to `receive`, which ignores the names that are not its own.
+A report is a `Temporary`, and there are two kinds:
+
+- With contents (`Entries.take`), for a file that a task's Python code has opened. The script takes
+  the contents if the task has overwritten the file, or has started from the script's contents.
+  Otherwise the job fails.
+- Without contents (`Entries.new`), for any other new entry, such as a folder or a program's output.
+  It may belong to a task that is still running, or to another program, so it is not read. If the
+  name is one of the script's, the job fails.
 
 The workers of a machine share the folder. Worker B therefore sees worker A's copy as a new entry,
 and reporting it would fail the job although A returns the data. To prevent that, each copy of the
@@ -65,8 +69,9 @@ def _hash(data: str | bytes) -> str:
 
 
 def _read(path: str) -> bytes:
-    """Return a file's contents unobserved, or b"" if it is absent. The read stops soon after
-    `BYTES_MAX`.
+    """Return up to `BYTES_MAX` + 1 bytes of a file, or b"" if it is absent.
+
+    `FileIO` is used because the grid's wrapper around `open` would count the read as the job's.
     """
     with contextlib.suppress(FileNotFoundError), FileIO(path) as file:
         return file.read(BYTES_MAX + 1)
@@ -78,12 +83,16 @@ def _identity(status: os.stat_result) -> str:
     return f"{status.st_dev}:{status.st_ino}:{os.uname().nodename}"
 
 
+# ---- in the script ----
+
+
 def watch_script() -> None:
     """Start to remember the files and folders that `tempfile` creates in this process."""
 
     def note(event: observer.Event) -> None:
         call = event.call
         path = event.path
+        # `observer` reports this process's file operations. Keep those that `tempfile` makes.
         is_temporary = call.frame is not None and call.frame.f_globals.get("__name__") == "tempfile"
         if is_temporary and call.error is None and path:
             if len(_script_files) >= NAMES_MAX:
@@ -97,6 +106,9 @@ def watch_script() -> None:
 def receive(effects: TaskEffects) -> None:
     """Fill the script's temporary files from a task's copies. Raises GridError if data is lost."""
     for report, initial_hash, data in effects.temporaries:
+        # `report` is "NAME_HASH IDENTITY", or only the hash if the file could not be created.
+        # `initial_hash` is a value of `opened`, or "" in a report without contents. `data` is None
+        # unless the report brings changed contents.
         name_hash, _, identity = report.partition(" ")
         # For an unknown name, the default makes the identities equal, so the report is skipped.
         path, own_identity = _script_files.get(name_hash, ("", identity))
@@ -117,8 +129,12 @@ def receive(effects: TaskEffects) -> None:
             # The file is written in place, because the script may still have it open.
             with open(path, "wb") as file:
                 file.write(data)
-        # The script has the data, so `leftovers.py` must not also deliver it to `grid-outside/`.
+        # Files that a task leaves in /tmp are normally delivered to the folder `grid-outside/` (see
+        # `leftovers.py`). The script already has this one.
         effects.leftovers = [each for each in effects.leftovers if f"/{each.name}" != path]
+
+
+# ---- in a worker ----
 
 
 class Entries:
@@ -133,16 +149,19 @@ class Entries:
         self._handled_names: set[str] = set()
         """The names that `new` has dealt with, and need not examine again."""
         self._pid = os.getpid()
-        # A name from `tempfile` has a prefix and eight random characters. Allowing any prefix
-        # means that some of the tasks' own files are sent needlessly.
+        # A name from `tempfile` has a prefix and eight random characters. Normally only the default
+        # prefix "tmp" counts. With `--as-is`, which runs an unedited program, any prefix does,
+        # although some of the tasks' own files are then sent needlessly.
         self._pattern = r".*[a-z0-9_]{8}" if wire.AS_IS in setup.env else r"tmp[a-z0-9_]{8}"
         for action in observer.Action.OPEN, observer.Action.OPEN_DESCRIPTOR:
             observer.subscribe(action, self._before_open, self._after_open)
 
     def _marker(self, name: str) -> str:
+        """Return the path of a copy's marker, in a folder that this machine's workers share."""
         return f"{self._setup.spool}/copy-{_hash(name)}"
 
     def _mark(self, name: str, until_ns: int) -> None:
+        """Record that the copy's changes up to the time `until_ns` are accounted for."""
         FileIO(self._marker(name), "a").close()
         os.utime(self._marker(name), ns=(until_ns, until_ns))
 
@@ -172,6 +191,7 @@ class Entries:
         if the script never reads the task's exception.
         """
         path = event.path
+        # `O_ACCMODE` selects the access mode, which is 0 for reading only.
         if event.is_missing and event.flags & os.O_ACCMODE:
             # Any missing part of the path may be the script's folder, so report each one.
             while path and not exists(path):
@@ -193,17 +213,15 @@ class Entries:
                     # without `initial_hash` fails the job if the file is the script's.
                     copies.append(Temporary(report))
                 else:
-                    copies.append(
-                        Temporary(
-                            report, initial_hash, None if _hash(data) == initial_hash else data
-                        )
-                    )
+                    changed_data = None if _hash(data) == initial_hash else data
+                    copies.append(Temporary(report, initial_hash, changed_data))
                 self._mark(name, status.st_ctime_ns)
         return copies
 
     def new(self) -> list[Temporary]:
         """Return a report on each new entry, except for the copies that `take` accounts for."""
         try:
+            # "/." follows the folder if it is a symbolic link. An unchanged folder is not listed.
             status = lstat(f"{self._folder}/.")
             if self._folder_stamp == (version := (status.st_mtime_ns, status.st_nlink)):
                 return []
@@ -218,7 +236,8 @@ class Entries:
                 entry = lstat(f"{self._folder}/{name}")
                 marker = self._marker(name)
                 if exists(marker) and lstat(marker).st_mtime_ns >= entry.st_ctime_ns:
-                    # A program may yet change the copy, so the next call must look again.
+                    # The marker covers this copy (step 3 above). A program may yet change it, so
+                    # the next call must list the folder and look at it again.
                     self._handled_names.remove(name)
                     self._folder_stamp = None
                 elif entry.st_uid == os.geteuid() and entry.st_ctime_ns >= self._since_ns:
