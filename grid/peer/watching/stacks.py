@@ -91,7 +91,9 @@ class Stacks:
         ]
         # Only the leader has `claims`, its record of the tasks that each helper holds.
         claims = run.scheduler.claims if run is not None and run.scheduler is not None else None
-        helpers = [] if claims is None else [peer for peer in claims.peers() if claims.total(peer)]
+        helpers: list[bytes] = []
+        if claims is not None:
+            helpers = [peer for peer in claims.peers() if claims.total(peer)]
         return MachineStacks(
             stacks=fitting,
             omitted=len(stacks) - len(fitting),
