@@ -73,10 +73,17 @@ _Charges = Iterator[tuple[float, Advice]]
 def advice(trace: JobTrace) -> Advice | None:
     """Return the main reason why a job is slow, or None if its trace shows no such reason."""
     job = _Job(trace)
-    main_cause = _memory(job)
+    main_cause = _memory_advice(job)
     if main_cause is None and job.seconds >= WAIT_MIN_S:
-        charges = [*_script(job), *_slow_task(job), *_links(job), *_install(job)]
-        main_cause = max(charges, key=lambda wait: wait[0])[1] if charges else _slow_machine(job)
+        charges = [
+            *_charge_script(job),
+            *_charge_slow_task(job),
+            *_charge_transfers(job),
+            *_charge_install(job),
+        ]
+        main_cause = (
+            max(charges, key=lambda wait: wait[0])[1] if charges else _slow_machine_advice(job)
+        )
     return main_cause and replace(main_cause, text=one_line(main_cause.text))
 
 
@@ -179,7 +186,7 @@ class _Job:
         return f"task {task[0]}:{task[1]}, {call}, on {self.name(peer)}"
 
 
-def _script(job: _Job) -> _Charges:
+def _charge_script(job: _Job) -> _Charges:
     """Charge the script with the time in which it ran alone and was not downloading anything."""
     seconds_by_leader: dict[str, float] = defaultdict(float)
     for lane in job.trace.lanes:
@@ -208,7 +215,7 @@ def _script(job: _Job) -> _Charges:
         )
 
 
-def _slow_task(job: _Job) -> _Charges:
+def _charge_slow_task(job: _Job) -> _Charges:
     """Charge the longest task with the time in which only it ran, if no other is nearly as long."""
     # 1. Pick one run of each task: one that finished, or else the longest that is not lost. That
     # run sorts last, and so stays in the dictionary. Actors never end, and are left out.
@@ -218,7 +225,7 @@ def _slow_task(job: _Job) -> _Charges:
     )
     runs = sorted({row.key: row for row in ranked}.values(), key=lambda row: -row.seconds)
     # 2. The slowest task must be an outlier.
-    if not runs or not _has_comparison(job, slowest := runs[0]):
+    if not runs or not _has_finished_comparable(job, slowest := runs[0]):
         return
     if len(runs) > 1 and slowest.seconds < OUTLIER_RATIO * runs[1].seconds:
         return
@@ -250,7 +257,7 @@ def _slow_task(job: _Job) -> _Charges:
         yield alone_s, Advice("slow_task", text, slowest.peer, task)
 
 
-def _has_comparison(job: _Job, row: TaskRun) -> bool:
+def _has_finished_comparable(job: _Job, row: TaskRun) -> bool:
     """Return True if a task that compares with this one has finished.
 
     The first of several equal tasks would otherwise count as slow, and so would a job's only task.
@@ -261,15 +268,17 @@ def _has_comparison(job: _Job, row: TaskRun) -> bool:
     # Used as 0 or 1, this keeps the task itself out of the counts of finished tasks.
     is_done = row.state == kinds.DONE
     stage = next((each for each in job.trace.job.stages if each.index == row.stage), None)
-    sums = [function for lane in job.trace.lanes for function in lane.lane.functions]
+    function_totals = [function for lane in job.trace.lanes for function in lane.lane.functions]
     if stage is not None and stage.total > 1:
         if stage.done <= is_done:
             return False
-        sums = [function for function in sums if function.name == row.function]
-    return sum(function.tasks for function in sums) > is_done
+        function_totals = [
+            function for function in function_totals if function.name == row.function
+        ]
+    return sum(function.tasks for function in function_totals) > is_done
 
 
-def _links(job: _Job) -> _Charges:
+def _charge_transfers(job: _Job) -> _Charges:
     """Charge each kind of transfer with the time for which it left workers idle.
 
     There are three kinds, and each is grouped by the helper that it concerns:
@@ -304,13 +313,13 @@ def _long_transfers(trace: JobTrace, kind: str) -> dict[str, _Transfers]:
     by_helper: dict[str, _Transfers] = defaultdict(list)
     wait_min_us = BACKLOG_MIN_S * 1e6 if kind == kinds.UPLOAD else 0
     spans = ((lane, span) for lane, span in trace.spans(kind) if span.wait_us >= wait_min_us)
-    for series in _series(spans, TRANSFER_MIN_S):
+    for series in _long_series(spans, TRANSFER_MIN_S):
         lane, span = series[0]
         by_helper[_sender(lane, span) if kind == kinds.RESULTS else lane.peer] += series
     return by_helper
 
 
-def _series(transfers: _Spans, least_s: float) -> Iterator[_Transfers]:
+def _long_series(transfers: _Spans, least_s: float) -> Iterator[_Transfers]:
     """Yield the series of transfers that go on for `least_s` without a pause.
 
     A transfer continues a series if it is between the same machines, and starts exactly when the
@@ -357,7 +366,7 @@ def _idle_s(job: _Job, peer: str, transfers: _Transfers) -> float:
     # Workers whose results only queue up behind earlier ones are as good as idle.
     backlog_profile = job.profile(
         (lane, span)
-        for series in _series(transfers, QUEUE_MIN_S)
+        for series in _long_series(transfers, QUEUE_MIN_S)
         if sum(span.count for _, span in series) > 1
         for lane, span in series
         if span.kind != kinds.DOWNLOAD
@@ -409,7 +418,7 @@ def _link_advice(job: _Job, peers: list[str], spans: _Transfers) -> Advice:
     return Advice("slow_link", text, peers[0] if len(peers) == 1 and peers[0] else leader)
 
 
-def _install(job: _Job) -> _Charges:
+def _charge_install(job: _Job) -> _Charges:
     """Charge the installation of packages with the time in which nothing else went on."""
     if installs := [*job.trace.spans(kinds.INSTALL)]:
         others = job.profile(job.trace.spans(kinds.SCRIPT, kinds.DOWNLOAD))
@@ -421,7 +430,7 @@ def _install(job: _Job) -> _Charges:
             yield wait_s, Advice("install", text, peer)
 
 
-def _memory(job: _Job) -> Advice | None:
+def _memory_advice(job: _Job) -> Advice | None:
     """Name the largest growth of memory, or else a task that ran out of memory."""
     out_of_memory = {row.key: row for row in job.tasks if _OUT_OF_MEMORY.search(row.error)}
     stop_reason = "ran out of memory"
@@ -444,7 +453,7 @@ def _memory(job: _Job) -> Advice | None:
     return None
 
 
-def _slow_machine(job: _Job) -> Advice | None:
+def _slow_machine_advice(job: _Job) -> Advice | None:
     """Name the machine that is slowest at a function on which it spent much of the job's time."""
     for slow in sorted(slow_machines(job.trace), key=lambda each: each.others_s / each.task_s):
         if job.matters(job.total(job.profile(slow.spans))):

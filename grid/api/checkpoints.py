@@ -148,7 +148,7 @@ class Loop:
         library created the loop directly.
         """
         self._session = session = _script_session()
-        self._first = session.loop is None
+        self._is_first_loop = session.loop is None
         """True for the script's first loop, which can't be nested in another."""
         self._caller: tuple[CodeType, int] | None = None
         """The code and the line that first called `grid.checkpoint` in this loop."""
@@ -161,16 +161,16 @@ class Loop:
         self._finish_calls()
         # `caller.calls` counts only calls to actors. Each checkpoint names the range of those that
         # the loop has made, and a resumed script goes on counting from its end.
-        self._first_call = session.caller.loop_start = session.caller.calls
-        # `_inside` maps a blob's hash to the Refs and Files that the stored object contains. Blobs
-        # from before the loop are never deleted, and neither are the blobs that they refer to. We
-        # therefore record them as containing nothing, which avoids loading them.
-        self._inside: dict[str, tuple[Any, ...]] = dict.fromkeys(_names(_alive()), ())
+        self._first_actor_call = session.caller.loop_start = session.caller.calls
+        # `_inner_refs` maps a blob's hash to the Refs and Files that the stored object contains.
+        # Blobs from before the loop are never deleted, and neither are the blobs that they refer
+        # to. We therefore record them as containing nothing, which avoids loading them.
+        self._inner_refs: dict[str, tuple[Any, ...]] = dict.fromkeys(_blob_hashes_of(_alive()), ())
         if folder.current is not None:
             self._files = SavedFiles(folder.current)
         reply = session.requests.ask(wire.Resume)
         # If the peer doesn't keep checkpoints, they are sent without their data.
-        self._saves = reply.text == wire.SAVES
+        self._peer_keeps_data = reply.text == wire.SAVES
         if reply.path:
             self._restore(reply.path)
 
@@ -182,7 +182,7 @@ class Loop:
         enclosing loop.
         """
         self._caller = self._caller or caller
-        if self.variables is None or not (self._first or caller == self._caller):
+        if self.variables is None or not (self._is_first_loop or caller == self._caller):
             raise RuntimeError(_NESTED)
 
     def save(self, state: object) -> None:
@@ -204,13 +204,13 @@ class Loop:
         needed_blobs, live_blobs = self._blobs(state_blobs)
         needed_blobs += chunks
         # 2. Choose the message's body: nothing, the name of a blob with the data, or the data.
-        if not self._saves:
+        if not self._peer_keeps_data:
             parts = []
         elif size > INLINE_BYTES_MAX:
             checkpoint_blob = session.requests.put(parts, size)
             needed_blobs.append(checkpoint_blob)
             parts = [pickle.dumps((checkpoint_blob, size))]
-        hash_lists = _hashes(needed_blobs), _hashes(live_blobs)
+        hash_lists = _unique_binary_hashes(needed_blobs), _unique_binary_hashes(live_blobs)
         if max(map(len, hash_lists)) > BLOBS_MAX:
             _warn_not_saved(
                 f"the script has more than {BLOBS_MAX} files and stored objects; "
@@ -222,7 +222,7 @@ class Loop:
         # prefetched from the log.
         spent.forget()
         session.stages.previews.clear()
-        call_range = self._first_call, calls
+        call_range = self._first_actor_call, calls
         session.requests.ask(
             lambda number: wire.Checkpoint(number, *hash_lists, call_range), *parts
         )
@@ -247,8 +247,8 @@ class Loop:
         # Cached objects that the script has dropped may hold Refs, which would seem to be in use.
         unload_unused()
         live_refs = self._reachable(_alive())
-        self._inside = {
-            name: inner_refs for name, inner_refs in self._inside.items() if name in live_refs
+        self._inner_refs = {
+            name: inner_refs for name, inner_refs in self._inner_refs.items() if name in live_refs
         }
         nested_refs = self._reachable(live_refs[name] for name in in_state if name in live_refs)
         # The running script's next calls also need the blobs that carry its files to workers.
@@ -331,34 +331,34 @@ class Loop:
         stack = list(holders)
         while stack:
             holder = stack.pop()
-            for name in _names([holder]):
+            for name in _blob_hashes_of([holder]):
                 if name not in by_hash:
                     by_hash[name] = holder
-                    stack += self._held_by(holder) if isinstance(holder, Ref) else ()
+                    stack += self._refs_inside(holder) if isinstance(holder, Ref) else ()
         return by_hash
 
-    def _held_by(self, ref: Ref[Any]) -> tuple[Any, ...]:
+    def _refs_inside(self, ref: Ref[Any]) -> tuple[Any, ...]:
         """Return the Refs and Files inside the object that `ref` stands for.
 
         Refs and stored Files add themselves to `values.holders` when they are created. We therefore
         unpickle the object and see which entries appear there. We remove those entries again,
         because our copies must not count as objects that the script can reach.
         """
-        if ref.name not in self._inside:
-            self._inside[ref.name] = ()
+        if ref.name not in self._inner_refs:
+            self._inner_refs[ref.name] = ()
             # A lost blob is an error only for code that uses it.
             with contextlib.suppress(GridError):
                 data = serialize.map_file(self._session.requests.fetch(ref.name, ref.size))
                 if _MAY_HOLD.search(data):
                     existing_refs = dict(values.holders)
                     value = serialize.load_results(data)
-                    self._inside[ref.name] = tuple(
+                    self._inner_refs[ref.name] = tuple(
                         values.holders.pop(key)
                         for key in list(values.holders)
                         if key not in existing_refs
                     )
                     del value
-        return self._inside[ref.name]
+        return self._inner_refs[ref.name]
 
 
 class _LoopInTask(Loop):
@@ -368,7 +368,7 @@ class _LoopInTask(Loop):
         self.variables = self._caller = self._files = None
         self._session = current()
         self._attempt = attempt
-        self._first = attempt.loop is None
+        self._is_first_loop = attempt.loop is None
         self._setups = SETUPS.keys()
         attempt.loop = self
         self._finish_calls()
@@ -426,7 +426,7 @@ def _alive() -> list[Any]:
     return list(values.holders.values())
 
 
-def _names(holders: list[Any]) -> list[str]:
+def _blob_hashes_of(holders: list[Any]) -> list[str]:
     """Return the hashes of the blobs that these Refs and Files refer to."""
     return _blobs_of(values.pickle_value(holders, ClassTable()))
 
@@ -435,7 +435,7 @@ def _blobs_of(pickled: bytes | values.Pickled) -> list[str]:
     return [] if isinstance(pickled, bytes) else [str(name) for name in pickled.refs]
 
 
-def _hashes(names: list[str]) -> tuple[bytes, ...]:
+def _unique_binary_hashes(names: list[str]) -> tuple[bytes, ...]:
     """Convert hashes in hex to bytes, without repetitions."""
     return tuple(map(bytes.fromhex, dict.fromkeys(names)))
 

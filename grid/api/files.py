@@ -293,7 +293,13 @@ class StoredFile(_ByContent, File):
     def __reduce__(self) -> Reduced:
         for source, size, _, length, holders in self._extents:
             if isinstance(source, str):
-                note_read(source, length, length == size, _near(source, holders), prefetch=False)
+                note_read(
+                    source,
+                    length,
+                    length == size,
+                    _machines_holding(source, holders),
+                    prefetch=False,
+                )
         return StoredFile, (self._name, *map(tuple, self._extents))
 
     @property
@@ -370,7 +376,7 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
     """
     text = os.fspath(pattern)
     if fs.is_url(text):
-        return _in_catalogue(text)
+        return _grid_url_matches(text)
     session = attached()
     folder = script_folder()
     is_submitted = session is not None and bool(session.setup.inputs)
@@ -408,7 +414,7 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
     return sorted(files_by_path.values())
 
 
-def _near(blob: str, holders: Holders) -> Holders:
+def _machines_holding(blob: str, holders: Holders) -> Holders:
     """Return the ids of the machines that hold `blob`. Tasks that read the blob should preferably
     run on those machines.
     """
@@ -416,7 +422,7 @@ def _near(blob: str, holders: Holders) -> Holders:
     return _holders.get(blob, ()) if holders == IN_CATALOGUE else holders
 
 
-def _in_catalogue(pattern: str) -> list[File]:
+def _grid_url_matches(pattern: str) -> list[File]:
     """Return the files in `grid://` that match `pattern`. Raises FileNotFoundError if none does."""
     prefix_length = len(split(fs.normal(pattern))[0])
     matches = [
@@ -459,16 +465,16 @@ def _local(folder: str, pattern: str) -> Iterator[File]:
     if os.path.isfile(root):
         # A pattern that continues after a file's name, such as `file/*`, matches nothing.
         if start == posixpath.normpath(pattern) and not os.path.basename(root).startswith("."):
-            yield File(_to_here(start, folder), os.stat(root).st_size)
+            yield File(_from_working_folder(start, folder), os.stat(root).st_size)
         return
     matches = matcher(pattern)
     prefix = "" if start in ("", ".") else start.rstrip("/") + "/"
     for relative, entry in walk(root, without=ZARR_METADATA):
         if matches(prefix + relative):
-            yield File(_to_here(prefix + relative, folder), entry.stat().st_size)
+            yield File(_from_working_folder(prefix + relative, folder), entry.stat().st_size)
 
 
-def _to_here(name: str, folder: str) -> str:
+def _from_working_folder(name: str, folder: str) -> str:
     """Convert a `name` relative to the script's `folder` into a path from the working folder."""
     if name.startswith(("/", STDLIB)) or folder == os.getcwd():
         return name
@@ -507,5 +513,5 @@ def _listed(session: Session, folder: str, pattern: str) -> Iterator[File]:
     matches = matcher(pattern)
     for name, size, blob in _manifest(session):
         if matches(name) and posixpath.basename(name) not in ZARR_METADATA:
-            path = _to_here(name, folder)
+            path = _from_working_folder(name, folder)
             yield File(path, size, blob, "" if path == name else manifest_name(name))

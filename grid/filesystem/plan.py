@@ -51,7 +51,7 @@ class PlacementPlan:
         an entry, so the keys also serve as the set of those peers.
         """
         self._fetch_bytes: Counter[PeerId] = Counter()
-        self._kept: dict[tuple[PeerId, ...], tuple[PeerId, ...]] = {}
+        self._kept_by_holders: dict[tuple[PeerId, ...], tuple[PeerId, ...]] = {}
 
     def fill(self, peer: PeerId, more: int = 0) -> float:
         """Return the fraction of its quota that `peer` will use after this plan, if it also stores
@@ -68,9 +68,11 @@ class PlacementPlan:
         candidates = (
             peer for peer in self._used if peer not in content.holders and peer not in without
         )
-        return sorted((peer for peer in candidates if self.fill(peer, size) <= 1), key=self._order)
+        return sorted(
+            (peer for peer in candidates if self.fill(peer, size) <= 1), key=self._preference
+        )
 
-    def _order(self, peer: PeerId) -> tuple[bool, float]:
+    def _preference(self, peer: PeerId) -> tuple[bool, float]:
         return self._statuses[peer].is_borrowed, self.fill(peer)
 
     def add(self, peer: PeerId, content: Content) -> None:
@@ -86,8 +88,8 @@ class PlacementPlan:
         A copy counts if its holder is reachable, offers storage, and is not leaving the grid.
         """
         # The result is cached, because many contents have the same holders.
-        if (kept := self._kept.get(content.holders)) is None:
-            kept = self._kept[content.holders] = tuple(
+        if (kept := self._kept_by_holders.get(content.holders)) is None:
+            kept = self._kept_by_holders[content.holders] = tuple(
                 peer for peer in content.holders if peer in self._used
             )
         return kept
@@ -103,7 +105,9 @@ class PlacementPlan:
             return
         if len(live_holders) >= COPIES:
             for peer in (
-                sorted(live_holders, key=self._order)[COPIES:] if len(live_holders) > COPIES else ()
+                sorted(live_holders, key=self._preference)[COPIES:]
+                if len(live_holders) > COPIES
+                else ()
             ):
                 self.drop[peer].append(content.blob)
                 self._used[peer] -= allocated(content.size)

@@ -30,8 +30,9 @@ it gets the *wide* one, which pauses reads too. An input file can lie in three p
   copy.
 
 For example, a task opens the stub data.csv. `handle` receives the call, and `_Process.answer`
-returns the stub's path instead of answering. `_answer` puts the call into `_waiting` and asks the
-peer. When the peer is done, `filled` examines the call afresh, finds a normal file, and resumes it.
+returns the stub's path instead of answering. `_answer_or_ask_peer` puts the call into `_waiting`
+and asks the peer. When the peer is done, `filled` examines the call afresh, finds a normal file,
+and resumes it.
 
 The fork server serves all of a job's processes on this machine, so nothing here may wait for the
 peer or for the job's code.
@@ -88,7 +89,7 @@ class OpenMonitor:
         The key is the number of the request. The value has the call, its process, and the number of
         fills that were requested for it so far.
         """
-        self._asked = 0
+        self._last_request_number = 0
         """The number of the latest request to the peer."""
         self.socket, theirs = socket.socketpair(type=socket.SOCK_DGRAM)
         self.connection = theirs.detach()
@@ -134,7 +135,7 @@ class OpenMonitor:
 
     def filled(self, number: int) -> None:
         """Look again at the call for which the peer was asked under this number."""
-        self._answer(*self._waiting.pop(number))
+        self._answer_or_ask_peer(*self._waiting.pop(number))
 
     def _on_call(self, call: PausedCall, process: _Process) -> None:
         """Answer a call that has just been received, and note any gap in the calls' numbers.
@@ -145,7 +146,7 @@ class OpenMonitor:
         process.was_interrupted |= process.next_id not in (None, call.id)
         process.next_id = call.id + 1
         if call.flags & CHECK_FLAGS != CHECK_FLAGS:
-            self._answer(call, process, 0)
+            self._answer_or_ask_peer(call, process, 0)
             return
         # A call that was withdrawn while it waited for the peer leaves no gap, so check those too.
         for waiting_call, owner, _ in self._waiting.values():
@@ -190,7 +191,7 @@ class OpenMonitor:
         del self._listeners[listener]
         os.close(listener)
 
-    def _answer(self, call: PausedCall, process: _Process, fills: int) -> None:
+    def _answer_or_ask_peer(self, call: PausedCall, process: _Process, fills: int) -> None:
         """Answer a call, or ask the peer to fill its stub. `fills` counts the earlier requests."""
         with process.noting_interruption():
             stub_path = process.answer(call)
@@ -198,9 +199,9 @@ class OpenMonitor:
                 call.fail(errno.EIO)
             elif stub_path:
                 keeps_inode = call.program in COPYING_PROGRAMS
-                self._asked += 1
-                self._waiting[self._asked] = call, process, fills + 1
-                self._ask(self._asked, os.fsencode(stub_path), keeps_inode)
+                self._last_request_number += 1
+                self._waiting[self._last_request_number] = call, process, fills + 1
+                self._ask(self._last_request_number, os.fsencode(stub_path), keeps_inode)
 
 
 class _Process:
@@ -215,7 +216,7 @@ class _Process:
         self._logged: set[Entry] = set()
         self._read_bytes = 0
         """The total size of the files that the log names as read."""
-        self._shared: set[str] = set()
+        self._shared_inputs: set[str] = set()
         """The inputs of which readers have got the shared version since the log was begun."""
         self.next_id: int | None = None
         """The number that the next call will have unless one is interrupted."""
@@ -250,7 +251,7 @@ class _Process:
                 if f"{path}/".startswith(f"{self.watched.root}/"):
                     self._log_call(call, file, path, missing_suffix)
                 if needs_content and not missing_suffix:
-                    return self._open(call, file, path)
+                    return self._answer_open(call, file, path)
             finally:
                 os.close(file)
         except (OSError, OverflowError) as error:
@@ -323,7 +324,7 @@ class _Process:
         """Write an entry to the log, unless it is there already. Return True if it was new."""
         if not os.access(self._log, os.F_OK):
             # A worker deletes its log after each task, so a new task has begun.
-            self._logged, self._shared, self._read_bytes = set(), set(), 0
+            self._logged, self._shared_inputs, self._read_bytes = set(), set(), 0
         key = entry.key
         if key in self._logged:
             return False
@@ -333,7 +334,7 @@ class _Process:
         open_log.add(self._log, entry)
         return True
 
-    def _open(self, call: PausedCall, file: int, path: str) -> str:
+    def _answer_open(self, call: PausedCall, file: int, path: str) -> str:
         """Answer a call that needs the content of the existing `file` at `path`, and return "".
 
         If the peer must fill a stub first, leave the call paused and return that stub's path.
@@ -370,12 +371,12 @@ class _Process:
             return ""
         if path.startswith(self._table.overlays.snapshot):
             # The lower layer of the overlays must never change, so a second stub is filled.
-            second_stub = f"{self._table.overlays.work}.stub-{os.fstat(file).st_ino}"
+            stand_in = f"{self._table.overlays.work}.stub-{os.fstat(file).st_ino}"
             with contextlib.suppress(FileExistsError):
-                self._table.copy(path, second_stub)
+                self._table.copy(path, stand_in)
             if not _only_reads(call):
                 raise OSError(errno.EROFS, os.strerror(errno.EROFS))
-            return self._share(call, fd_path, second_stub)
+            return self._answer_with_shared(call, fd_path, stand_in)
         # The stub is in the process's own folder. Either the machine's shared copy is read in its
         # place, or the stub itself must be filled.
         name = os.path.relpath(path, self.watched.script_folder)
@@ -383,8 +384,8 @@ class _Process:
         # `origin` is a checksum of the stub's original name. If the stub was renamed, it doesn't
         # match, and `shared_path` belongs to another file.
         if content.origin == stubs.origin_of(name) and self._should_share(call, file):
-            return self._share(call, fd_path, shared_path)
-        if shared_path in self._shared and not _only_reads(call):
+            return self._answer_with_shared(call, fd_path, shared_path)
+        if shared_path in self._shared_inputs and not _only_reads(call):
             # Earlier readers got the shared copy, and must be redirected once the stub is filled.
             call.outdates = shared_path
         # In an overlay, the stub may still be the lower one, which all workers share.
@@ -393,7 +394,7 @@ class _Process:
             # The old content is not needed.
             os.truncate(fd_path, 0)
             self._table.unmark(file)
-            return self._open(call, file, path)
+            return self._answer_open(call, file, path)
         return path
 
     def _should_share(self, call: PausedCall, file: int) -> bool:
@@ -415,7 +416,7 @@ class _Process:
             return True
         return os.fstat(file).st_size > 2 * bytes_max and call.program not in COPYING_PROGRAMS
 
-    def _share(self, call: PausedCall, own: str, shared: str) -> str:
+    def _answer_with_shared(self, call: PausedCall, own: str, shared: str) -> str:
         """Answer a call with the file `shared`, or return that path if it must be filled first.
 
         `own` is the path of the process's own stub, which the call was about to open.
@@ -427,7 +428,7 @@ class _Process:
             # The worker must hear from inotify that its file was read, in case it is written later.
             with open(own, "rb", buffering=0) as stub:
                 stub.read(1)
-            self._shared.add(shared)
+            self._shared_inputs.add(shared)
             _answer_with_file(call, f"/proc/self/fd/{file.fileno()}")
         return ""
 

@@ -136,38 +136,40 @@ class TaskCheckpoints(Extension):
     ) -> None:
         """Serve this machine's workers, and take over the checkpoints in the log's `notes`."""
         self.tasks = [self._run]
-        self.messages = {TaskResume: self._take, TaskCheckpoint: self._take}
+        self.messages = {TaskResume: self._on_request, TaskCheckpoint: self._on_request}
         self._scheduler = scheduler
         self._data = data
         self._nursery = nursery
         self._copies = copies
         self._entries: dict[Key, _Entry] = {}
-        self._is_used = trio.Event()
+        self._has_had_entry = trio.Event()
         """Set by the first entry. Until then `_run` sleeps, so other jobs pay nothing for it."""
         courier = scheduler.runner.checkpoints
-        courier.connect(data, lambda request: self._take(scheduler.me, request, courier.answer))
+        courier.connect(
+            data, lambda request: self._on_request(scheduler.me, request, courier.answer)
+        )
         for name, note in notes.items():
             with contextlib.suppress(codec.CodecError):
                 if name.startswith(NOTE) and note:
                     saved = codec.decode(note, Saved)
                     self._entries[saved.key] = _Entry(saved.peer, saved, name)
-                    self._track(saved, copies=2)
-                    self._is_used.set()
+                    self._request_copies(saved, copies=2)
+                    self._has_had_entry.set()
 
-    def _take(self, peer: PeerId, request: TaskResume | TaskCheckpoint, post: Post) -> None:
+    def _on_request(self, peer: PeerId, request: TaskResume | TaskCheckpoint, post: Post) -> None:
         """Handle a request. If it can't be answered yet, it is ignored, and will come again."""
         stage = request.stage
         task = request.index
         if not self._scheduler.granted.allows(peer, stage, task, task + 1):
             return
         if isinstance(request, TaskResume):
-            self._resume(peer, request, post)
+            self._on_resume(peer, request, post)
         else:
-            self._offered(peer, request, post)
+            self._on_offer(peer, request, post)
 
     # ---- resuming ----
 
-    def _resume(self, peer: PeerId, request: TaskResume, post: Post) -> None:
+    def _on_resume(self, peer: PeerId, request: TaskResume, post: Post) -> None:
         """Tell a task the digest for its key, and where its latest checkpoint is if it has one."""
         scheduler = self._scheduler
         stage = request.stage
@@ -175,10 +177,10 @@ class TaskCheckpoints(Extension):
         if stored_stage is None or stored_stage.segments.at(request.index) is None:
             # Either the task is settled, or a replayed script has not made this call again yet.
             return
-        answer = TaskSaved(request.job, request.id, self._call(request))
+        answer = TaskSaved(request.job, request.id, self._call_digest(request))
         key = self._key(peer, request, answer.call)
         self._inherit(key)
-        entry = self._entry(peer, key)
+        entry = self._entry_with_writer(peer, key)
         if entry is not None:
             entry.has_new_run = True
         if entry is not None and (saved := entry.saved) is not None:
@@ -190,7 +192,7 @@ class TaskCheckpoints(Extension):
             )
         post(answer)
 
-    def _call(self, request: TaskResume) -> bytes:
+    def _call_digest(self, request: TaskResume) -> bytes:
         """Return a digest of the task's function and arguments, for `Key.call`.
 
         After a change of leader, the script runs again (a *replay*), and may make another call
@@ -256,7 +258,7 @@ class TaskCheckpoints(Extension):
     def _key(self, peer: PeerId, request: TaskResume | TaskCheckpoint, call: bytes) -> Key:
         return Key(request.stage, request.index, call, self._scheduler.gate.owner_of(peer))
 
-    def _entry(self, peer: PeerId, key: Key) -> _Entry | None:
+    def _entry_with_writer(self, peer: PeerId, key: Key) -> _Entry | None:
         """Return the entry of a key, or None if there is no room for it.
 
         If the writer has stopped holding the task, the copy that is furthest ahead replaces it, or
@@ -267,15 +269,15 @@ class TaskCheckpoints(Extension):
             if len(self._entries) >= TASKS_MAX:
                 return None
             entry = self._entries[key] = _Entry(peer)
-            self._is_used.set()
-        elif entry.writer != peer and not self._holds(entry.writer, key):
+            self._has_had_entry.set()
+        elif entry.writer != peer and not self._holds_task(entry.writer, key):
             _, runner_up = entry.runner_up
-            entry.writer = runner_up if self._holds(runner_up, key) else peer
+            entry.writer = runner_up if self._holds_task(runner_up, key) else peer
             entry.runner_up = 0, b""
             entry.stop_copying()
         return entry
 
-    def _holds(self, peer: bytes, key: Key) -> bool:
+    def _holds_task(self, peer: bytes, key: Key) -> bool:
         """Return True if the task is queued or running on the peer, as far as the leader knows."""
         scheduler = self._scheduler
         if peer == scheduler.me and key.task in scheduler.runner.held().get(key.stage, ()):
@@ -284,14 +286,14 @@ class TaskCheckpoints(Extension):
 
     # ---- saving ----
 
-    def _offered(self, peer: PeerId, offer: TaskCheckpoint, post: Post) -> None:
+    def _on_offer(self, peer: PeerId, offer: TaskCheckpoint, post: Post) -> None:
         """Begin to save a checkpoint if it comes from the writer and is newer than the last.
 
         An offer that arrives while a checkpoint is being copied gets no answer.
         """
         key = self._key(peer, offer, offer.call)
         is_over = self._scheduler.is_over(key.stage, key.task)
-        entry = None if is_over else self._entry(peer, key)
+        entry = None if is_over else self._entry_with_writer(peer, key)
         refusal = TaskSaved(offer.job, offer.id)
         if entry is None:
             why = (
@@ -344,7 +346,7 @@ class TaskCheckpoints(Extension):
             obsolete = entry.saved
             entry.saved = saved
             entry.has_new_run = False
-            entry.note = entry.note or self._free_note()
+            entry.note = entry.note or self._unused_note_name()
             self._scheduler.recorder.note(entry.note, codec.encode(saved))
             answer = TaskSaved(offer.job, offer.id, blob=saved.blob)
         with contextlib.suppress(NotLeadingError):
@@ -360,7 +362,7 @@ class TaskCheckpoints(Extension):
         """
         if self._copies is None:
             return ""
-        self._track(saved, copies=2)
+        self._request_copies(saved, copies=2)
         for ref in refs:
             if ref in self._copies:
                 self._copies.add(ref, 0, copies=2, holders=())
@@ -369,19 +371,19 @@ class TaskCheckpoints(Extension):
         with trio.move_on_after(SPARE_COPY_S):
             await self._copies.copied(blobs, sender)
             return ""
-        self._track(saved, copies=3)
+        self._request_copies(saved, copies=3)
         with trio.move_on_after(COPY_S + saved.size / COPY_BYTES_PER_S):
             await self._copies.copied(blobs, sender)
             return ""
         return "no other machine could keep a copy; run `grid doctor` on the job's machines"
 
-    def _track(self, saved: Saved, copies: int) -> None:
+    def _request_copies(self, saved: Saved, copies: int) -> None:
         """Ask for the checkpoint's blob to be kept on `copies` machines."""
         if self._copies is not None:
             holders = [PeerId(saved.peer)]
             self._copies.add(saved.blob, saved.size, copies=copies, vital=True, holders=holders)
 
-    def _free_note(self) -> str:
+    def _unused_note_name(self) -> str:
         used = {entry.note for entry in self._entries.values()}
         return next(name for slot in itertools.count() if (name := f"{NOTE}{slot}") not in used)
 
@@ -399,7 +401,7 @@ class TaskCheckpoints(Extension):
 
     async def _run(self) -> None:
         """Drop the checkpoints of the tasks that are settled, until cancelled."""
-        await self._is_used.wait()
+        await self._has_had_entry.wait()
         while True:
             await trio.sleep(limits.HEARTBEAT_S)
             self._sweep()

@@ -108,7 +108,7 @@ class Touches:
         """The number of marks in the latest file fingerprint, and its encoded form."""
         self._module_count = 0
         """The size of `sys.modules` at the latest fingerprint."""
-        self._listings: dict[str, object] = {}
+        self._import_listings: dict[str, object] = {}
         """The listing that the import system had of each folder at `refresh_finders`."""
 
     def begin(self, copy: LocalCopy) -> None:
@@ -173,9 +173,9 @@ class Touches:
             # inotify doesn't say whether an import made this listing. An import would have cached
             # its result, however. If the cache is still the object that `refresh_finders` saw,
             # other code has listed the folder.
-            if not self._is_imported_from(path) or self._listings.get(path, ()) is _cached_listing(
-                path
-            ):
+            if not self._is_import_folder(path) or self._import_listings.get(
+                path, ()
+            ) is _cached_listing(path):
                 self.add(f"{name}/")
 
     def refresh_finders(self) -> None:
@@ -186,7 +186,7 @@ class Touches:
             self._copy.poll()
             # No module has this name, so the search lists every entry of `sys.path`.
             PathFinder.find_spec("-")
-            self._listings = {path: _cached_listing(path) for path in sys.path}
+            self._import_listings = {path: _cached_listing(path) for path in sys.path}
 
     def note_changed(self, names: Iterable[str]) -> None:
         """Record that a caller's layers have changed these names."""
@@ -252,7 +252,7 @@ class Touches:
     def _before_listing(self, event: Event) -> None:
         name = self._name(event, event.path)
         if name is not None and not (
-            self._is_imported_from(event.path) and _is_import_search(event)
+            self._is_import_folder(event.path) and _is_import_search(event)
         ):
             self.add(f"{name}/")
 
@@ -262,7 +262,7 @@ class Touches:
         if (name := self._name(event, fixed_prefix)) is not None:
             self.add(f"{name}/" if wildcard_part else name)
 
-    def _is_imported_from(self, path: str) -> bool:
+    def _is_import_folder(self, path: str) -> bool:
         return path in sys.path or exists(f"{path}/__init__.py")
 
 

@@ -153,9 +153,9 @@ class HostedJobs:
         default_factory=lambda: deque(maxlen=EARLY_KEEPS_MAX), init=False
     )
     """Requests for copies, as (sender, message, time), whose sender is not known to lead yet."""
-    _replacing: set[JobId] = field(default_factory=set, init=False)
+    _comparing_outcomes: set[JobId] = field(default_factory=set, init=False)
     """The jobs for which `_compare_outcome` is running."""
-    _leading: WeakValueDictionary[JobId, trio.Lock] = field(
+    _run_locks: WeakValueDictionary[JobId, trio.Lock] = field(
         default_factory=WeakValueDictionary, init=False
     )
     """A lock for each job, which is held during a run. The lock is not stored in the job's
@@ -173,7 +173,7 @@ class HostedJobs:
         wiring.message(Release, self.release)
         wiring.on_policy.append(self._reconsider_helping)
         # Another branch's end may have been announced just before this one was archived.
-        self.jobs.on_archived.append(self._compare_soon)
+        self.jobs.on_archived.append(self._start_comparing_outcome)
 
     def _reconsider_helping(self) -> None:
         for job, entry in self.jobs.board.entries():
@@ -445,7 +445,7 @@ class HostedJobs:
                             if gap_data := logged_output.get(fd, b"")[gap_start:]:
                                 output.write_at(fd, gap_start, bytes(gap_data))
                                 continue
-                            if await self._fill_from(job, output, history, fd, gap_start, first):
+                            if await self._fetch_gap(job, output, history, fd, gap_start, first):
                                 continue
                         await trio.sleep(FILL_AGAIN_S)
                 if not output.has_gaps:
@@ -455,7 +455,7 @@ class HostedJobs:
             if output.filling == history:
                 output.filling = None
 
-    async def _fill_from(
+    async def _fetch_gap(
         self,
         job: JobId,
         output: JobOutput,
@@ -486,14 +486,14 @@ class HostedJobs:
                     return True
         return False
 
-    def _ended(self, held: HostedJob, replica: Replica, outcome: Outcome, history: bytes) -> None:
+    def _ended(self, hosted: HostedJob, replica: Replica, outcome: Outcome, history: bytes) -> None:
         """Record the job's outcome from the branch `history`, unless the job already has one."""
-        output = held.output
+        output = hosted.output
         if output.outcome is not None:
             return
-        if held.history != history:
+        if hosted.history != history:
             # Our output is another branch's. Empty both files, so that they are fetched anew.
-            held.enter(history, (0, 0))
+            hosted.enter(history, (0, 0))
         # Output can be missing because the disk was full for a while, so try again to write it.
         elif output.has_gaps:
             self._restore_output(replica, output)
@@ -501,7 +501,7 @@ class HostedJobs:
             # This peer may have missed the last output while it was unreachable. Record the final
             # length, so that the missing part is fetched.
             output.log(fd).expect(length)
-        self.begin_filling(held.job, held.output, held.history)
+        self.begin_filling(hosted.job, hosted.output, hosted.history)
         try:
             output.sync()
             self.jobs.save_outcome(replica.job, outcome)
@@ -662,7 +662,7 @@ class HostedJobs:
         # Save a signed end, and check whether the announcement overrules our archived outcome.
         if announcement.state in FINAL:
             self.jobs.keep_end(job)
-        self._compare_soon(job)
+        self._start_comparing_outcome(job)
         if entry.live and not self.is_final(job):
             # The job may have seemed to end with a minority failure.
             self.copy_holder.reopen(job)
@@ -689,9 +689,9 @@ class HostedJobs:
             # This message lists no blobs. It is sent only to open the connection.
             self.led.outgoing.post(leader, Have(job, ()))
 
-    def _compare_soon(self, job: JobId) -> None:
-        if job in self.jobs.archived and job not in self._replacing:
-            self._replacing.add(job)
+    def _start_comparing_outcome(self, job: JobId) -> None:
+        if job in self.jobs.archived and job not in self._comparing_outcomes:
+            self._comparing_outcomes.add(job)
             self.nursery.start_soon(self._compare_outcome, job)
 
     async def _compare_outcome(self, job: JobId) -> None:
@@ -728,7 +728,7 @@ class HostedJobs:
                 if not await self._replace_outcome(job, branch.name):
                     await trio.sleep(backoff.take())
         finally:
-            self._replacing.discard(job)
+            self._comparing_outcomes.discard(job)
 
     async def _withdraw_failure(self, job: JobId, entry: Entry) -> bool:
         """Delete an archived minority failure, so that this peer can become a replica again.
@@ -836,7 +836,7 @@ class HostedJobs:
         hosted = self.jobs.hosted.get(replica.job)
         if hosted is None:
             return
-        async with self._leading.setdefault(replica.job, trio.Lock()):
+        async with self._run_locks.setdefault(replica.job, trio.Lock()):
             if replica.leads() and replica.term == term:
                 if replica.job_state.outcome is None:
                     with contained(f"leading job {short_id(replica.job)}") as faults:
@@ -850,10 +850,10 @@ class HostedJobs:
                 else:
                     self.led.announce_state(replica.info.signed, term, hosted.output, replica)
 
-    async def _lead_now(self, held: HostedJob, replica: Replica, term: int) -> None:
+    async def _lead_now(self, hosted: HostedJob, replica: Replica, term: int) -> None:
         """Run the job until it ends or the leadership is lost, and archive it if it has ended.
 
-        The caller holds the job's lock in `_leading`.
+        The caller holds the job's lock in `_run_locks`.
         """
         job = replica.job
         # 1. Stop helping the previous leader. Tasks that run here normally finish and report to the
@@ -865,9 +865,9 @@ class HostedJobs:
         await self.helper.hand_over(job, Term(self.jobs.me, replica.branch.name, term))
         # 2. Create and announce the run. `follow` reads the job's phase from the log, and must come
         # first because it does nothing on a leader.
-        held.follow()
-        held.output.advance(Event.ELECTED)
-        run = self.jobs.led[job] = self.led.new_run(replica, term, held.output)
+        hosted.follow()
+        hosted.output.advance(Event.ELECTED)
+        run = self.jobs.led[job] = self.led.new_run(replica, term, hosted.output)
         # If the leadership was lost during step 1, `stepped_down` found no run to abandon.
         if not replica.leads() or replica.term != term:
             run.abandon()
@@ -886,10 +886,10 @@ class HostedJobs:
                 nursery.cancel_scope.cancel()
         finally:
             self.jobs.led.pop(job, None)
-            held.output.advance(Event.DEPOSED)
+            hosted.output.advance(Event.DEPOSED)
             self.run_changed.unpark_all()
             if run.output.outcome is not None:
-                self.jobs.ended(run, held.shown)
+                self.jobs.ended(run, hosted.shown)
             self.helper.resume(job)
 
 

@@ -66,9 +66,11 @@ class Reserving:
     send: Callable[[PeerId, Offer], None]
     """A function that sends an offer to a peer, which may be this one."""
     _requests: dict[PeerId, _Request] = field(default_factory=dict, init=False)
-    _states: list[State] = field(default_factory=list, init=False)
+    _reported_states: list[State] = field(default_factory=list, init=False)
     """The states of the reservations when the offer was last sent."""
-    _asked: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot, init=False)
+    _until_requested: trio.lowlevel.ParkingLot = field(
+        default_factory=trio.lowlevel.ParkingLot, init=False
+    )
 
     def declare(self, wiring: Wiring) -> None:
         """Handle requests, and report grants at once and other changes regularly."""
@@ -89,14 +91,14 @@ class Reserving:
         # This peer's own scripts keep their reservations even if the peer stalls.
         lease_s = math.inf if peer == self.services.me and message.jobs else LEASE_S
         self._requests[peer] = _Request(message.jobs, trio.current_time() + lease_s)
-        self._asked.unpark_all()
-        self._settle()
+        self._until_requested.unpark_all()
+        self._update_reservations()
 
     def _forget(self, peer: PeerId) -> None:
         if self._requests.pop(peer, None):
-            self._settle()
+            self._update_reservations()
 
-    def _settle(self) -> None:
+    def _update_reservations(self) -> None:
         """End the reservations that nobody wants, and grant those whose turn has come."""
         slots = self.services.slots
         wanted = {job for request in self._requests.values() for job in request.jobs}
@@ -110,7 +112,7 @@ class Reserving:
         """At each heartbeat, drop the lapsed requests and send the offer where it has changed."""
         while True:
             if not self._requests:
-                await self._asked.park()
+                await self._until_requested.park()
             await next_tick(limits.HEARTBEAT_S)
             for peer, request in list(self._requests.items()):
                 if request.until_s < trio.current_time():
@@ -119,12 +121,14 @@ class Reserving:
 
     def _report_grants(self) -> None:
         reservations = self.services.slots.reservations.by_job
-        if reservations and self._states != [each.state for each in reservations.values()]:
+        if reservations and self._reported_states != [each.state for each in reservations.values()]:
             self._report()
 
     def _report(self, *, to_all: bool = False) -> None:
         """Send a changed offer to the peers that need it now, or with `to_all` to all askers."""
-        self._states = [each.state for each in self.services.slots.reservations.by_job.values()]
+        self._reported_states = [
+            each.state for each in self.services.slots.reservations.by_job.values()
+        ]
         offer = self._offer()
         for peer, request in self._requests.items():
             is_due = to_all or peer == self.services.me or request.is_urgent(offer)

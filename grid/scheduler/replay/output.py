@@ -14,8 +14,8 @@ For example, "took 10 s", "a" and "waiting" were shown, and the new run prints "
 
 The filter is in one of three states. Only `skip_to` goes back to an earlier one.
 
-1. Comparing bytes (`_at < _length`). Equal bytes are dropped at once. A difference leads to state
-   2, and the end of the earlier output to state 3.
+1. Comparing bytes (`_old_position < _old_length`). Equal bytes are dropped at once. A difference
+   leads to state 2, and the end of the earlier output to state 3.
 2. Comparing lines (`_lines` is set). Bytes wait in `pending` until their line is complete. This
    lasts until the script has evidently got further than the earlier run (`_lines.is_over`).
 3. Passing all output through.
@@ -51,10 +51,10 @@ class ReplayedOutput:
         `notes` gives the byte ranges of those notices. The script did not write the notices and
         will not repeat them. Bytes that can't be read count as different.
         """
-        self._notes = sorted(notes)
-        self._length = length - sum(hi - lo for lo, hi in self._notes)
+        self._notice_ranges = sorted(notes)
+        self._old_length = length - sum(hi - lo for lo, hi in self._notice_ranges)
         """The number of bytes that the script itself wrote in earlier runs."""
-        self._released = released
+        self._read_shown = released
         self.differs = False
         """True once the new output has differed from the earlier output."""
         self.is_busy = False
@@ -63,11 +63,11 @@ class ReplayedOutput:
         """A counter that grows whenever output is dropped."""
         self.pending = bytearray()
         """The script's bytes that have been neither shown nor dropped yet."""
-        self._at = 0
+        self._old_position = 0
         """The position in the earlier output with which the script's next byte is compared. It is
-        `_length` while the output is compared by lines, and when the comparison has ended.
+        `_old_length` while the output is compared by lines, and when the comparison has ended.
         """
-        self._dropped = b""
+        self._dropped_line_start = b""
         """The start of the current line, which was dropped because it has been the same so far."""
         self._lines: ShownLines | None = None
         """The earlier lines, while the output is compared by lines."""
@@ -77,17 +77,19 @@ class ReplayedOutput:
         """
         self._has_shown_new = False
         """True once something has been shown after the earlier output."""
-        start = max(0, self._length - LINE_BYTES_MAX)
-        tail = self._read(start, self._length - start)
-        self._tail = tail.rpartition(b"\n")[2] if start + len(tail) == self._length else b""
+        start = max(0, self._old_length - LINE_BYTES_MAX)
+        tail = self._read(start, self._old_length - start)
+        self._unfinished_old_line = (
+            tail.rpartition(b"\n")[2] if start + len(tail) == self._old_length else b""
+        )
         """The unfinished line at the end of the earlier output, if it is known."""
-        self.is_mid_line = self._length > 0 and self._read(self._length - 1, 1) != b"\n"
+        self.is_mid_line = self._old_length > 0 and self._read(self._old_length - 1, 1) != b"\n"
         """True if the last line that the user sees is unfinished, or may be."""
 
     @property
     def is_repeating(self) -> bool:
         """True if the output equals the earlier output so far, and has not reached its end."""
-        return self._at < self._length
+        return self._old_position < self._old_length
 
     @property
     def is_comparing(self) -> bool:
@@ -110,12 +112,16 @@ class ReplayedOutput:
             self.pending = bytearray()
         self.is_busy = False
         if self.is_repeating:
-            old = data[: self._length - self._at]
-            if self._read(self._at, len(old)) == old:
+            old = data[: self._old_length - self._old_position]
+            if self._read(self._old_position, len(old)) == old:
                 return self._drop(old, data[len(old) :])
             # This is the first difference. Compare by lines from the start of the current line.
-            self._lines = ShownLines(self._read, self._at - len(self._dropped))
-            self.differs, self._at, data = True, self._length, self._dropped + data
+            self._lines = ShownLines(self._read, self._old_position - len(self._dropped_line_start))
+            self.differs, self._old_position, data = (
+                True,
+                self._old_length,
+                self._dropped_line_start + data,
+            )
         if self._lines is None:
             return self._show(data)
         self.pending += data
@@ -133,14 +139,14 @@ class ReplayedOutput:
     def end(self) -> bytes:
         """Return what should still be shown when the stream has ended."""
         # A last line without a newline is no repetition of a longer line: 12 is not 123.
-        if self.is_repeating and self._read(self._at, 1) != b"\n":
-            self.pending += self._dropped
+        if self.is_repeating and self._read(self._old_position, 1) != b"\n":
+            self.pending += self._dropped_line_start
         return self.flush()
 
     def skip_to(self, length: int) -> None:
         """Continue from a checkpoint at which the stream had `length` bytes, including notices."""
-        self._at = length - sum(hi - lo for lo, hi in self._notes if hi <= length)
-        self._dropped = b""
+        self._old_position = length - sum(hi - lo for lo, hi in self._notice_ranges if hi <= length)
+        self._dropped_line_start = b""
         self._lines = None
         # If the checkpoint is at the very end of what the user sees, the script continues right
         # there. If earlier output follows the checkpoint, the script repeats that first.
@@ -149,15 +155,17 @@ class ReplayedOutput:
 
     def _drop(self, old: bytes, new: bytes) -> bytes:
         """Drop `old`, which equals the earlier output. `new` follows the end of that output."""
-        self._at += len(old)
+        self._old_position += len(old)
         self.repetitions += len(old)
-        self._dropped = (self._dropped + old).rpartition(b"\n")[2][-LINE_BYTES_MAX:]
+        self._dropped_line_start = (self._dropped_line_start + old).rpartition(b"\n")[2][
+            -LINE_BYTES_MAX:
+        ]
         if self.is_repeating:
             return b""
         # The earlier output may end in the middle of a line. If other lines have been shown since,
         # that line has to begin again.
         self._continues_shown_line = not self._has_shown_new
-        return self._show(new if self._continues_shown_line else self._dropped + new)
+        return self._show(new if self._continues_shown_line else self._dropped_line_start + new)
 
     def _compare(self, lines: ShownLines, readings: Container[bytes]) -> bytes:
         """Do one step of comparing the pending lines, and return those that should be shown."""
@@ -193,12 +201,16 @@ class ReplayedOutput:
         """Return the bytes to record for `data`, adjusted to follow the last shown line."""
         if not data:
             return b""
-        is_passing = self._continues_shown_line
+        continues_line = self._continues_shown_line
         self._continues_shown_line = not data.endswith(b"\n")
-        if self.is_mid_line and not is_passing:
+        if self.is_mid_line and not continues_line:
             # The earlier run ended in the middle of a line. `data` completes it, or must end it.
-            completes = self._tail and not self._has_shown_new and data.startswith(self._tail)
-            data = data[len(self._tail) :] if completes else b"\n" + data
+            completes = (
+                self._unfinished_old_line
+                and not self._has_shown_new
+                and data.startswith(self._unfinished_old_line)
+            )
+            data = data[len(self._unfinished_old_line) :] if completes else b"\n" + data
         self._has_shown_new, self.is_mid_line = True, self._continues_shown_line
         return data
 
@@ -208,15 +220,15 @@ class ReplayedOutput:
         The result is shorter if some of the bytes are unavailable.
         """
         data = b""
-        size = min(size, self._length - at)
-        # `at` counts only the script's bytes, but `_released` counts notices too, so each notice
+        size = min(size, self._old_length - at)
+        # `at` counts only the script's bytes, but `_read_shown` counts notices too, so each notice
         # that is passed shifts `at`. With a notice at [10, 30), the script's byte 12 is at 32.
-        for lo, hi in self._notes:
+        for lo, hi in self._notice_ranges:
             if at < lo:
-                part = self._released(at, min(size - len(data), lo - at))
+                part = self._read_shown(at, min(size - len(data), lo - at))
                 data += part
                 if len(part) < lo - at:
                     return data
                 at = lo
             at += hi - lo
-        return data + self._released(at, size - len(data))
+        return data + self._read_shown(at, size - len(data))

@@ -45,10 +45,10 @@ class InPlaceChannel(Channel):
         self._folder = setup.workdir
         self._is_nfs = nfs.is_mounted_at(setup.workdir)
         self._runs_commands = setup.kind is wire.JobKind.COMMANDS
-        self._may_tell = setup.role == "driver"
-        self._fresh: deque[tuple[Any, bytearray]] = deque()
+        self._may_warn_of_slow_walk = setup.role == "driver"
+        self._received: deque[tuple[Any, bytearray]] = deque()
         """The messages that had arrived when the last walk began."""
-        self._segments: deque[object] = deque(maxlen=SEGMENTS_MAX)
+        self._walked_segments: deque[object] = deque(maxlen=SEGMENTS_MAX)
         if setup.role == "driver" and not self._runs_commands:
             self._refresh()
 
@@ -58,33 +58,33 @@ class InPlaceChannel(Channel):
         # finished ones before the flush, because the main thread may add more during it.
         finished = len(records.finished)
         if self._runs_commands:
-            follows_writes = isinstance(message, wire.Done | wire.Failed)
+            needs_flush = isinstance(message, wire.Done | wire.Failed)
         else:
-            follows_writes = self._is_nfs and not isinstance(message, NOTICES)
-        if follows_writes:
+            needs_flush = self._is_nfs and not isinstance(message, NOTICES)
+        if needs_flush:
             files.sync_all(self._folder)
             records.write(finished)
         super().send(message, *buffers)
 
     def ready(self, timeout_s: float | None = 0.0) -> bool:
         """Wait for incoming data, and return whether there is some to receive."""
-        return bool(self._fresh) or super().ready(timeout_s)
+        return bool(self._received) or super().ready(timeout_s)
 
     def receive(self) -> tuple[Any, bytearray]:
         """Wait for the next message, and for the files that it may refer to."""
-        if not self._fresh:
+        if not self._received:
             message, body = super().receive()
-            self._fresh.append((message, body))
-            if self._is_nfs and self._follows_writes(message):
+            self._received.append((message, body))
+            if self._is_nfs and self._needs_walk(message):
                 # Take all other messages that have arrived, since the same walk serves them too.
                 while super().ready():
                     message, body = super().receive()
-                    self._fresh.append((message, body))
-                    self._follows_writes(message)
+                    self._received.append((message, body))
+                    self._needs_walk(message)
                 self._refresh()
-        return self._fresh.popleft()
+        return self._received.popleft()
 
-    def _follows_writes(self, message: Any) -> bool:
+    def _needs_walk(self, message: Any) -> bool:
         """Return True if a message needs a walk, because its sender may have written new files.
 
         This also remembers the segment of a `wire.Run`, so the caller must then do the walk.
@@ -95,15 +95,15 @@ class InPlaceChannel(Channel):
         # All tasks of a segment were called at the same time, and so were all commands, unless they
         # run one after the other (see `records.run`).
         segment = None if self._runs_commands else (message.stage, message.first, message.attempt)
-        if is_new := segment not in self._segments:
-            self._segments.append(segment)
+        if is_new := segment not in self._walked_segments:
+            self._walked_segments.append(segment)
         return is_new
 
     def _refresh(self) -> None:
         began_s = time.monotonic()
         nfs.refresh(self._folder, patterns.MARKER_PREFIX)
-        if self._may_tell and (took_s := time.monotonic() - began_s) > SLOW_S:
-            self._may_tell = False
+        if self._may_warn_of_slow_walk and (took_s := time.monotonic() - began_s) > SLOW_S:
+            self._may_warn_of_slow_walk = False
             tell(
                 f"results wait {took_s:.0f} s until this machine sees their files, because NFS is "
                 f"asked about every file in {self._folder}. To save that time, move large data out "

@@ -101,10 +101,10 @@ class MountGuard:
         self._kinds |= {word[1:]: word[0] for word in plan if word[0] not in (SHARE, UNANSWERED)}
         """The letter of each planned mount, by path."""
         self._unanswered = [word[1:] for word in plan if word[0] == UNANSWERED]
-        self._copies: set[str] = set()
+        self._copied_paths: set[str] = set()
         """The paths at which `_copy_new_mounts` has attached a copy."""
         self._init = init
-        self._inside_ns = self._inside_table = self._outside_ns = self._outside_table = -1
+        self._inside_ns = self._inside_mountinfo = self._outside_ns = self._outside_mountinfo = -1
         """The descriptors of the sandbox's and of our own mount namespace, and of their tables."""
 
     def take_capabilities(self) -> None:
@@ -118,7 +118,7 @@ class MountGuard:
         checked(libc.unshare(CLONE_NEWNS))
         checked(mount("/", MS_REC | MS_SLAVE))
         self._outside_ns = os.open("/proc/self/ns/mnt", os.O_RDONLY)
-        self._outside_table = os.open("/proc/self/mountinfo", os.O_RDONLY)
+        self._outside_mountinfo = os.open("/proc/self/mountinfo", os.O_RDONLY)
 
     def is_setting_up(self) -> bool:
         """Return True until bubblewrap gives up its capabilities, which follows its last mount."""
@@ -127,14 +127,16 @@ class MountGuard:
 
     def stop_propagation(self) -> None:
         """End the propagation of mounts into the finished sandbox, and copy those that it lacks."""
-        self._inside_table = os.open(f"/proc/{self._init}/mountinfo", os.O_RDONLY)
+        self._inside_mountinfo = os.open(f"/proc/{self._init}/mountinfo", os.O_RDONLY)
         checked(libc.setns(self._inside_ns, CLONE_NEWNS))
         checked(mount("/", MS_REC | MS_PRIVATE))
-        for path, row in read_table(self._inside_table).items():
+        for path, row in read_table(self._inside_mountinfo).items():
             # Two kinds of mount may be wrongly writable: one that propagated into a read-only
             # folder during the setup, and one in an unanswered share, which bubblewrap left alone.
-            is_late = any(is_within(path, share) for share in self._unanswered)
-            if row[5].startswith(b"rw") and (is_late or self._kind_at(path) == READ_ONLY):
+            is_in_unanswered_share = any(is_within(path, share) for share in self._unanswered)
+            if row[5].startswith(b"rw") and (
+                is_in_unanswered_share or self._kind_at(path) == READ_ONLY
+            ):
                 _restrict(path, row, READ_ONLY)
         for path in self._unanswered:
             self._mount_placeholder(path)
@@ -143,11 +145,13 @@ class MountGuard:
 
     def follow(self) -> None:
         """Copy the machine's new mounts until the sandbox has ended."""
-        _close_all_but(self._inside_ns, self._inside_table, self._outside_ns, self._outside_table)
+        _close_all_but(
+            self._inside_ns, self._inside_mountinfo, self._outside_ns, self._outside_mountinfo
+        )
         # A pidfd becomes readable when its process exits. mountinfo signals a change with POLLPRI.
         poll = select.poll()
         poll.register(init_fd := checked(libc.syscall(PIDFD_OPEN, self._init, 0)), select.POLLIN)
-        poll.register(self._outside_table, select.POLLPRI)
+        poll.register(self._outside_mountinfo, select.POLLPRI)
         while init_fd not in dict(poll.poll()):
             self._copy_new_mounts()
 
@@ -162,13 +166,13 @@ class MountGuard:
 
     def _copy_new_mounts(self) -> None:
         """Copy the machine's new mounts into the sandbox, and drop the copies of removed ones."""
-        outside = read_table(self._outside_table)
-        inside = read_table(self._inside_table)
+        outside = read_table(self._outside_mountinfo)
+        inside = read_table(self._inside_mountinfo)
         checked(libc.setns(self._inside_ns, CLONE_NEWNS))
-        for path in sorted(self._copies - outside.keys(), reverse=True):
+        for path in sorted(self._copied_paths - outside.keys(), reverse=True):
             # A copy keeps its disk in use. The call fails if the job is using it too.
             if libc.umount2(os.fsencode(path), 0) == 0:
-                self._copies.remove(path)
+                self._copied_paths.remove(path)
         for path, row in outside.items():
             # Another device at a known mount point is a new mount too.
             is_new = path not in inside or inside[path][2] != row[2]
@@ -180,9 +184,9 @@ class MountGuard:
                     self._attach(self._copy(path), path)
                 except OSError:
                     continue
-                self._copies.add(path)
+                self._copied_paths.add(path)
                 # The copy has brought along the mounts below `path`, which need no second copy.
-                inside = read_table(self._inside_table)
+                inside = read_table(self._inside_mountinfo)
 
     def _copy(self, path: str) -> int:
         """Return a detached copy of the mounts at and below `path`, with the flags of its place.
@@ -208,7 +212,7 @@ class MountGuard:
             checked(mount(STAGING, MS_REC | MS_PRIVATE))
             for inner in self._planned_below(path):
                 _mount_inner(STAGING + inner.removeprefix(path), self._kinds[inner])
-            for place, row in read_table(self._outside_table).items():
+            for place, row in read_table(self._outside_mountinfo).items():
                 if is_within(place, STAGING):
                     _restrict(place, row, self._kind_at(path + place.removeprefix(STAGING)))
             return _clone(AT_FDCWD, STAGING.encode())
