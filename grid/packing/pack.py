@@ -103,7 +103,7 @@ def pack(
     checks.check_dotenv(collector, submission.env, input_sizes)
 
     sent_descriptions: list[str] = []
-    snapshot, pack_files, oversized = _snapshot(
+    snapshot, pack_files, oversized = _divide_files(
         collector, code, input_sizes, sent_descriptions, submission
     )
     checks.check_absolute(collector, notes)
@@ -138,7 +138,7 @@ def pack(
     # 6. Write the packs and the manifest.
     if specs or pack_files:
         files = copies.among_inputs(
-            _by_name(input_files, pack_files, (snapshot.root / script_name).parent)
+            _by_manifest_name(input_files, pack_files, (snapshot.root / script_name).parent)
         )
         add_inputs(submission, files, staging, recipient)
     return submission
@@ -260,12 +260,12 @@ def add_inputs(
     stage(submission, files, staging, recipient)
 
 
-def _by_name(named: InputPaths, large: Iterable[str], folder: Path) -> InputPaths:
+def _by_manifest_name(named: InputPaths, large: Iterable[str], folder: Path) -> InputPaths:
     """Return the files that go into packs, by their names in the manifest.
 
     The `large` files are named relative to `folder`, the script's folder. `named` has all `--file`
     inputs. It adds those that have no path relative to the script, such as /data/a.csv, and that
-    `_snapshot` has therefore not seen.
+    `_divide_files` has therefore not seen.
     """
     prefix = f"{folder}/"
     path_by_name = {name: path for name, path in named.items() if not inputs.has_place(name)}
@@ -278,7 +278,7 @@ def _by_name(named: InputPaths, large: Iterable[str], folder: Path) -> InputPath
     return path_by_name
 
 
-def _snapshot(
+def _divide_files(
     collector: FileCollector,
     modules: Iterable[Path],
     placed: Sizes,

@@ -106,8 +106,8 @@ class LayerBuilder:
     """Turns the changes in this process's copy of the job's folder into layers.
 
     `_layers` and `_layer_facts` describe the stored layers, and the two `_pending_*` attributes the
-    one that is being built. `_states` describes the folder as all these layers leave it, so the
-    next layer is the difference between `_states` and the disk.
+    one that is being built. `_captured_states` describes the folder as all these layers leave it,
+    so the next layer is the difference between `_captured_states` and the disk.
 
     There are two sets of fingerprints. `_own_fingerprints` covers this process's own writes, and
     its XOR goes into `Layers`. `_all_fingerprints` also covers the files that tasks have returned,
@@ -127,11 +127,11 @@ class LayerBuilder:
 
     def begin(self, states: States, layers: Layers) -> None:
         """Start again from a folder that consists of `layers`. `states` describes its files."""
-        self._states = states
+        self._captured_states = states
         self._layers = layers
-        self._owns_states = False
-        """False while `_states` is still the dictionary passed to `begin`. We copy that dictionary
-        before the first change.
+        self._has_copied_states = False
+        """False while `_captured_states` is still the dictionary passed to `begin`. We copy that
+        dictionary before the first change.
         """
         self._layer_facts: list[_LayerFacts] = []
         """One record for each layer that this process has added. Those layers end `_layers`."""
@@ -198,7 +198,7 @@ class LayerBuilder:
                 return None
             has_links = any(
                 state.is_link
-                for state in filter(None, map(self._states.get, self._own_fingerprints))
+                for state in filter(None, map(self._captured_states.get, self._own_fingerprints))
             )
             return None if has_links else self.own
 
@@ -210,7 +210,7 @@ class LayerBuilder:
         """Return the hex hashes of the blobs that the next call's tasks may need."""
         return [
             *(layer[0] for layer in self._layers),
-            *(blob for record in self._layer_facts for blob in record.deferred),
+            *(blob for facts in self._layer_facts for blob in facts.deferred),
         ]
 
     def capture(self) -> Layers:
@@ -238,8 +238,8 @@ class LayerBuilder:
     def _take_layer(self) -> list[Change]:
         """Return the changes for the next layer, including those of any layers that it replaces.
 
-        `_states` describes the folder as the existing layers leave it. The new layer is the
-        difference between that and the disk, and `_states` is advanced to include it.
+        `_captured_states` describes the folder as the existing layers leave it. The new layer is
+        the difference between that and the disk, and `_captured_states` is advanced to include it.
         """
         # Return early if there are no events, because searching the open files would take a tenth
         # of a small map's time. Only the files in `_read_write_names` can change without an event.
@@ -261,7 +261,7 @@ class LayerBuilder:
         writing_inodes = {
             inode: name for inode, name in writing_inodes.items() if inode not in read_write_inodes
         }
-        changed = self._copy.changed(events, self._states)
+        changed = self._copy.changed(events, self._captured_states)
         changed = {
             name: state
             for name, state in changed.items()
@@ -275,29 +275,29 @@ class LayerBuilder:
         }
         if not changed:
             return []
-        # 2. Advance `_states`, and keep the previous states in `old_states`.
-        if not self._owns_states:
-            self._states = dict(self._states)
-            self._owns_states = True
+        # 2. Advance `_captured_states`, and keep the previous states in `old_states`.
+        if not self._has_copied_states:
+            self._captured_states = dict(self._captured_states)
+            self._has_copied_states = True
         newly_changed = list(changed)
-        old_states = {name: self._states.get(name) for name in changed}
+        old_states = {name: self._captured_states.get(name) for name in changed}
         for name, state in changed.items():
             if state is None:
-                self._states.pop(name, None)
+                self._captured_states.pop(name, None)
             else:
-                self._states[name] = state
+                self._captured_states[name] = state
         if not self._copy.is_worker:
             # If inotify has run out of watches, this switches to comparing ctimes.
-            self._copy.adapt(self._states)
+            self._copy.adapt(self._captured_states)
         # 3. If there are too many layers, drop the newest and send their files again in this one.
         # `changed` then has their names too, whereas `newly_changed` doesn't.
         if len(self._layer_facts) >= LAYERS_MAX and not self._pending_changes:
             old_states = self._drop_newest_layers(old_states)
             # A name that was both created and removed within the merged layers needs no change.
             changed = {
-                name: self._states.get(name)
+                name: self._captured_states.get(name)
                 for name in sorted(old_states)
-                if old_states[name] or name in self._states
+                if old_states[name] or name in self._captured_states
             }
         # 4. Build the layer: first the removals, then the rest by modification time. Folders have
         # the time 0, so they precede their files.
@@ -346,7 +346,7 @@ class LayerBuilder:
         `old_states` maps each name in the new layer to its previous state. The result also covers
         the names in the dropped layers. It gives each name's state before the oldest dropped layer.
         """
-        sizes = [len(record.before) for record in self._layer_facts]
+        sizes = [len(facts.before) for facts in self._layer_facts]
         merge_starts = (
             index
             for index, size in enumerate(sizes)
@@ -357,9 +357,9 @@ class LayerBuilder:
         self._layer_facts = self._layer_facts[:first]
         self._layers = self._layers[: -len(dropped)]
         # Go from new to old, so that each name ends up with its oldest state.
-        for record in reversed(dropped):
-            old_states |= record.before
-            self._eager_bytes -= record.eager_bytes
+        for facts in reversed(dropped):
+            old_states |= facts.before
+            self._eager_bytes -= facts.eager_bytes
         return old_states
 
     def _describe(self, name: str, state: State, is_own: bool) -> Change:
@@ -404,7 +404,7 @@ class LayerBuilder:
         return self.capture() != layers
 
     def _differs(self, name: str) -> bool:
-        return changes.state_of(self._copy.path(name)) != self._states.get(name)
+        return changes.state_of(self._copy.path(name)) != self._captured_states.get(name)
 
 
 def written(layers: Layers) -> int:

@@ -85,16 +85,18 @@ class SavedFiles:
     def __init__(self, folder: Folder) -> None:
         self._copy = folder.copy
         self._layer_builder = folder.layer_builder
-        self._private_before = list(outside_writes.current.own())
+        self._private_names_before_loop = list(outside_writes.current.own())
         """The names of the files that the sandbox's /tmp and home had before the loop."""
-        self._chunks: dict[tuple[State, int], list[Chunk]] = {}
+        self._chunk_cache: dict[tuple[State, int], list[Chunk]] = {}
         """The chunks of each file in the last checkpoint, so unchanged files aren't reread.
 
         The key is the file's state and its `LayerBuilder.version_of` (0 outside the job's folder).
         """
         self._streams: weakref.WeakSet[io.TextIOWrapper] = weakref.WeakSet()
         """The text streams that searches of the heap have found so far."""
-        self._earlier = weakref.WeakSet(stream for _, stream in self._open() if stream is not None)
+        self._streams_before_loop = weakref.WeakSet(
+            stream for _, stream in self._files_being_written() if stream is not None
+        )
         """The text files that were opened before the loop."""
 
     def obstacle(self) -> str:
@@ -109,13 +111,16 @@ class SavedFiles:
                 f"{BYTES_MAX >> 30} GiB; "
                 "use a relative path, or create temporary files with the tempfile module"
             )
-        for name, stream in self._open():
+        for name, stream in self._files_being_written():
             if stream is None:
                 return (
                     f"{os.path.basename(name)} is open for writing and is not a plain text file; "
                     "close it first"
                 )
-            if stream not in self._earlier and not fcntl.fcntl(stream, fcntl.F_GETFL) & os.O_APPEND:
+            if (
+                stream not in self._streams_before_loop
+                and not fcntl.fcntl(stream, fcntl.F_GETFL) & os.O_APPEND
+            ):
                 return (
                     f"{os.path.basename(name)} would be emptied when the script resumes; "
                     "open it before grid.resume"
@@ -126,7 +131,7 @@ class SavedFiles:
         """Store the changed files. Return the snapshot and the hex hashes of the blobs it needs."""
         positions = {
             name: os.lseek(stream.fileno(), 0, os.SEEK_CUR)
-            for name, stream in self._open()
+            for name, stream in self._files_being_written()
             if stream is not None
         }
         # 1. Find what differs from the submitted files. The layer builder tracks the script's
@@ -146,23 +151,23 @@ class SavedFiles:
         origins = opens.origins()
         folder_changes = removals(changed, submitted_states)
         blobs: list[str] = []
-        # `stored` fills a new cache, so the entries of changed and removed files drop out.
-        cached_chunks = self._chunks
-        self._chunks = {}
+        # `store_file` fills a new cache, so the entries of changed and removed files drop out.
+        cached_chunks = self._chunk_cache
+        self._chunk_cache = {}
 
-        def stored(path: str, version: int = 0) -> Change:
+        def store_file(path: str, version: int = 0) -> Change:
             """Store a file's chunks, add their blobs to `blobs`, and return a nameless change."""
-            # If the file has disappeared, `_store` raises the error.
+            # If the file has disappeared, `_store_chunks` raises the error.
             state = changes.state_of(path) or State(0)
             # A stub (a placeholder for a large file) already has a blob, and need not be read.
             whole_blob = large_files.stored_as(path)
             chunks = cached_chunks.get((state, version)) or (
-                [whole_blob] if whole_blob else _store(path)
+                [whole_blob] if whole_blob else _store_chunks(path)
             )
             # A file that was modified in the current clock tick could change again without getting
             # a new timestamp, so its chunks must not be reused.
             if state.changed_ns < now_ns:
-                self._chunks[state, version] = chunks
+                self._chunk_cache[state, version] = chunks
             blobs.extend(chunk[0] for chunk in chunks if isinstance(chunk, tuple))
             return Change("", WHOLE, state.mode, chunks, time_ns=state.changed_ns)
 
@@ -179,20 +184,22 @@ class SavedFiles:
                     Change(name, LINK, state.mode, changes.target_of(path, self._copy.root))
                 )
             else:
-                file = stored(path, self._layer_builder.version_of(name))
+                file = store_file(path, self._layer_builder.version_of(name))
                 folder_changes.append(
                     file._replace(name=name, before=origins.get(name, "").encode())
                 )
         # 3. Store /tmp and home, first of this sandbox and then of the others. A name from before
         # the loop keeps the value None if its file is gone, so that `restore` removes it again.
-        private: dict[str, Change | None] = dict.fromkeys(self._private_before)
+        private: dict[str, Change | None] = dict.fromkeys(self._private_names_before_loop)
         for name, path in outside_writes.current.own().items():
             # Two copies of a task may run at once. The slower copy may still create and remove
             # files after the faster one has finished. A listed file can therefore disappear.
             with contextlib.suppress(FileNotFoundError):
-                private[name] = stored(path)
+                private[name] = store_file(path)
         leftovers = (
-            outside_writes.current.leftovers().save(stored) if outside_writes.current.left() else []
+            outside_writes.current.leftovers().save(store_file)
+            if outside_writes.current.left()
+            else []
         )
         return Snapshot(
             folder_changes, positions, self._layer_builder.own, private, leftovers
@@ -201,7 +208,7 @@ class SavedFiles:
     def restore(self, snapshot: Snapshot) -> None:
         """Restore the files, and the positions of open text files, from `snapshot`."""
         root = self._copy.root
-        streams = self._open()
+        streams = self._files_being_written()
         saved_names = {change.name for change in snapshot.changes}
         for name in changes.scan(root):
             # The script created this file before the loop but had removed it by the time of the
@@ -223,7 +230,7 @@ class SavedFiles:
         self._layer_builder.capture()
         self._layer_builder.own = snapshot.own
 
-    def _open(self) -> list[tuple[str, io.TextIOWrapper | None]]:
+    def _files_being_written(self) -> list[tuple[str, io.TextIOWrapper | None]]:
         """Return the name and the flushed text stream of each file that is open for writing.
 
         The stream is None if the file isn't open as a plain text file.
@@ -240,17 +247,17 @@ class SavedFiles:
                 if path in private_names
             }
         # Searching the heap is slow, so do it only if an open file has no known stream.
-        if not names_by_inode.keys() <= self._by_inode().keys():
+        if not names_by_inode.keys() <= self._streams_by_inode().keys():
             self._streams.update(
                 thing for thing in gc.get_objects() if type(thing) is io.TextIOWrapper
             )
-        streams = self._by_inode()
+        streams = self._streams_by_inode()
         for inode in names_by_inode:
             if inode in streams:
                 streams[inode].flush()
         return [(name, streams.get(inode)) for inode, name in names_by_inode.items()]
 
-    def _by_inode(self) -> dict[int, io.TextIOWrapper]:
+    def _streams_by_inode(self) -> dict[int, io.TextIOWrapper]:
         """Return the known text streams that write directly to a file, by the file's inode."""
         streams = {}
         for stream in self._streams:
@@ -296,7 +303,7 @@ def _write(path: str, change: Change) -> None:
     os.chmod(path, stat.S_IMODE(change.mode))
 
 
-def _store(path: str) -> list[Chunk]:
+def _store_chunks(path: str) -> list[Chunk]:
     """Split a file into chunks, and store the large ones as blobs."""
     chunks: list[Chunk] = []
     with open(path, "rb") as file:

@@ -112,7 +112,7 @@ class LedJobs:
             self.helper,
             self.kept,
         )
-        run.copies = self._copies(run, replica.voters)
+        run.copies = self._new_copy_manager(run, replica.voters)
         run.announce = lambda: self.announce(run, replica.info.signed)
         return run
 
@@ -131,7 +131,7 @@ class LedJobs:
                 run.abandon()
                 run.replica.resign(self.access.runners(run.replica.voters, run.spec))
 
-    def _copies(self, run: JobRun, replicas: Sequence[PeerId]) -> CopyManager:
+    def _new_copy_manager(self, run: JobRun, replicas: Sequence[PeerId]) -> CopyManager:
         wanted_copies = run.spec.options.replicas
         return CopyManager(
             run.job,
@@ -156,7 +156,7 @@ class LedJobs:
         self.jobs.begin(run.job, run, signed)
         # The job has no replicas, but the files that its tasks store on other peers still need
         # copies.
-        run.copies = self._copies(run, ())
+        run.copies = self._new_copy_manager(run, ())
         run.announce = lambda: self.announce(run, signed)
         run.announce()
         self.nursery.start_soon(self._run_alone, run, pins)
@@ -182,8 +182,8 @@ class LedJobs:
             may_lead=may_lead,
             is_barred=members.is_barred,
             lacks_feature=lambda peer: bool(self.access.missing(peer, run.spec)),
-            on_completed=partial(self._check_release, run),
-            need=lambda *request: nursery.start_soon(self._note_use, run, *request),
+            on_completed=partial(self._warn_if_outdated, run),
+            need=lambda *request: nursery.start_soon(self._answer_feature_request, run, *request),
             on_blocked=run.report_blocked,
             name_of=lambda peer: members.names([peer]),
             open_gate=partial(open_gate, run, members),
@@ -200,13 +200,13 @@ class LedJobs:
             run.copies,
         )
 
-    def _check_release(self, run: JobRun, peer: PeerId) -> None:
+    def _warn_if_outdated(self, run: JobRun, peer: PeerId) -> None:
         """Warn if a helper's results come from a release that may have computed them wrongly."""
-        offered = self.access.features_of(peer) if run.changes_modules else None
-        if offered is not None and features.MODULE_OBJECTS not in offered:
+        helper_features = self.access.features_of(peer) if run.changes_modules else None
+        if helper_features is not None and features.MODULE_OBJECTS not in helper_features:
             run.report_outdated(peer)
 
-    async def _note_use(self, run: JobRun, request: wire.Need, post: Post) -> None:
+    async def _answer_feature_request(self, run: JobRun, request: wire.Need, post: Post) -> None:
         """Allow or refuse a process's request to use an optional feature, such as actors or GPUs.
 
         The use of a feature in `RECORDED` is recorded, and the helpers are told. No helper has to
@@ -260,7 +260,7 @@ class LedJobs:
             epoch,
             self.identity.id,
             parse_address(self.profile.address),
-            self._version(job, epoch),
+            self._next_version(job, epoch),
             output.state,
             work,
         )
@@ -274,7 +274,7 @@ class LedJobs:
             )
         self.gossip.tell(sign_announcement(announcement, self.identity))
 
-    def _version(self, job: JobId, epoch: int) -> int:
+    def _next_version(self, job: JobId, epoch: int) -> int:
         """Return the next version of this peer's announcements of a job in an epoch."""
         entry = self.jobs.board.get(job)
         if entry is None or (entry.leader, entry.announcement.epoch) != (self.identity.id, epoch):

@@ -108,14 +108,16 @@ class OpenWork:
         Its script runs only once, and so needs no answer that it has read. The script's own tasks
         need none once they have finished.
         """
-        read = [(SCRIPT.identity, *link.spare) for link in self._links.get(SCRIPT.identity, ())]
+        read_by_script = [
+            (SCRIPT.identity, *link.spare) for link in self._links.get(SCRIPT.identity, ())
+        ]
         # A path of two numbers, a stage and a task, belongs to one of the script's own tasks.
         finished = [
             (identity, 0, caller.end)
             for identity, caller in table.callers.items()
             if len(caller.origin.path) == 2 * TASK_BYTES and not self.has(caller.origin)
         ]
-        return (*read, *finished[:ROWS_MAX])
+        return (*read_by_script, *finished[:ROWS_MAX])
 
     def group(self, path: bytes) -> tuple[bytes, int]:
         """Return a value that two finished callers share only if no open work lies between them.
@@ -150,20 +152,20 @@ class Draft:
         self.lists: dict[bytes, dict[int, Received]] = {}
         self.is_full = False
         """True if some callers had to be left for another volume."""
-        self._finished: list[Caller] = []
-        self._calls: list[tuple[bytes, int, int]] = []
+        self._finished_callers: list[Caller] = []
+        self._partial_calls: list[tuple[bytes, int, int]] = []
         """The calls taken from unfinished callers, as (identity, lo, hi)."""
         self._first_turn: tuple[int, int] | None = None
         self._spans: dict[object, tuple[VolumeKey, VolumeKey]] = {}
         """The span of each group. A group is an actor's identity for its list, an unfinished
         caller's origin, or the `OpenWork.group` of finished callers.
         """
-        self._listed_bytes = 0
+        self._event_bytes = 0
         """An estimate of the size of the event, not of the volume."""
         self._take_lists(table)
         for caller in table.callers.values():
             # Lists get a volume of their own, so that the actors' next snapshots free it.
-            if self.lists or self._listed_bytes > LISTED_BYTES_MAX or len(self.callers) >= ROWS_MAX:
+            if self.lists or self._event_bytes > LISTED_BYTES_MAX or len(self.callers) >= ROWS_MAX:
                 self.is_full = True
                 break
             # A task that an earlier release has logged has no path, and so no key in a volume.
@@ -183,7 +185,9 @@ class Draft:
         if sum(map(received_bytes, calls)) > VOLUME_BYTES:
             self.lists = lists
             for identity, actor_calls in lists.items():
-                self._cover(identity, ACTOR_PATH + identity, min(actor_calls), max(actor_calls) + 1)
+                self._extend_span(
+                    identity, ACTOR_PATH + identity, min(actor_calls), max(actor_calls) + 1
+                )
 
     def _take_caller(self, caller: Caller, work: OpenWork) -> None:
         """Take a finished caller whole, or only the answered calls of an unfinished one."""
@@ -191,10 +195,10 @@ class Draft:
         answered = {
             position: call for position, call in caller.calls.items() if call.answer is not None
         }
-        part = Caller(origin, answered, caller.runs, caller.end)
+        taken = Caller(origin, answered, caller.runs, caller.end)
         if len(answered) == len(caller.calls) and not work.has(origin):
-            self._finished.append(part)
-            self._cover(work.group(origin.path), origin.path, HEADER, caller.end)
+            self._finished_callers.append(taken)
+            self._extend_span(work.group(origin.path), origin.path, HEADER, caller.end)
         elif answered or caller.runs:
             # `runs` has the oldest calls, which are compressed and all answered. Take the first
             # `RANGES_MAX` ranges between unanswered calls, and leave later calls in the table.
@@ -204,23 +208,23 @@ class Draft:
             )
             ranges = unanswered.gaps(lo, caller.end)[:RANGES_MAX]
             _, hi = ranges[-1]
-            part.drop(hi, caller.end)
-            self._calls += [(origin.identity, *positions) for positions in ranges]
-            self._listed_bytes += ROW_BYTES * (len(ranges) - 1)
-            self._cover(origin, origin.path, lo, hi)
+            taken.drop(hi, caller.end)
+            self._partial_calls += [(origin.identity, *positions) for positions in ranges]
+            self._event_bytes += ROW_BYTES * (len(ranges) - 1)
+            self._extend_span(origin, origin.path, lo, hi)
         else:
             return
-        self.callers[origin.path] = part
+        self.callers[origin.path] = taken
 
-    def _cover(self, group: object, path: bytes, lo: int, hi: int) -> None:
+    def _extend_span(self, group: object, path: bytes, lo: int, hi: int) -> None:
         """Extend the span of `group` over the positions [lo, hi) of one path."""
         span = (path, lo), (path, hi)
         if (old_span := self._spans.get(group)) is None:
-            self._listed_bytes += ROW_BYTES + 2 * len(path)
+            self._event_bytes += ROW_BYTES + 2 * len(path)
         else:
             span = min(span[0], old_span[0]), max(span[1], old_span[1])
         self._spans[group] = span
-        self._listed_bytes += ROW_BYTES
+        self._event_bytes += ROW_BYTES
 
     def encode(self) -> bytes:
         """Return the volume's bytes. Any thread may call this."""
@@ -234,13 +238,13 @@ class Draft:
         A finished caller that has begun to run again in the meantime keeps its place in the table.
         """
         finished = []
-        calls = list(self._calls)
-        for part in self._finished:
-            current = table.callers.get(part.origin.identity)
-            if current is not None and current.end == part.end and not work.has(part.origin):
-                finished.append(part.origin.identity)
+        calls = list(self._partial_calls)
+        for taken in self._finished_callers:
+            current = table.callers.get(taken.origin.identity)
+            if current is not None and current.end == taken.end and not work.has(taken.origin):
+                finished.append(taken.origin.identity)
             else:
-                calls.append((part.origin.identity, 0, part.end))
+                calls.append((taken.origin.identity, 0, taken.end))
         lists = tuple(
             (identity, max(actor_calls) + 1) for identity, actor_calls in self.lists.items()
         )

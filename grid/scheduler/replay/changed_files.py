@@ -44,12 +44,12 @@ def first_mixed(job_state: JobState) -> float:
 
 
 @dataclass
-class _Checked:
+class _CheckedStage:
     """A stage whose earlier results count only if their file fingerprints hold."""
 
     loose: bytes
     files: tuple[OwnFile, ...]
-    named: list[tuple[int, int, list[str]]] = field(default_factory=list)
+    files_in_arguments: list[tuple[int, int, list[str]]] = field(default_factory=list)
     """Each (lo, hi, names) lists the files that the arguments of tasks [lo, hi) mention."""
 
 
@@ -63,7 +63,7 @@ class ChangedFiles:
     """A function that makes the job need `features.FILE_FINGERPRINTS`, or None if a replica lacks
     that.
     """
-    _stages: dict[int, _Checked] = field(default_factory=dict, init=False)
+    _checked_stages: dict[int, _CheckedStage] = field(default_factory=dict, init=False)
 
     def opened(self, stage: int, loose: bytes, files: tuple[OwnFile, ...], is_mixed: bool) -> None:
         """Note a stage that continues a recorded one. `is_mixed` says that its files differ."""
@@ -73,39 +73,39 @@ class ChangedFiles:
             self.recorder.note(NOTE, b"%d" % stage)
             self.require()
         if stage >= self.first_mixed:
-            self._stages[stage] = _Checked(loose, files)
+            self._checked_stages[stage] = _CheckedStage(loose, files)
 
     def forget(self, stage: int) -> None:
         """Forget a stage that has ended."""
-        self._stages.pop(stage, None)
+        self._checked_stages.pop(stage, None)
 
     def search(self, stage: int, lo: int, table: Iterable[tuple[int, int]], page: Payload) -> None:
         """Note the files that a page's arguments name. `table` has each segment's tasks and size.
 
         A worker has done the same, but could not search for a file that is new in this run.
         """
-        checked = self._stages.get(stage)
+        checked = self._checked_stages.get(stage)
         if checked is None or not checked.files:
             return
         offset = 0
         for count, size in table:
-            start = payloads.read_part(page, offset, min(size, file_use.SEARCHED_BYTES_MAX))
-            text = file_use.pickles_of(start)
+            segment_start = payloads.read_part(page, offset, min(size, file_use.SEARCHED_BYTES_MAX))
+            pickles = file_use.pickles_of(segment_start)
             # Arguments that can't be searched may name any file.
-            names = ["/"] if text is None else file_use.named_in(checked.files, text)
+            names = ["/"] if pickles is None else file_use.named_in(checked.files, pickles)
             if names:
-                checked.named.append((lo, lo + count, names))
+                checked.files_in_arguments.append((lo, lo + count, names))
             lo = lo + count
             offset = offset + size
 
     def objection(self, stage: int, task: int, body: Payload) -> str:
         """Return the file that invalidates the segment with a task's earlier result, or ""."""
-        if (checked := self._stages.get(stage)) is None:
+        if (checked := self._checked_stages.get(stage)) is None:
             return ""
         if (fingerprint := _fingerprint_of(body)) is None:
             return _describe_first(checked.files)
         named_files = next(
-            (names for lo, hi, names in reversed(checked.named) if lo <= task < hi), ()
+            (names for lo, hi, names in reversed(checked.files_in_arguments) if lo <= task < hi), ()
         )
         # A mark identifies a name that the task has used. The fingerprint is computed again from
         # this run's versions of those files.
@@ -123,13 +123,13 @@ class ChangedFiles:
 
         It counts if the functions have the same loose identity, and the fingerprint still holds.
         """
-        checked = self._stages.get(stage)
+        checked = self._checked_stages.get(stage)
         if checked is None or (fingerprint := _fingerprint_of(body)) is None:
             return False
-        is_alike = (
+        is_same_function = (
             checked.loose == function or checked.loose[: file_use.LOOSE_BYTES] == fingerprint.loose
         )
-        return is_alike and not self.objection(stage, task, body)
+        return is_same_function and not self.objection(stage, task, body)
 
 
 def _fingerprint_of(body: Payload) -> FileFingerprint | None:

@@ -62,15 +62,15 @@ class RecordedFiles:
         self._recorder = recorder
         self._data = data
         self._recorded_bytes = sum(map(_size, job_state.answers))
-        self._changed: set[str] = set()
+        self._diverged_paths: set[str] = set()
         """The paths that this run has changed in a way that is not in the record. Their recorded
         answers are obsolete.
         """
-        self._recorded: dict[tuple[int, bytes], deque[FilesAnswered]] = {}
+        self._unused_answers: dict[tuple[int, bytes], deque[FilesAnswered]] = {}
         """The unused answers, oldest first, by (`loop`, hash of the request)."""
         for event in job_state.answers:
-            self._recorded.setdefault((event.loop, event.request), deque()).append(event)
-        self._named = {path for event in job_state.answers for path in event.paths}
+            self._unused_answers.setdefault((event.loop, event.request), deque()).append(event)
+        self._recorded_paths = {path for event in job_state.answers for path in event.paths}
         """The paths that occur in any recorded answer."""
 
     def warn_if_incomplete(self) -> None:
@@ -102,9 +102,9 @@ class RecordedFiles:
 
         The user is warned if the earlier run made a change that this run has not repeated.
         """
-        for key in [key for key in self._recorded if key[0] <= self.loop]:
-            for event in self._recorded.pop(key):
-                if event.change and self._changed.isdisjoint(event.paths):
+        for key in [key for key in self._unused_answers if key[0] <= self.loop]:
+            for event in self._unused_answers.pop(key):
+                if event.change and self._diverged_paths.isdisjoint(event.paths):
                     text = (
                         f"the script changed grid://{event.paths[0]} before its leader was lost, "
                         "but not when it ran again"
@@ -139,15 +139,15 @@ class RecordedFiles:
                         hash_into, digest, file, os.fstat(file.fileno()).st_size
                     )
         key = self.loop, digest.digest(DIGEST_BYTES)
-        if self._recorded.get(key) and self._changed.isdisjoint(paths):
-            event = self._recorded[key].popleft()
+        if self._unused_answers.get(key) and self._diverged_paths.isdisjoint(paths):
+            event = self._unused_answers[key].popleft()
             # The script may read back what it has written, although grid:// may have freed those
             # bytes since the first run. So the job keeps its own copy.
             for path in staged_files:
                 await self._data.take(path)
             return zlib.decompressobj().decompress(event.answer, frames.HEADER_BYTES_MAX).decode()
         if is_change := not isinstance(request, file_requests.List):
-            self._changed |= self._named.intersection(paths)
+            self._diverged_paths |= self._recorded_paths.intersection(paths)
             await self._recorder.flushed()
         answer = await execute(body)
         if self._recorded_bytes < (CHANGES_BYTES_MAX if is_change else LISTINGS_BYTES_MAX):

@@ -220,7 +220,7 @@ class Dispatcher:
         """Until this time, each sweep wakes the watchers of `progress`, to update the time left."""
         self._argument_memory = 0
         self._owners: dict[int, StageOwner] = {}
-        self._worked = worked
+        self._wake_helpers = worked
         """Called when there are queued tasks that helpers could take."""
         self.throttled: dict[StageOwner, None] = {}
         """The owners that were asked to pause, because too many of their tasks are unsettled."""
@@ -348,13 +348,13 @@ class Dispatcher:
             offset += length
         # 3. Log the segments, or let `declare` do so. A page has no digests if the job has no log,
         # or if it is a single large segment, which the recorder hashes in the background.
-        works = [TaskRange(stage.index, lo, hi)]
+        ranges_to_queue = [TaskRange(stage.index, lo, hi)]
         if digests and declare is not None:
             ranges_to_run = declare(stage, lo, _table(pieces, digests), data)
             # During a replay, a helper may have sent results before the script declared their tasks
             # again. Those results can be used from here on.
             self.hooks.redeclared(stage.index)
-            works = [
+            ranges_to_queue = [
                 TaskRange(stage.index, *part)
                 for work in ranges_to_run
                 for part in stage.runnable(work.lo, work.hi)
@@ -364,12 +364,12 @@ class Dispatcher:
         elif self.recorder.keeps and isinstance(body, FileSlice):
             self.recorder.large_segment(stage.index, self.runner.store.stages[stage.index].held[lo])
         # 4. Queue the tasks. Those of a nested stage go first, because their parent waits for them.
-        if works:
-            self.runner.push(works, head=stage.parent is not None)
+        if ranges_to_queue:
+            self.runner.push(ranges_to_queue, head=stage.parent is not None)
         self.tracer.changed(stage)
         # If the local workers have taken every task, there is no point in waking the helpers.
         if self.runner.queue.total or self.runner.fetches:
-            self._worked()
+            self._wake_helpers()
         self.changed()
 
     def close_stage(self, stage: StageState, total: int, recorded: bool = False) -> None:
@@ -451,14 +451,14 @@ class Dispatcher:
         if isinstance(body, FileSlice):
             body.file.owners += len(newly_settled) - 1
         # All results are recorded first, because delivery gives a file away to the owner's process.
-        for a, b in newly_settled:
-            share_us = elapsed_us * (b - a) // (hi - lo)
-            self.recorder.done(stage, a, b, first, body, peer, share_us, stored)
+        for part_lo, part_hi in newly_settled:
+            share_us = elapsed_us * (part_hi - part_lo) // (hi - lo)
+            self.recorder.done(stage, part_lo, part_hi, first, body, peer, share_us, stored)
         count = 0
-        for a, b in newly_settled:
-            self._owners[index].settle(stage, a, b, Item(body, a - first))
-            self._settled(stage, a, b, peer)
-            count += b - a
+        for part_lo, part_hi in newly_settled:
+            self._owners[index].settle(stage, part_lo, part_hi, Item(body, part_lo - first))
+            self._settled(stage, part_lo, part_hi, peer)
+            count += part_hi - part_lo
         tally.done += count
         return count
 
@@ -475,11 +475,13 @@ class Dispatcher:
             return
         if isinstance(body, FileSlice):
             body.file.owners += len(newly_settled) - 1
-        for a, b in newly_settled:
-            self.tallies[PeerId(peer)].done += b - a
-            stage.recorded += b - a
-            self._owners[stage.index].settle(stage, a, b, Item(body, skip + a - lo))
-            self._settled(stage, a, b)
+        for part_lo, part_hi in newly_settled:
+            self.tallies[PeerId(peer)].done += part_hi - part_lo
+            stage.recorded += part_hi - part_lo
+            self._owners[stage.index].settle(
+                stage, part_lo, part_hi, Item(body, skip + part_lo - lo)
+            )
+            self._settled(stage, part_lo, part_hi)
 
     def recorded_failure(
         self, stage: StageState, failure: wire.Failed, exception: bytes, peer: bytes
@@ -512,7 +514,7 @@ class Dispatcher:
         """Queue the unsettled tasks of `work`, at the head of the queue if `first` is True."""
         parts = self.ledger.stage(work.stage).runnable(work.lo, work.hi)
         self.runner.push([TaskRange(work.stage, *part) for part in parts], head=first)
-        self._worked()
+        self._wake_helpers()
 
     def fail(
         self, peer: PeerId, index: int, function: bytes, failure: wire.Failed, exception: bytes
@@ -554,9 +556,9 @@ class Dispatcher:
         stage = self.ledger.stage(index)
         if record:
             self.recorder.cancelled(index, lo, hi)
-        for a, b in self.ledger.cancel(index, lo, hi):
-            self._owners[index].settle(stage, a, b, Item())
-            self._settled(stage, a, b)
+        for part_lo, part_hi in self.ledger.cancel(index, lo, hi):
+            self._owners[index].settle(stage, part_lo, part_hi, Item())
+            self._settled(stage, part_lo, part_hi)
         self.changed()
 
     def _settled(self, stage: StageState, lo: int, hi: int, by: PeerId | None = None) -> None:
@@ -576,7 +578,7 @@ class Dispatcher:
         # Under an executor's `max_workers`, the end of one task lets another start.
         if stage.index in self.runner.queue.limits and self.runner.queue:
             self.runner.slots.fill()
-            self._worked()
+            self._wake_helpers()
         for owner in list(self.throttled):
             owner.relax()
         self.changed()
@@ -589,10 +591,10 @@ class Dispatcher:
         Call this once per heartbeat. If tasks must not run twice at once, `fence.py` queues them.
         """
         self.reruns.sweep()
-        self._sample(now_s)
+        self._update_estimates(now_s)
         return [] if self.runner.is_exclusive else self.requeue_lost(now_s)
 
-    def _sample(self, now_s: float) -> None:
+    def _update_estimates(self, now_s: float) -> None:
         """Give the current counts to the estimate of each of the script's unfinished stages."""
         running = self.hooks.running()
         running.update(worker.running.stage for worker in self.runner.workers if worker.running)
@@ -629,7 +631,7 @@ class Dispatcher:
         if requeued:
             self.reruns.lost(requeued)
             self.runner.push(requeued, head=True)
-            self._worked()
+            self._wake_helpers()
         return requeued
 
     @property

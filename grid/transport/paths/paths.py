@@ -108,9 +108,9 @@ class Paths:
             link.channel.path.way is Way.RELAYED
             and self._credentials.identity.id < link.channel.peer
         ):
-            self._nursery().start_soon(self._lead, link)
+            self._nursery().start_soon(self._seek_direct_path, link)
 
-    async def _lead(self, link: Link) -> None:
+    async def _seek_direct_path(self, link: Link) -> None:
         await self._direct.lead(link)
         self._update_route(link)
 
@@ -203,7 +203,7 @@ class Paths:
         if self.routes.neighbour(peer) is not link:
             raise RemoteError("refused", "this request needs a direct control connection")
         if isinstance(request, messages.DialBack):
-            return codec.encode(await self._dial_back(link, request.port))
+            return codec.encode(await self._answer_dial_back(link, request.port))
         if isinstance(request, messages.IncomingCircuit):
             meeting = self.tickets.expect(peer, request.ticket)
             self._nursery().start_soon(self._serve_circuit, link, meeting)
@@ -223,7 +223,7 @@ class Paths:
             with trio.move_on_after(CONNECT_S + HANDSHAKE_S), suppress(OSError, TransportError):
                 await self._welcome(*await self._open_own_leg(link, meeting))
 
-    async def _dial_back(self, link: Link, port: int) -> messages.DialledBack:
+    async def _answer_dial_back(self, link: Link, port: int) -> messages.DialledBack:
         address = (link.channel.path.address[0], port)
         error = ""
         try:

@@ -9,7 +9,7 @@ printed are attached to its result. Large files stay on this machine, and are on
 - Results are sent when `FLUSH_NS` has passed or `FLUSH_BYTES` have accumulated.
 - A bundle's first failure is sent at once. Later failures of quick tasks are batched like results,
   because sending costs more than such a task: it wakes the peer, and needs the check in
-  `_send_held`.
+  `_send_reports`.
 - The worker's background thread (the clock thread) sends them too, so that a long task does not
   delay earlier results. All state is therefore guarded by a lock, with one exception for speed: the
   main thread appends to `Reporter.scalars` without it.
@@ -25,8 +25,8 @@ A result passes through up to three buffers. Each holds earlier tasks than the o
 1. `scalars` has numbers and the like, still unpickled. Other results skip this buffer.
 2. `_writer` has the pickled results of consecutive tasks, starting at `_first_unreported`. A
    result's position gives its task's index, so `scalars` is moved here before any other result.
-3. `_held` has finished reports, until `_send_held` writes them to the socket. `_make_done` makes
-   one from `_writer` and `_effects`. Its tasks count as *reported* from then on.
+3. `_unsent_reports` has finished reports, until `_send_reports` writes them to the socket.
+   `_make_done` makes one from `_writer` and `_effects`. Its tasks count as *reported* from then on.
 """
 
 from __future__ import annotations
@@ -146,10 +146,10 @@ class Reporter:
         """The index after the bundle's last task. `give_back` lowers it."""
         self.taken_until = 0
         """The index after the last task that `next_tasks` has handed out and that will run here."""
-        self._since_ns = 0
+        self._charged_until_ns = 0
         """The start of the time that the next report charges to its tasks."""
         self._writer = serialize.ResultWriter()
-        self._held: list[tuple[wire.Done | wire.Failed, list[wire.Buffer]]] = []
+        self._unsent_reports: list[tuple[wire.Done | wire.Failed, list[wire.Buffer]]] = []
         """The reports that are complete, but not sent yet."""
         self._has_failed = False
         """True once a task of this bundle has failed."""
@@ -160,13 +160,13 @@ class Reporter:
         self._effects_bytes = 0
         self._sent_reads: set[Read] = set()
         """The reads that were sent for the tasks of this bundle."""
-        self._temporary = None
+        self._temporary_files = None
         """Finds the temporary files that tasks have left."""
         if folder is not None:
-            self._temporary = temporary.Entries(
+            self._temporary_files = temporary.Entries(
                 session.setup, os.stat(folder.copy.base_snapshot).st_mtime_ns
             )
-        self._files_taken_until = 0
+        self._files_collected_until = 0
         """All tasks before this index have ended, and their files have been collected."""
 
     def begin(self, run: wire.Run) -> None:
@@ -177,8 +177,8 @@ class Reporter:
             self._bundle_end = run.hi
             self._sent_reads.clear()
             self._has_failed = False
-            self._since_ns = time.monotonic_ns()
-            self.flush_at_ns = self._since_ns + FLUSH_NS + 1000 * run.expected_us
+            self._charged_until_ns = time.monotonic_ns()
+            self.flush_at_ns = self._charged_until_ns + FLUSH_NS + 1000 * run.expected_us
 
     def probing(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
         """Return `call` unchanged.
@@ -190,16 +190,16 @@ class Reporter:
     def next_tasks(self, count: int) -> range:
         """Return the indexes of up to `count` more tasks."""
         with self._lock:
-            self._files_taken_until = self.taken_until
-            group = range(self.taken_until, min(self.taken_until + count, self._bundle_end))
-            self.taken_until = group.stop
-            return group
+            self._files_collected_until = self.taken_until
+            indexes = range(self.taken_until, min(self.taken_until + count, self._bundle_end))
+            self.taken_until = indexes.stop
+            return indexes
 
     def give_back(self, first: int) -> None:
         """End the bundle before task `first`, and return the remaining tasks to the peer."""
         with self._lock:
             if first < self._bundle_end:
-                self._send_held()
+                self._send_reports()
                 self.taken_until = min(self.taken_until, first)
                 self._bundle_end = first
                 self._session.channel.send(wire.Returned(self._run.bundle, first))
@@ -213,10 +213,10 @@ class Reporter:
             stage = self._run.stage
             # Classes that this result is the first to pickle get ids derived from this task.
             set_namespace(f"{setup.job}/{stage}/{index}")
-            large = None
+            large_writer = None
             try:
                 if self.stores_results:
-                    large = self._writer.add_or_separate(value, STORED_BYTES_MIN)
+                    large_writer = self._writer.add_or_separate(value, STORED_BYTES_MIN)
                 else:
                     self._writer.add(value)
             except BaseException as error:
@@ -232,8 +232,8 @@ class Reporter:
                         index, "unpicklable", type(error).__name__, unpicklable(value, error), ""
                     )
                 return
-            if large is not None:
-                self._store_result(large)
+            if large_writer is not None:
+                self._store_result(large_writer)
             elif self._writer.size >= FLUSH_BYTES:
                 # A large result may wait for the next task's. `hold` says whether another would
                 # fit, and if so copies the buffers that the next task could change.
@@ -241,17 +241,17 @@ class Reporter:
                 if not (may_wait and self._writer.hold()):
                     self.flush()
 
-    def _store_result(self, large: serialize.ResultWriter) -> None:
-        """Store the one result in `large`, and report its name in a segment of its own."""
-        took_ns = time.monotonic_ns() - self._since_ns
+    def _store_result(self, large_writer: serialize.ResultWriter) -> None:
+        """Store the one result in `large_writer`, and report its name in a segment of its own."""
+        took_ns = time.monotonic_ns() - self._charged_until_ns
         # Send the earlier results, because `_writer` is about to be replaced.
         self.flush(printed=False)
-        parts, size = large.finish()
+        parts, size = large_writer.finish()
         try:
             name = self._session.requests.put(parts, size)
         # The job may have used up its share of this machine's disk. The result itself is then sent.
         except GridError:
-            self._writer = large
+            self._writer = large_writer
         else:
             self._writer = serialize.ResultWriter(IN_BLOB)
             # The last item says whether computing the result again is faster than copying it.
@@ -266,7 +266,7 @@ class Reporter:
         any file changed.
         """
         assert self._folder is not None
-        assert self._temporary is not None
+        assert self._temporary_files is not None
         # The lock keeps the clock thread out between taking the changes and attaching them.
         # Otherwise that thread could find no changes, and send the result without its files.
         with self._lock:
@@ -287,16 +287,16 @@ class Reporter:
             changed_names = {change.name for change in task_effects.files}
             self._sent_reads.difference_update(read for read in reads if read.text in changed_names)
             self._attach_reads(index, reads)
-            self._attach_temporaries(index, copies := self._temporary.take())
-        return bool(task_effects or copies)
+            self._attach_temporaries(index, temporary_copies := self._temporary_files.take())
+        return bool(task_effects or temporary_copies)
 
     def _attach_temporaries(self, index: int, found: list[Temporary]) -> None:
         self.attach(index, TaskEffects(temporaries=found))
 
     def _attach_reads(self, index: int, reads: Iterable[Read]) -> None:
         """Attach the reads that no earlier task of this bundle has reported."""
-        if new := lookups.to_report(reads, self._sent_reads):
-            self.attach(index, TaskEffects(reads=new))
+        if new_reads := lookups.to_report(reads, self._sent_reads):
+            self.attach(index, TaskEffects(reads=new_reads))
 
     def _store_file(self, index: int, path: str, size: int) -> tuple[str, int] | None:
         """Store a file of task `index` as a blob on this machine, and return its hash and size.
@@ -375,16 +375,16 @@ class Reporter:
         """
         with self._lock:
             self.flush_at_ns = self._report_results(printed) + FLUSH_NS
-            self._send_held()
+            self._send_reports()
 
-    def _send_held(self) -> None:
-        if not self._held:
+    def _send_reports(self) -> None:
+        if not self._unsent_reports:
             return
         # If a signal has interrupted a system call that the grid had paused, a task may have gone
         # on without a file. The worker then exits before it sends anything, and the tasks rerun.
         interruptions.exit_if_interrupted(self._session)
-        *earlier, (last, last_parts) = self._held
-        self._held = []
+        *earlier, (last, last_parts) = self._unsent_reports
+        self._unsent_reports = []
         for report, parts in earlier:
             self._session.channel.defer(report, *parts)
         self._session.channel.send(last, *last_parts)
@@ -403,7 +403,9 @@ class Reporter:
             if cache.overhead_s:
                 # The time spent on the cache of shared objects is not charged to the tasks.
                 now_ns = time.monotonic_ns()
-                self._since_ns = min(now_ns, self._since_ns + int(cache.overhead_s * 1e9))
+                self._charged_until_ns = min(
+                    now_ns, self._charged_until_ns + int(cache.overhead_s * 1e9)
+                )
                 cache.overhead_s = 0.0
             if not count:
                 return now_ns
@@ -419,12 +421,12 @@ class Reporter:
 
     def _make_done(self, count: int, now_ns: int) -> None:
         """Put the `count` pickled results and their tasks' effects into one `wire.Done`."""
-        if self._temporary is not None and (reports := self._temporary.new()):
+        if self._temporary_files is not None and (reports := self._temporary_files.new()):
             self._attach_temporaries(self._first_unreported, reports)
         lo = self._first_unreported
         self._first_unreported = self._first_unreported + count
-        elapsed_us = (now_ns - self._since_ns) // 1000
-        self._since_ns = now_ns
+        elapsed_us = (now_ns - self._charged_until_ns) // 1000
+        self._charged_until_ns = now_ns
         if self._effects:
             self._effects_bytes = 0
             for index, task_effects in self._pop_effects(self._first_unreported).items():
@@ -450,13 +452,15 @@ class Reporter:
         final = lo + count == self._bundle_end
         usage = self._usage.take()
         done = wire.Done(self._run.bundle, lo, lo + count, elapsed_us, final, path, *usage)
-        self._hold(done, parts, size)
+        self._queue_report(done, parts, size)
 
-    def _hold(self, report: wire.Done | wire.Failed, parts: list[wire.Buffer], size: int) -> None:
+    def _queue_report(
+        self, report: wire.Done | wire.Failed, parts: list[wire.Buffer], size: int
+    ) -> None:
         """Queue a report. A large one is sent at once, since it may refer to a task's buffers."""
-        self._held.append((report, parts))
-        if report.final or size >= FLUSH_BYTES or len(self._held) >= HELD_MAX:
-            self._send_held()
+        self._unsent_reports.append((report, parts))
+        if report.final or size >= FLUSH_BYTES or len(self._unsent_reports) >= HELD_MAX:
+            self._send_reports()
 
     def _file_fingerprint(self) -> bytes | None:
         """Return the trailer that says which files the tasks have used (see `touches.py`).
@@ -472,7 +476,7 @@ class Reporter:
         Nothing is sent if the finished tasks may have written files that are not attached yet.
         """
         with self._lock:
-            self._send_held()
+            self._send_reports()
             # A flush would check the objects from `grid.put` for changes, which is unsafe while a
             # task uses those objects.
             if time.monotonic_ns() < self.flush_at_ns or cache.needs_verifying:
@@ -482,7 +486,7 @@ class Reporter:
             # attached, or if nothing has changed. Otherwise the main thread must collect first.
             if (
                 self._folder is None
-                or finished_until <= self._files_taken_until
+                or finished_until <= self._files_collected_until
                 or not self._folder.touched()
             ):
                 self.flush()
@@ -538,15 +542,15 @@ class Reporter:
             if 0 < len(body) < FAILED_BYTES_MAX:
                 body += self._file_fingerprint() or b""
             now_ns = time.monotonic_ns()
-            elapsed_us = (now_ns - self._since_ns) // 1000
-            self._since_ns = now_ns
+            elapsed_us = (now_ns - self._charged_until_ns) // 1000
+            self._charged_until_ns = now_ns
             self._first_unreported = index + 1
             self._make_failed(
                 index, kind, type_name[:NAME_CHARS_MAX], message[:TEXT_MAX], trace, body, elapsed_us
             )
             if not self._has_failed or elapsed_us > QUICK_US:
                 self._has_failed = True
-                self._send_held()
+                self._send_reports()
 
     def _store_text(self, text: Any) -> tuple[str, int]:
         """Store a failed task's printed text as a blob, and return its hash and size."""
@@ -584,7 +588,7 @@ class Reporter:
         failed = wire.Failed(
             self._run.bundle, index, kind, type_name, message, trace, elapsed_us, final, *usage
         )
-        self._hold(failed, [body], len(body))
+        self._queue_report(failed, [body], len(body))
 
     def _pickle_scalars(self) -> None:
         """Pickle the results in `scalars`. Values that are appended meanwhile stay in the list."""

@@ -96,19 +96,19 @@ class ForkServer:
         self._stderr = stderr
         self._stderr_output = b""
         self._open_files_max = open_files_max
-        self._last = 0
+        self._last_child_number = 0
         """The number of the latest child."""
-        self._forks: dict[int, tuple[trio.Event, list[orders.Forked]]] = {}
+        self._pending_forks: dict[int, tuple[trio.Event, list[orders.Forked]]] = {}
         """The unanswered forks, by child number: an event, and a list that receives the answer."""
         self._on_exit: dict[int, Callable[[int | None], None]] = {}
-        self._groups: dict[int, int] = {}
+        self._process_groups: dict[int, int] = {}
         """The process group of each running child, by child number. It is unused with a sandbox."""
         self._kills_due_s: dict[int, float] = {}
         """The deadline for the report of each killed child's exit (see `KILL_S_MAX`)."""
-        self._waiting = trio.CancelScope()
+        self._report_wait = trio.CancelScope()
         """The scope of the wait for reports. `kill` cancels it, so that a new deadline applies."""
         self._closed = False
-        self._found = trio.Event()
+        self._find_answered = trio.Event()
         """Set when the server has answered an `orders.Find`, or has exited."""
         self._programs_present: tuple[bool, ...] = ()
         self.ready = trio.Event()
@@ -181,7 +181,7 @@ class ForkServer:
             self.last_error_line()
             os.close(self._stderr)
             self.gone.set()
-            self._found.set()
+            self._find_answered.set()
             self.ready.set()
             self._socket.close()
 
@@ -219,11 +219,11 @@ class ForkServer:
         `on_exit` is called once with its status, or with None if that is unknown. All its
         descendants are dead by then. Raises WorkerStartError.
         """
-        self._last += 1
-        number = self._last
+        self._last_child_number += 1
+        number = self._last_child_number
         forked = trio.Event()
         answer = list[orders.Forked]()
-        self._forks[number] = forked, answer
+        self._pending_forks[number] = forked, answer
         self._on_exit[number] = on_exit
         try:
             orders.send_order(
@@ -233,14 +233,14 @@ class ForkServer:
             )
         except OSError as error:
             self._on_exit.pop(number, None)
-            self._forks.pop(number, None)
+            self._pending_forks.pop(number, None)
             raise WorkerStartError(
                 f"the job's fork server is gone: {self.last_error_line()}. {RETRY_HINT}"
             ) from error
         try:
             await self._await_answer(forked)
         finally:
-            self._forks.pop(number, None)
+            self._pending_forks.pop(number, None)
             if not answer:
                 self.kill(number)
         if not answer or answer[0].error:
@@ -259,11 +259,11 @@ class ForkServer:
         The fork server is asked because a sandbox hides most of the machine. Raises
         WorkerStartError.
         """
-        self._found = trio.Event()
+        self._find_answered = trio.Event()
         self._programs_present = ()
         with contextlib.suppress(OSError):
             orders.send_order(self._socket, orders.Find(programs, path), [])
-            await self._await_answer(self._found)
+            await self._await_answer(self._find_answered)
         if len(self._programs_present) != len(programs):
             raise WorkerStartError(
                 f"the job's fork server ended: {self.last_error_line()}. {RETRY_HINT}"
@@ -292,7 +292,7 @@ class ForkServer:
         """Order the fork server to send SIGKILL to a child and its descendants."""
         if self.sandbox_spec is not None and number in self._on_exit:
             self._kills_due_s.setdefault(number, trio.current_time() + KILL_S_MAX)
-            self._waiting.cancel()
+            self._report_wait.cancel()
         self.send(orders.Kill(number))
 
     def send(self, order: orders.Kill | orders.Filled | orders.Expire) -> None:
@@ -331,7 +331,7 @@ class ForkServer:
             except BlockingIOError:
                 if trio.current_time() >= self._due_s():
                     return
-                with trio.move_on_at(self._due_s()) as self._waiting:
+                with trio.move_on_at(self._due_s()) as self._report_wait:
                     await trio.lowlevel.wait_readable(self._socket)
                 continue
             except OSError:
@@ -362,17 +362,17 @@ class ForkServer:
             self.on_fill(report)
         elif isinstance(report, orders.Found):
             self._programs_present = report.present
-            self._found.set()
+            self._find_answered.set()
         elif isinstance(report, orders.Forked):
             if self.sandbox_spec is None and report.pid > 0:
-                self._groups[report.child] = report.pid
-            pending_fork = self._forks.get(report.child)
+                self._process_groups[report.child] = report.pid
+            pending_fork = self._pending_forks.get(report.child)
             if pending_fork is not None:
                 forked, answer = pending_fork
                 answer.append(report)
                 forked.set()
         else:
-            self._groups.pop(report.child, None)
+            self._process_groups.pop(report.child, None)
             on_exit = self._on_exit.pop(report.child, None)
             if on_exit is not None:
                 # The server is not trusted, so an impossible status counts as unknown.
@@ -382,10 +382,10 @@ class ForkServer:
         # A fork server that exits normally kills its children first, but a killed fork server
         # can't. In that case Linux kills the children but not their subprocesses, and other systems
         # kill no process at all. Each child's process group is therefore killed here.
-        for group in self._groups.values() if self._process.returncode < 0 else ():
+        for group in self._process_groups.values() if self._process.returncode < 0 else ():
             with contextlib.suppress(OSError):
                 os.killpg(group, signal.SIGKILL)
-        for forked, _ in self._forks.values():
+        for forked, _ in self._pending_forks.values():
             forked.set()
         for on_exit in list(self._on_exit.values()):
             on_exit(None)

@@ -31,7 +31,7 @@ READS_MAX: Final = 10_000
 TOLD_MAX: Final = 5
 """The number of files about which a connected process warns."""
 
-_told: set[str] = set()
+_warned_folders: set[str] = set()
 """The folders about which `check_own_folder` has warned."""
 
 
@@ -59,12 +59,12 @@ def to_report(reads: Iterable[Read], sent: set[Read]) -> list[Read]:
 
     If there are too many, `READ_ANY` stands for the first ones, which are those of existing files.
     """
-    new = list(filterfalse(sent.__contains__, reads))
-    if len(new) > READS_MAX:
-        new[:-READS_MAX] = [Read(Reading.READ_ANY)]
+    new_reads = list(filterfalse(sent.__contains__, reads))
+    if len(new_reads) > READS_MAX:
+        new_reads[:-READS_MAX] = [Read(Reading.READ_ANY)]
     if len(sent) < READS_MAX:
-        sent.update(new)
-    return new
+        sent.update(new_reads)
+    return new_reads
 
 
 def receive(reads: Iterable[Read], key: Key, arrivals: Arrivals) -> None:
@@ -82,22 +82,22 @@ def receive(reads: Iterable[Read], key: Key, arrivals: Arrivals) -> None:
             elif kind == Reading.LOGGED:
                 continue
             elif is_inside and name and not name.startswith("/") and "\0" not in name:
-                use = arrivals.siblings.listed if is_pattern else arrivals.siblings.read
-                use(name, key)
+                record_use = arrivals.siblings.listed if is_pattern else arrivals.siblings.read
+                record_use(name, key)
                 if kind != Reading.READ:
                     arrivals.check_miss(name, is_pattern, key)
 
 
 def check_own_folder(arrivals: Arrivals, name: str, is_pattern: bool, key: Key) -> None:
     """Warn if the user's folder has a file that a task of `grid.connect` has failed to find."""
-    if len(_told) >= TOLD_MAX:
+    if len(_warned_folders) >= TOLD_MAX:
         return
     pattern = name if is_pattern else glob.escape(name)
     matches = glob.iglob(pattern, root_dir=arrivals.root, recursive=True)
     # The user's modules are the only files that such a job gets.
     missed = next((each for each in matches if not each.endswith((".py", "__pycache__"))), None)
     folder = patterns.split(pattern)[0]
-    if missed is not None and folder not in _told:
-        _told.add(folder)
+    if missed is not None and folder not in _warned_folders:
+        _warned_folders.add(folder)
         text = unsent_messages.missed_in_session(arrivals.shown(missed))
         outside_writes.current.warn(text)
