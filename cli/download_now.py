@@ -96,7 +96,7 @@ def _current_files(client: Client, job: str, local: LocalNames) -> list[File]:
     for file in sorted(all_versions, key=lambda file: file.time_ns or 0):
         if file.name not in files or file.size >= files[file.name].size:
             files[file.name] = file
-    # Each pack is downloaded once, if its files follow each other.
+    # Several files may share one blob, which is downloaded only once if they follow each other.
     ordered = sorted(files.values(), key=lambda file: (file.blob, file.start))
     names = local.choose(names_inside([file.name for file in ordered]))
     return [replace(file, name=name) for file, name in zip(ordered, names, strict=True)]

@@ -88,6 +88,7 @@ ON_CTRL_C = {
 }
 """The explanation of Ctrl-C, keyed by whether the job runs on a local grid."""
 HEADER_STDIN = re.compile(r"^#\s*stdin\s*=", re.MULTILINE)
+"""Matches the line of a script's `# /// script` header that names its input."""
 
 
 def submit(flags: SubmitFlags, line: Sequence[str]) -> None:

@@ -72,7 +72,10 @@ class NoHandshake(HandshakeError):
 
 
 class Refused(_Coded, HandshakeError):
-    """The other side refused the connection. `code` is the code of its `hello.Verdict`."""
+    """The other side refused the connection. `code` is the code of its `hello.Verdict`.
+
+    `proof` is set if the reason is that another process has this peer's key (see `duplicates.py`).
+    """
 
     def __init__(self, code: str, text: str, proof: bytes = b"") -> None:
         super().__init__(code, text)

@@ -82,6 +82,7 @@ class Reception:
         self._credentials = credentials
         self._service = service
         self._half_open: dict[trio.CancelScope, str] = {}
+        """The source (IP address or IPv6 prefix) of each unfinished handshake, oldest first."""
         self._pacing = Pacing(counters)
         self._running_joins = 0
         self.codes = Offers()
@@ -190,6 +191,7 @@ class Reception:
                 channel, Verdict(Code.REFUSED, str(error), statements=evidence)
             )
             raise
+        # The caller is a member, so its handshake doesn't count against its source's rate limit.
         self._pacing.refund(source_of(channel.path.address[0]))
         # A knock wants only the handshake, for example to learn who listens at this address.
         if purpose == KNOCK:

@@ -4,6 +4,15 @@ This code runs in the peer. A job's `TaskRunner` decides which tasks a worker ge
 in batches called bundles. The supervisor handles everything that comes back. It passes results and
 failures to the job's scheduler, and it returns unfinished tasks to the runner's queue.
 
+A bundle holds the tasks [lo, hi) of one stage. Its worker reports them in order, and `Bundle.at` is
+the first task that is not reported yet. For example, a worker has reported [0, 40) of the bundle
+[0, 100), and crashes in task 45. Task 45 fails. The results of [40, 45) died with the worker, so
+those tasks are queued again, along with [46, 100).
+
+To *retire* a worker means to kill it without blaming its task. A task is *dropped* if it was
+cancelled or has finished elsewhere, and is then never queued again. `slots.fill()` starts waiting
+tasks, so it follows each event that frees capacity or queues a task.
+
 - Workers run untrusted code, so a worker that violates the protocol is killed.
 - When a worker dies, its running task counts as failed. If this peer killed the worker through no
   fault of that task, the task is queued again instead. In both cases, the worker's other tasks are
@@ -84,6 +93,7 @@ class SupervisedRunner(Protocol):
 
 
 async def _after_exit(worker: WorkerHandle, report: Callable[[], None]) -> None:
+    """Call `report` once the worker's process has exited."""
     await worker.child.exited.wait()
     report()
 
@@ -113,7 +123,8 @@ class WorkerSupervisor:
         self.blame_machine: Callable[[str], Exception | None] = lambda failure: None
         """A function that returns an error if this machine is the cause of a task's failure, given
         the failure's text. The job then ends on this machine, and the task runs on another one.
-        Whoever has opened the workspace assigns it, if the job can go on elsewhere.
+        The default blames no machine. The code that sets the job up on this machine replaces it if
+        the job can go on elsewhere.
         """
         self._runner = runner
         self._nursery = nursery
@@ -141,6 +152,7 @@ class WorkerSupervisor:
         return True
 
     def _rerun_in_fresh_worker(self, worker: WorkerHandle, bundle: Bundle, index: int) -> None:
+        """Arrange for a task that ran out of memory in `worker` to run again in a new process."""
         if worker.lease is not None:
             # A new worker can't have these GPUs before the old one has exited. The task waits for
             # its turn in the queue, from which it normally goes to that new worker.
@@ -150,6 +162,7 @@ class WorkerSupervisor:
             self.start_worker(worker.kind, work)
 
     def _start_rerun(self, work: TaskRange | None, worker: WorkerHandle | None) -> None:
+        """Hand a waiting rerun back to the runner. `worker` is None if it failed to start."""
         # The task is missing from the list if it was dropped (cancelled, or finished elsewhere)
         # while its worker was starting.
         if work is not None and work in self.reruns:
@@ -161,6 +174,7 @@ class WorkerSupervisor:
     ) -> None:
         """Start a worker and serve it until it exits. Give up after too many failed starts."""
         child: Child | None = None
+        # The machine's GPUs may change later. The runner compares them to find outdated workers.
         offered = self._runner.slots.gpus.devices
         try:
             child = await self.processes.start_worker(
@@ -216,16 +230,20 @@ class WorkerSupervisor:
     # ---- messages from workers ----
 
     def _handle(self, worker: WorkerHandle, message: wire.Message, data: bytes) -> None:
+        """Act on one message from a worker. `data` is the message's body."""
         match message:
             case wire.Done():
                 self._done(worker, message, data)
             case wire.Failed():
                 self._failed(worker, message, data)
             case wire.Slow():
+                # This describes a single task for the job's trace, while it runs or when it ends.
                 self._runner.tracer.slow(worker, message)
                 if not message.has_ended:
                     self._runner.task_begins()
             case wire.Waiting():
+                # The task begins or ends a wait for its nested calls, during which it uses no slot.
+                # An actor keeps its memory reserved meanwhile.
                 worker.keeps_memory = message.blocked and message.keeps_memory
                 if message.keeps_memory and worker.running:
                     worker.running.is_resident = True
@@ -234,6 +252,7 @@ class WorkerSupervisor:
             case wire.Returned():
                 self._returned(worker, message)
             case wire.Unmapped(bundle=number, clean=clean):
+                # The worker has finished with the shared memory that held a bundle's arguments.
                 worker.unmapped(number, clean)
             case wire.Print():
                 self._runner.scheduler.printed(message, data)
@@ -243,6 +262,7 @@ class WorkerSupervisor:
                 self.was_tainted = True
                 worker.retire()
             case wire.Outdated():
+                # Earlier tasks have left state in the process that the next one must not see.
                 worker.retire()
             case wire.ResumeTask():
                 self._runner.checkpoints.resume(worker, message)
@@ -258,13 +278,16 @@ class WorkerSupervisor:
                 | wire.CountSlots()
                 | wire.Files()
             ):
+                # This peer answers these requests for blobs, files and slots.
                 self._nursery.start_soon(
                     self._serve_request, worker.post, message, data, worker.child.running()
                 )
             case _:
-                # Every other message is about calls that the task has made itself, and goes to
-                # the leader. As long as the task has only asked for features, we keep its requests
-                # in `only_asked`, to repeat them to a new leader. A real call empties that list.
+                # Every other message is about nested calls (the task's own use of `grid.map` and
+                # the like), and is relayed to the leader. A new leader would know nothing of such
+                # calls, so their worker is killed when the leader changes. `wire.Need` is the
+                # exception: it only asks to use a protocol feature, and can be repeated to a new
+                # leader. We keep these requests in `only_asked` until the task makes a real call.
                 if isinstance(message, wire.Need) and not worker.depends_on_leader:
                     worker.only_asked = [message, *worker.only_asked][:ASKED_MAX]
                 else:
@@ -286,6 +309,7 @@ class WorkerSupervisor:
         if bundle is None or message.lo != bundle.at or not bundle.at < message.hi <= bundle.hi:
             worker.end("broke the protocol")
             return
+        # Large results arrive as a file. If that can't be taken over, `adopt` kills the worker.
         body = worker.adopt(self._runner.spool, message.path) if message.path else data
         if body is None:
             return
@@ -347,7 +371,7 @@ class WorkerSupervisor:
             self._runner.slots.fill()
 
     def recall_tasks(self) -> bool:
-        """Queue the tasks again that wait behind a slow one. See `recall.py`.
+        """Take back and queue the unstarted tasks that wait behind a slow one. See `recall.py`.
 
         Return True if any worker had waiting tasks, so that the checks must continue.
         """
@@ -383,8 +407,8 @@ class WorkerSupervisor:
             forget_tasks(stage.attempts, bundle.at, at)
         self._start_failures = 0
         bundle.at = at
-        # A worker with nested calls is killed when the leader changes. One that has merely asked
-        # for a feature has its answer by now, and doesn't depend on the leader any more.
+        # If the worker has sent the leader nothing but `wire.Need` (see `_handle`), it has its
+        # answers by the bundle's end. It then stops counting as a worker with nested calls.
         if worker.only_asked and report.final:
             worker.only_asked = []
             worker.has_nested_calls = False
@@ -401,7 +425,7 @@ class WorkerSupervisor:
                 self._runner.put_back(TaskRange(bundle.stage, *part))
 
     def _count_attempt(self, bundle: Bundle | None, index: int) -> None:
-        """Raise the attempt of a task that was stopped through no fault of its own."""
+        """Give the next run of an interrupted task a higher attempt number, without a failure."""
         if bundle is not None and bundle.at <= index < bundle.hi and not bundle.dropped:
             self._runner.store.stages[bundle.stage].attempts[index] = bundle.attempt + 1
 
@@ -422,6 +446,7 @@ class WorkerSupervisor:
             worker.unmapped(number, clean=False)
         if worker.has_nested_calls:
             self._runner.scheduler.relay_closed(worker)
+        # The worker writes the index of each task to shared memory before it starts that task.
         index, _ = worker.child.progress()
         counts_as_failure = not worker.retired and worker.child.why not in ON_PURPOSE
         bundles = list(worker.bundles.values())

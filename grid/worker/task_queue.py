@@ -11,6 +11,11 @@ the tail. Tasks are stored as ranges of indices within a stage.
 - A task is queued at most once. The queue has no size limit of its own, because other code limits
   how many tasks the script may have outstanding.
 
+Two sorts of stage are special. A *placed* stage's tasks should run where their data is, so a
+callback chooses among them, and thieves don't get them from the tail. A *limited* stage, such as
+that of an executor with `max_workers`, may start only a few more tasks, which is its *room*. Its
+tasks leave strictly in order. If a stage is both, the limit wins.
+
 The queue does no I/O. Callers supply task durations and split points as functions.
 """
 
@@ -55,6 +60,7 @@ class TaskQueue:
         are `placed` or stolen.
         """
         self._stages: OrderedDict[int, RangeSet] = OrderedDict()
+        """The queued tasks of each stage, from head to tail. No stage's set is empty."""
 
     def push(self, work: TaskRange, first: bool = False) -> None:
         """Add tasks, and move their stage to the tail.
@@ -81,6 +87,7 @@ class TaskQueue:
         for stage, ranges in self._stages.items():
             room = self.room(stage) if self.limits else math.inf
             count = count_of(stage) if room > 0 else 0
+            # A placed stage's callback may choose no task, and the next stage then has its turn.
             if count > 0 and stage in self.placed and room == math.inf:
                 if chosen := self.placed[stage](stage, ranges, count):
                     self.remove(stage, *chosen)
@@ -112,6 +119,7 @@ class TaskQueue:
           split point `index` to a nearby edge of a segment (a block of pickled arguments). The
           moved point is used only if it lies inside the range.
         """
+        # Placed stages are left out, unless they are limited too.
         stages = (
             each for each in self._stages if each not in self.placed or self.room(each) < math.inf
         )
@@ -143,7 +151,8 @@ class TaskQueue:
                     # A limited stage runs in order, so take as many tasks from its first range
                     # instead, up to its room. The budget of 0 ends the steal.
                     lo, end = next(iter(ranges))
-                    split, hi, budget_s = lo, min(end, lo + hi - split, lo + int(room)), 0
+                    wanted_end = lo + hi - split
+                    split, hi, budget_s = lo, min(end, wanted_end, lo + int(room)), 0
                 # The whole range is charged, so taking only a part of one always ends the steal.
                 budget_s -= (hi - lo) * task_s
                 if split < hi:

@@ -4,8 +4,14 @@ A trace is the timeline of a job. Each machine records its own part, called a *l
 worker has a *row*. A `Span` is an interval on a row, such as the time that tasks 0 to 499 took
 together. A slow or failed task also gets a `Task` record of its own, with its arguments.
 
-Nothing here runs for each task. The sources are a worker's reports, which each cover many short
-tasks, the `wire.Slow` messages about single tasks, and the pool's regular measurements of memory.
+Tasks may take microseconds, so nothing here runs for each task. There are three sources:
+
+- `reported` gets a worker's reports. A worker receives its tasks in batches called bundles, and one
+  report may cover many of them.
+- `slow` gets the `wire.Slow` messages, in which a worker describes one slow or failed task. The
+  description waits in `_WorkerState` until the report brings that task's outcome.
+- `measured` follows each regular measurement of the workers' memory.
+
 Workers run untrusted code, so their numbers are limited to what the trace can hold.
 """
 
@@ -68,13 +74,15 @@ class WorkerTracer:
         self._totals = totals
         self._states: dict[WorkerHandle, _WorkerState] = {}
         self._measured_us = 0
+        """The lane's time at the last call of `measured`, or 0."""
         self._lane_tracers = [self]
-        """The tracers of all of the job's workspaces on this machine."""
+        """The tracers that record to the same lane, including this one. All share this list."""
 
     def open(self, lane: LaneRecorder, beside: WorkerTracer | None = None) -> None:
         """Record to `lane` until `close` is called.
 
-        `beside` is the tracer of another workspace of this job, if one is using the lane already.
+        A job may have several workspaces (a folder with its own workers) on one machine, each with
+        a tracer. They share one lane. `beside` is one of those that use the lane already, if any.
         """
         if beside is not None:
             self._lane_tracers = beside._lane_tracers
@@ -117,7 +125,7 @@ class WorkerTracer:
     def reported(
         self, worker: WorkerHandle, bundle: Bundle, first: int, report: wire.Done | wire.Failed
     ) -> None:
-        """Record the tasks from `first` to `bundle.at`, which have succeeded or failed."""
+        """Record a report on the tasks [first, bundle.at). `bundle.at` must be advanced first."""
         state = self._states[worker]
         lane = self.lane
         now_us = self.lane.now_us()
@@ -127,6 +135,7 @@ class WorkerTracer:
         # 1. One span covers all of the report's tasks, and ends now.
         span = Span(trace.TASKS, state.row % ROWS_MAX, now_us - elapsed_us, now_us, elapsed_us)
         span.count, span.size, span.cpu_us = end - first, peak_bytes, _clamp(report.cpu_us)
+        # The tasks have waited for as long as they were on this machine without running.
         span.wait_us = _clamp(int((time.monotonic() - bundle.arrived_s) * 1e6) - elapsed_us)
         span.function = lane.function(self._store.stages[bundle.stage].name)
         span.stage = bundle.stage
@@ -144,6 +153,7 @@ class WorkerTracer:
             task = state.ended.pop(index)
             task.state = trace.FAILED if task.error else trace.DONE
             span.failed += bool(task.error)
+            # The report's peak may be another task's, so a task's own measurement is preferred.
             if span.count == 1 or not task.peak_bytes:
                 task.peak_bytes = peak_bytes
             lane.add_task(task)
@@ -168,7 +178,8 @@ class WorkerTracer:
         """Record the tasks that are stopped because the job leaves this machine."""
         for task in self._running_tasks():
             self.lane.add(self.lane.span_of(task, trace.STOPPED))
-        # The workers may still send messages until they have exited.
+        # The workers may still send messages until they have exited. Those go to a lane that nobody
+        # reads.
         self.lane = LaneRecorder(time.time)
         self._lane_tracers.remove(self)
 
@@ -212,7 +223,7 @@ class WorkerTracer:
         return task
 
     def _task(self, state: _WorkerState, bundle: Bundle, index: int, elapsed_us: int) -> Task:
-        """Return the record of the task that a worker has been running for this long."""
+        """Make task `index` the worker's `current` one, update its times, and return its record."""
         task = state.current
         if task is None or (task.stage, task.index) != (bundle.stage, index):
             name = self._store.stages[bundle.stage].name

@@ -1,8 +1,19 @@
 """Describes which part of a variable's value an expression reads.
 
-An access path is a tuple of steps into the value, followed by the way in which the part that they
-lead to is used. The variable of a loop stands for the items of its collection, and a function's
-parameter or an assigned variable for the value that it gets.
+A task changes only its own copy of the script's data. We warn of that only if the script could
+notice (see `lost_updates.py`), which depends on how it reads the data: `len(rows)` reveals a new
+row, but not an edited one.
+
+An *access path* describes one read. It is a tuple of steps into the value, followed by the *way* in
+which the part that they lead to is used.
+
+- A step is ".name" for an attribute, "[name" for a string key, an integer for an index, `ANY` for a
+  computed index, or `ITEMS` for iteration.
+- A way is `LENGTH`, `TEXT` (converted to text), `WHOLE` (with all attributes), `SENT` (passed to
+  further tasks), `STORED` (replaced, not read), `CALLED`, or `VALUE` for any other read.
+
+A value is also followed into the variable that gets it: that of a loop, the parameter of a function
+in the same file, or the `y` of `y = x[i]`.
 
 | Source                                | Path of `x`             |
 | ------------------------------------- | ----------------------- |
@@ -100,6 +111,7 @@ class AccessPaths:
             case ast.Subscript(value, index), _ if value is node:
                 return after(_step_of(index), parent)
             case ast.Call(called, args, keywords), _ if called is node:
+                # `x(...)` gets up to three paths. `COMMAND` says that the result is discarded.
                 ways = {CALLED: True, COMMAND: type(grandparent) is ast.Expr}
                 ways[WITH_ARGUMENTS] = bool(args or keywords)
                 return {(way,) for way, applies in ways.items() if applies}
@@ -111,8 +123,10 @@ class AccessPaths:
                 for argument, parameter in zip(args, function.args.args, strict=False):
                     if argument is node:
                         return self._of_target(parameter, function, room - 1)
+            # `f"{x}"`
             case ast.FormattedValue(), _:
                 return {(TEXT,)}
+            # `item in x`
             case ast.Compare(_, [ast.In() | ast.NotIn()], [over]), _ if over is node:
                 return {(ITEMS, VALUE)}
         name = _called_name(parent)
@@ -143,6 +157,7 @@ class AccessPaths:
         name = _called_name(parent)
         if name in ("enumerate", "zip") and node in parent.args:
             index = parent.args.index(node)
+            # `enumerate` puts the counter before the item.
             if name == "enumerate":
                 index += 1
             match self._loop_over(parent):
@@ -167,6 +182,7 @@ class AccessPaths:
 
 
 def _step_of(index: ast.AST) -> str | int:
+    """Return the step for the subscript `x[index]`."""
     match index:
         case ast.Constant(str(key)):
             return f"[{key}"

@@ -1,7 +1,18 @@
 """Detects, in a worker, that a task has changed its copy of data that the script reads later.
 
 For example, a task calls `results.append(x)`, and the script then prints `results`. The script
-would never see that change. `lost_updates.watched` chooses the variables to watch.
+would never see that change. The script's process has analysed its own source, and sends with each
+function the variables to watch and how it reads them (`lost_updates.watched`). This module takes a
+baseline of those values and compares with it later. There are four kinds of check:
+
+    what has changed                                       compared by           outcome
+    plain data that the script is sure to read             `snapshots.py`        error
+    plain data that it may read                            `snapshots.py`        warning
+    a library's object, such as a model                    `visible_changes.py`  warning
+    a random generator, a gradient or a mapped array       `hidden_state.py`     warning
+
+`Guard` also reseeds the script's random generators for each task (see `seeding`), because all their
+copies would otherwise give the same numbers.
 
 `Guard` remembers the watched variables when it gets a function, and compares them after the first
 and the last task of each bundle (the tasks that a worker receives together). It compares a task's
@@ -73,13 +84,18 @@ class _Check(NamedTuple):
 def _budget_of(name: str | None, *codes: Any) -> Budget:
     """Return the budget of a variable, or for None that of the arguments.
 
-    A loop may send the same code again and again with other data, and all versions share it.
+    `codes` are the function's code objects, and only serve as the cache's key. A loop may send the
+    same code again and again with other data, and all those calls thus share one budget.
     """
+    # Arguments are checked for every task, so even cheap checks count against their budget.
     return Budget() if name else Budget(cheap_s=0)
 
 
 class Guard:
-    """Checks the tasks of one function. `states` holds the entries from `lost_updates.watched`."""
+    """Checks the tasks of one function.
+
+    `states` is the dictionary of settings that the script's process has sent with the function.
+    """
 
     def __init__(self, function: Any, states: States) -> None:
         self.reset(function, states)
@@ -91,9 +107,16 @@ class Guard:
         that the script is sure to read is an error. If the read is only possible, or the change
         is in a library's object or in hidden state, it is a warning.
         """
-        # 1. Unpack the script's instructions, whose keys `lost_updates.py` describes. `names` are
-        # the variables that tasks must not change, `generators` are the random generators to
-        # reseed, and `_marks` identify the objects whose hidden state is watched.
+        # 1. Unpack the script's instructions. They are plain tuples under several keys, so that
+        # workers of other releases can load them.
+        #
+        #   names, warn_only_names   the watched variables
+        #   generators               the variables with random generators to reseed
+        #   _marks                   values, such as checksums, that identify watched hidden state
+        #   possible_paths           the parts that the script may read, by variable
+        #   sure_paths               the parts that it is sure to read, by variable
+        #   argument_paths           the parts of the tasks' arguments that it may read, by type
+        #   read_attributes          the names of the attributes that it reads of any object
         names, generators = states[lost_updates.NAME]
         warn_only_names, self._marks = states.get(lost_updates.DOUBTFUL, ((), []))
         # A script of an earlier release sends only names, whose values are then compared whole.
@@ -120,10 +143,12 @@ class Guard:
         self._mentioned_names = {self._name} | mentioned(uses.codes)
         """The function's name, and all names that its code mentions."""
         self._has_warned_of_loss = False
+        """True once the warning `_MAY_BE_LOST` has been given, for any variable or argument.
+        """
         self._argument_views = {
             name: View(paths, read_attributes) for name, paths in argument_paths.items()
         }
-        """The view through which each sort of argument (see `sort_of`) is compared."""
+        """The view through which an argument is compared, by its type's name (see `sort_of`)."""
         # A generator that is still a pending lazy import has no state to read.
         self._generators = [
             (uses.variables[name], _state_hash(uses.variables[name]()))
@@ -156,6 +181,9 @@ class Guard:
 
     def _watch_lazy_modules(self) -> None:
         """Watch the globals of the modules that this worker has loaded, but the script has not.
+
+        A module that the script imports lazily may first be loaded by a task. The script's process
+        can't look into it, and sends only the names that it may read. They are matched here.
 
         Each further import renews the baseline. The script would run that import too, so what it
         changes is not lost, as when a plugin registers itself.
@@ -213,6 +241,7 @@ class Guard:
         positions = itertools.count()
 
         def guarded(item: Any) -> Any:
+            # Variables are compared only after the bundle's first and last task.
             is_checked = next(positions) in (0, count - 1)
             value = call(item)
             if is_checked:
@@ -265,6 +294,7 @@ class Guard:
         view = library_updates.view_of(
             thing, ways, self._library_plan.members, self._mentioned_names
         )
+        # An empty view means that none of the script's reads could reveal a change.
         if any(view):
             yield _Check(Original(thing, view).changed, thing=thing)
 
@@ -275,6 +305,7 @@ class Guard:
         """
         findings = []
         with budget.charged(), warning_on_failure():
+            # A change to an object that is part of the result does reach the script.
             returned = set(map(id, parts_of(result, libraries=bool(self._library_plan.arguments))))
             findings = [
                 check.finding

@@ -1,7 +1,8 @@
 """Finds the state that a task can change although no variable of the script shows the change.
 
-The other checks ask whether the script reads a changed variable. Three kinds of state are observed
-in another way:
+A task works on copies of the script's objects, so its changes to them are lost. We warn if someone
+could have observed such a change. Usually that means that the script reads the variable later (see
+`lost_updates.py`). Three kinds of state are observed in another way:
 
 - The position of a random number generator is observed by whoever draws from it next. That may be
   another task, which then gets the same numbers.
@@ -118,6 +119,7 @@ def _holders(parts: list[Any]) -> _Holders:
 
 def _writes_through(array: Any) -> bool:
     """Return True if a write to an array reaches a file or another process."""
+    # Follow the chain of views down to the object that owns the memory.
     base = array
     while (
         next_base := getattr(base, "obj" if type(base) is memoryview else "base", None)
@@ -154,6 +156,7 @@ def marks(
         for kind, part in holders_in(value)
         if id(part) not in reseeded
     ]
+    # An iterator such as `itertools.repeat(rng)` gives every task the same object.
     in_repeated_items = [
         pair for part in passed for value in _repeated_objects(part) for pair in holders_in(value)
     ]
@@ -228,9 +231,12 @@ def _observed_generators(task_names: set[str], later: Later) -> set[int]:
     """Return the ids of the generators that the script may draw from or send again.
 
     `task_names` are the names in the task's code. `later.values` pairs each value that the script
-    reads later with the ways in which it does so (see `ways.py`). `later.names` has the ways for
-    each name. It doesn't say on which object a method is called, so we assume any that has one of
-    that name.
+    reads later with the ways in which it does so: `METHOD` if it calls one of the value's methods,
+    `SENT` if it passes the value to further tasks, and `LENGTH` for `len`. `later.names` tells
+    which methods are called, but not on which object, so we assume any that has such a method.
+
+    For example, a task calls `model.sample()`, and so does the script afterwards. The generators
+    inside `model` are then observed.
     """
     script_calls = {name for name, ways in later.names.items() if CALLED in ways}
     observed_ids: set[int] = set()

@@ -19,6 +19,7 @@ that the script assigns first.
 
 Almost all reads are only *possible*. A read is *sure* if the calling function goes straight on to
 it: it is the next mention of its name, and no branch and none of the user's functions lies between.
+A lost change is an error only if its read is sure, and otherwise a warning.
 
 The analysis compares names, which it writes in four forms:
 
@@ -31,7 +32,10 @@ Each frame's locals are judged by that frame's own position, so the levels of a 
 apart.
 
 Each read has an access path (see `access_paths.py`), because that limits which changes the script
-could notice. For example, `len(rows)` does not reveal a change inside one row.
+could notice. For example, `len(rows)` has the path `(LENGTH,)`, and does not reveal a change inside
+one row. `print(rows[0])` has `(0, TEXT)`. A path's *summary* says only how the outermost object is
+used, such as that one of its methods is called. It serves for objects of libraries, whose insides
+we can't follow.
 
 There is no control-flow graph. `_Scope` records the source positions of one function's reads,
 assignments, branches and loops, and answers questions by comparing them. `_names_read` combines the
@@ -91,6 +95,10 @@ class Later:
     functions that they may call.
 
     `tasks` has the code of the functions that run in workers. Their reads are ignored.
+
+    `paths` and `names` describe the reads by name. `roots`, `values` and `sure` pair them with the
+    objects that those names refer to now. If only `print(len(seen))` follows the call, `paths` has
+    `{(LENGTH,)}` for "seen", and `roots` and `sure` each have an entry with the list `seen` itself.
     """
 
     def __init__(self, tasks: list[types.CodeType]) -> None:
@@ -100,6 +108,7 @@ class Later:
         files = dict.fromkeys(
             [*(key[0] for key, *_ in frames), *(code.co_filename for code in tasks)]
         )
+        # Frames at the same position, as in a recursion, need only one analysis of the source.
         active = tuple(dict.fromkeys((key, position) for key, position, *_ in frames))
         all_reads, by_frame, sure, summaries = _names_read(
             _scopes_by_file(files), active, frozenset(map(_key, tasks))
@@ -168,6 +177,7 @@ _key = attrgetter("co_filename", "co_firstlineno", "co_name")
 
 
 def _scopes_by_file(files: Iterable[str]) -> tuple[tuple[str, tuple[_Scope, ...]], ...]:
+    """Return (file, its scopes) for each file, as a tuple that `_names_read` can cache."""
     return tuple((file, _scopes(file, "".join(linecache.getlines(file)))) for file in files)
 
 
@@ -196,6 +206,8 @@ def _user_frames() -> Iterator[_Frame]:
                 # From Python 3.12 on, a module's frame holds the variables of its comprehensions.
                 variables = locals_of(frame) if code.co_flags & OPTIMIZED or code.co_nlocals else {}
                 if comprehension:
+                    # If this frame's current expression contains the comprehension, the position
+                    # inside that is the more exact one, and its variables count as this frame's.
                     inner_file, inner_position, inner_variables = comprehension
                     expression_start = first_line or 0, 0
                     if (
@@ -223,11 +235,13 @@ class _ReadsInSource(NamedTuple):
     """The part of `Later` that depends only on the source and on the positions in it."""
 
     paths: Reads
-    """The same as in `Later`, like `names`."""
+    """The access paths of each name that may be read, anywhere."""
     by_frame: dict[tuple[_Key, Position], Reads]
     """The reads in the rest of each active function, from the innermost one outwards."""
     sure: Reads
+    """The reads that the innermost function is sure to make."""
     names: dict[str, set[str]]
+    """The summaries of `paths`, as in `Later.names`."""
 
 
 @functools.lru_cache(64)
@@ -267,6 +281,7 @@ def _names_read(
                 overwritten = scope.overwritten_after(position)
             frame_reads = found.by_frame.setdefault((key, position), {})
             for name, path in scope.read_after(position):
+                # Skip a read that passes through an overwritten attribute or key.
                 if overwritten.isdisjoint((name, *path[:-1])) or path[-1] == STORED:
                     pending.append((name, path))
                     frame_reads.setdefault(name, set()).add(path)
@@ -274,6 +289,7 @@ def _names_read(
     while pending:
         name, path = pending.pop()
         found.paths.setdefault(name, set()).add(path)
+        # For a method call such as `x.fit(data)`, the path is itself the summary.
         is_call = name[0] == "." and path[0] in CALLS
         found.names.setdefault(name, set()).update(path if is_call else summary(path))
         # An attribute that is read or called is also listed without its dot.
@@ -327,12 +343,13 @@ class _Scope:
         self._jumps: list[Position] = []
         """The position of each `break` and `continue`."""
         self._branches: list[tuple[Span, Span]] = []
-        """Each block that may not run, with the alternative that excludes it."""
+        """Each block that may not run, paired with the other arm of its `if`, or `_NOWHERE`."""
         self.inner: list[ast.AST] = []
         """The nested functions, which `_scopes` turns into scopes of their own."""
         reads = []
         local_names = set()
         outer_names = set()
+        # Walk the scope breadth first. The loop also visits the nodes that it appends.
         nodes = list(ast.iter_child_nodes(node))
         for child in nodes:
             if isinstance(child, _SCOPES):
@@ -348,6 +365,7 @@ class _Scope:
             if name := _name_of(child):
                 position = _takes_effect(child, paths)
                 access_paths = paths.of(child)
+                # A variable that is only assigned is a binding, and everything else is a read.
                 if isinstance(child, ast.Name) and access_paths == {(STORED,)}:
                     self._bindings.append((name, position, end_of(child)))
                 else:
@@ -409,7 +427,8 @@ class _Scope:
             ):
                 yield name, path
             # Otherwise the read may still come in the next round of a loop around the call. The
-            # exception is `grid.submit(work, rows[i])`, which we assume sends another item then.
+            # exception is the path of `grid.submit(work, rows[i])`: we assume that the next round
+            # sends another item.
             elif path != (ANY, SENT):
                 for (start, end), iterable_span in loops:
                     repeats = start <= position <= end and not _within(position, iterable_span)
@@ -442,6 +461,7 @@ class _Scope:
 
     def overwritten_after(self, call_end: Position) -> set[str]:
         """Return the attributes and keys whose first mention after `call_end` assigns them."""
+        # The reads are reversed so that each name's first mention overwrites its later ones.
         first = {name: path for name, path, at in reversed(self.reads) if at > call_end}
         return {name for name, path in first.items() if name[0] in ".[" and path == (STORED,)}
 
@@ -473,7 +493,11 @@ class _Scope:
         )
 
     def _is_unavoidable(self, at: Position, other: Position) -> bool:
-        """Return True if each branch and loop that contains `at` also contains `other`."""
+        """Return True if no branch or loop lets execution reach `other` but skip `at`.
+
+        That is so if each block that contains `at` also contains `other`. A loop's iterable is
+        exempt, because it is evaluated even if the loop has no rounds.
+        """
         return all(
             _within(other, block)
             for block, exempt in self._branches + self.loops
@@ -482,7 +506,11 @@ class _Scope:
 
 
 def _takes_effect(node: Any, paths: AccessPaths) -> Position:
-    """Return the position at which a name, an attribute or a key is read or assigned."""
+    """Return the position at which a name, an attribute or a key is read or assigned.
+
+    That is not always where it is written. In `x = f(x)`, the target is assigned at the statement's
+    end. In `[f(x) for x in xs]`, it is assigned before `f(x)`, and so at the opening bracket.
+    """
     parent = paths.parents[node]
     while isinstance(parent, ast.Tuple | ast.List | ast.Starred):
         parent = paths.parents[parent]
@@ -513,6 +541,7 @@ def _span(block: Any) -> Span:
 
 
 def _within(place: Position, span: Span) -> bool:
+    """Return True if a position is in a span. Positions are ends of nodes, so the start is not."""
     return span[0] < place <= span[1]
 
 

@@ -1,7 +1,12 @@
 """Records the contents of plain data, so that a later change can be detected.
 
-`snapshot` covers a whole value. A `View` covers only the parts of a value that some access paths
-(see `access_paths.py`) read, so that a change of any other part goes unmentioned.
+A worker uses this to notice that a task has changed its copy of the script's data, which the script
+would never see (see `guard.py`). A snapshot is a pickle that is never loaded, but only compared
+with a later one. Large buffers are reduced to checksums.
+
+`snapshot` covers a whole value. A `View` covers only the parts that the script reads, so that a
+change of any other part goes unmentioned. Those parts are given as *access paths*: steps into the
+value, followed by the *way* in which the end is used. `len(x["rows"])` has `("[rows", LENGTH)`.
 
 For example, if the script reads only `config["rate"]`, the view ignores a task's change of
 `config["tmp"]`. In this module, a *frame* is a pandas object, and a *record* is an object that
@@ -33,7 +38,11 @@ DEFINED: Final = (type, types.ModuleType, types.FunctionType, types.MethodType)
 
 
 class Snapshot(NamedTuple):
-    """The contents of a value, which can be compared with a later snapshot of the same value."""
+    """The contents of a value, which can be compared with a later snapshot of the same value.
+
+    It has two halves, because only a change in `plain` is certain enough to be an error. A change
+    in `frames` is at most a warning.
+    """
 
     plain: tuple[Any, ...] | int
     """The pickle of everything but the frames, and the checksums of its arrays. For a value that
@@ -41,16 +50,18 @@ class Snapshot(NamedTuple):
     """
     frames: tuple[Any, ...] | int | None
     """The same for the pandas objects in the value. Tasks commonly tidy their copy of a frame in
-    place, without affecting the script's results, so a change here is never a certain loss.
-    The same goes for the empty entries that a `defaultdict` gets when a missing key is looked up.
+    place, without affecting the script's results. The length of a `defaultdict` is here too,
+    because merely looking up a missing key changes it.
     """
 
 
 def snapshot(
     value: Any, opaque: Iterable[Any] = (), visible: Callable[[Any], Any] | None = None
 ) -> Snapshot:
-    """Return a snapshot of a value. Of functions, classes, most library objects and the objects in
-    `opaque`, it holds only the address. `visible` selects the attributes of records.
+    """Return a snapshot of a value.
+
+    Functions, classes, most library objects and the objects in `opaque` are recorded only by their
+    address. If `visible` is given, it takes a record and returns the attributes to include.
     """
     # The value is pickled in two passes. During the first, `reduce` sets aside here what belongs in
     # `Snapshot.frames`. The second pickles this list.
@@ -74,6 +85,7 @@ def snapshot(
             return dict, (), None, None, filled_items
         if visible and is_record(kind):
             return dict, (), None, None, iter(visible(obj).items())
+        # Built-in containers and the user's own objects, among others, are pickled as usual.
         if not isinstance(obj, DEFINED) and is_compared_by_content(kind):
             return NotImplemented
         if is_from_pandas(kind) and hasattr(obj, "to_numpy"):
@@ -83,13 +95,15 @@ def snapshot(
         return by_address(obj)
 
     def fingerprint(part: Any) -> tuple[Any, ...] | int:
+        """Return the pickle of `part`, followed by the checksums of its large buffers."""
         buffers: list[pickle.PickleBuffer] = []
         out = io.BytesIO()
         try:
             dump(part, Policy(reduce), out.write, buffers.append, opaque)
             return out.getvalue(), *(zlib.crc32(buffer.raw()) for buffer in buffers)
         except Exception:
-            # A `View` puts the parts that it reads into a new list each time.
+            # The value can't be pickled, so only addresses are compared. For a list, use those of
+            # the items, because a `View` puts the parts that it reads into a new list each time.
             return tuple(map(id, value)) if type(value) is list else id(value)
 
     return Snapshot(fingerprint(value), fingerprint(frame_contents) if frame_contents else None)
@@ -167,7 +181,8 @@ class View:
     """The parts of a value that the script reads through `paths`.
 
     If a path ends at a record, such as the argument of `report(model)`, we don't know which of its
-    attributes are read. Those in `named`, which the script reads of any object, then count.
+    attributes are read. We then compare the attributes in `named`, which lists every attribute name
+    that the script reads, on whichever object.
     """
 
     def __init__(self, paths: Iterable[Path], named: Collection[str]) -> None:
@@ -211,8 +226,10 @@ class View:
             if way == LENGTH:
                 parts = [len(part) for part in parts if isinstance(part, Sized)]
             elif way == SENT:
-                # Tasks commonly add an entry or a column for their own use to their copy.
+                # The part only goes to further tasks. Ignore dictionaries and frames then, because
+                # tasks commonly add an entry or a column to their copy for their own use.
                 parts = [part for part in parts if not hasattr(type(part), "keys")]
+            # A path that ends in a call leads to a function, which has no contents to compare.
             if way not in CALLS:
                 parts_by_way.get(way, parts_by_way[VALUE]).extend(parts)
         return parts_by_way

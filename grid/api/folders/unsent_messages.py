@@ -45,7 +45,8 @@ def missed(paths: list[str], setup: wire.Setup, is_listing: bool) -> str:
             f"the job looked for {names[0]}, which was not uploaded: "
             f"if the job needs that, add --file {shlex.quote(names[0])}"
         )
-    # The working folder may hold anything, so sending all of it is no good advice.
+    # Suggest sending the file's folder, unless that is the working folder or one above it ("" or
+    # ".."), which may hold anything.
     folder = os.path.dirname(names[0])
     to_send = folder if os.path.basename(folder).strip(".") else names[0]
     return (

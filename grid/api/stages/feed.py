@@ -73,6 +73,7 @@ def start(stage: MapStage, iterables: Iterables) -> None:
             raise
         work = lambda: _feed_iterator(stage, iterator)  # noqa: E731
     feed = partial(contextvars.copy_context().run, _run, stage, work)
+    # If Python refuses to start a thread, the calling thread feeds everything.
     if stage.session.start_thread(f"grid-feed-{stage.number}", feed) is None:
         feed()
 
@@ -262,4 +263,5 @@ def _may_go_on(stage: MapStage, wait: bool) -> bool:
 
 
 def _must_pause(stage: MapStage) -> bool:
+    """Return True if the peer has asked for a pause, or the caller has fallen too far behind."""
     return stage.held or (stage.reading and stage.sent - stage.delivered > AHEAD_TASKS_MAX)

@@ -11,8 +11,14 @@ Each future also records its position in the order of completion. When a script 
 failure, its futures complete in the same order, and `ordered_wait.py` relies on that.
 
 A future may be an argument of a later call, as in `grid.submit(g, future)`. That is a *dependent
-call*, and the future is its *dependency* (see `dependents.py`). A settled future therefore refers
-to its outcome twice: `_outcome` until the caller has read it, and `kept` for as long as it lives.
+call*, and the future is its *dependency* (see `dependents.py`). The dependent call waits until its
+dependencies are settled. It then gets their results, and inherits the files that they wrote. It may
+be submitted long after the script has read a result, so a future keeps the pickled form too:
+
+    state      settled   _outcome      _result, _exception   kept
+    pending    -1        None          None                  not set
+    settled    >= 0      the pickle    None                  the pickle
+    read       >= 0      None          unpickled             the pickle
 """
 
 from __future__ import annotations
@@ -38,7 +44,7 @@ OnDone: TypeAlias = Callable[[concurrent.futures.Future[Any]], None]
 
 
 def next_settled() -> int:
-    """Return a number above the `settled` of all futures so far, and below that of all others."""
+    """Return a number between the `settled` of the futures settled so far and all later ones."""
     return next(_completion_order)
 
 
@@ -52,8 +58,8 @@ class OrderedFuture(awaiting.AwaitableFuture):
     settled = -1
     """The future's position in this process's order of completion, or -1 if it is not done."""
     settled_with = -1
-    """For a call that has failed because of a dependency, the `settled` of the future whose end
-    has decided that, or would have if the call had been submitted by then. Otherwise -1.
+    """If the call has failed because a dependency did, the position in the order of completion at
+    which that became certain. Otherwise -1. See `rank`.
     """
     call = -1
     """The number of the future's call among all `map` and `submit` calls of this process."""
@@ -72,7 +78,7 @@ class OrderedFuture(awaiting.AwaitableFuture):
     layers: tuple[Any, ...] = ()
     """The files that a dependent call inherits from this one (see `inherited_files.py`)."""
     inputs: list[Any] | None = None
-    """The Refs that a dependent call needs. Their blobs are kept until the call has ended."""
+    """References to the blobs that a dependent call needs, which keep them until it has ended."""
     _dependents: list[Any] | None = None
     """The calls that have this future as an argument, and are waiting for it."""
     _trail: task_output.Trail | None = None
@@ -100,7 +106,7 @@ class OrderedFuture(awaiting.AwaitableFuture):
         return self.settled >= 0 and self._outcome is None
 
     def rank(self) -> tuple[int, int]:
-        """Return a settled future's place in the order of completion, as a replay repeats it.
+        """Return a settled future's place in the order of completion, which is the same in reruns.
 
         Suppose that `a` fails, and `b = submit(g, a)` fails with it. Whether `b` was submitted
         before or after that failure depends on timing, and so does `b.settled`. We therefore rank
@@ -109,8 +115,9 @@ class OrderedFuture(awaiting.AwaitableFuture):
         return (self.settled, -1) if self.settled_with < 0 else (self.settled_with, self.call)
 
     def notify_later(self, dependent: Any) -> bool:
-        """Have a dependent call advanced when this future is settled (see `dependents.py`). Return
-        False if it is settled already.
+        """Register a dependent call, which `settle` will check to see whether it can start.
+
+        Return False, and register nothing, if this future is settled already.
         """
         with self._condition:
             if self.settled >= 0:
@@ -121,7 +128,12 @@ class OrderedFuture(awaiting.AwaitableFuture):
             return True
 
     def follow(self, dependencies: list[OrderedFuture]) -> None:
-        """Have the printed text of these settled futures shown before this future's own."""
+        """Have the printed text of these settled futures shown before this future's own.
+
+        What a task prints is held back until its result is read. A script may read only the last
+        future of a chain, and must then see the text of the whole chain.
+        """
+        # Held text is keyed by (call, index in the call), and a submitted call has only index 0.
         trail = [
             ((dependency.call, 0), dependency._trail)
             for dependency in dependencies
@@ -164,6 +176,7 @@ class OrderedFuture(awaiting.AwaitableFuture):
         if self._dependents is not None:
             dependents = self._dependents
             self._dependents = None
+            # The owner is the `Dependents` object, which sends or fails the calls that are decided.
             dependents[0].owner.advance(dependents)
 
     def run_callbacks(self) -> None:
@@ -175,6 +188,7 @@ class OrderedFuture(awaiting.AwaitableFuture):
             try:
                 callback(self)
             except BaseException as error:
+                # Only the main thread lets KeyboardInterrupt and SystemExit through.
                 if (
                     not isinstance(error, Exception)
                     and threading.current_thread() is threading.main_thread()

@@ -12,7 +12,12 @@ machine may be switched off once these steps have succeeded:
 
 A *voter* is a voting member of the Raft group that replicates the job's log.
 
-The admission queue decides where a job of `grid submit -d` starts (`grid.peer.queue`).
+For example, a laptop submits a job to a grid with one server. The two are the job's only voters, so
+the server alone is no majority, and could not win an election once the laptop is closed. Step 4
+therefore lets the server continue alone, and makes it the leader while the laptop is still there.
+
+The script of a *placed* job is not handed over once it has started, because the admission queue has
+chosen its machine (`grid.peer.queue`).
 """
 
 from __future__ import annotations
@@ -78,7 +83,8 @@ class Detaching:
 
         if pair := self._pair(job):
             run, _ = pair
-            # The user has gone, and so could not be warned about the new leader.
+            # With options such as --verify, the user doesn't trust every machine with the script.
+            # They have gone and can't be warned about a new leader, so such a job stays here.
             stays = run.spec.options.distrusts_leaders
             self.hosted.nursery.start_soon(partial(self.detach, job, ignore, stays=stays))
 
@@ -92,10 +98,11 @@ class Detaching:
         """
         pair = self._pair(job)
         # A script that is about to move is kept from starting here, because it would start again on
-        # the new leader. A *placed* script is one whose machine the queue chooses instead.
+        # the new leader.
         moves = pair is not None and not stays and not is_placed_script(pair.run.spec)
         delay = pair.run.delayed_start() if pair and moves else nullcontext()
         with self.queue.detaching(job), delay:
+            # Take the four steps in the module's docstring, and stop at the first that fails.
             if warning := await until_durable(self.candidates.jobs, job, report):
                 return warning, []
             await report(None)
@@ -113,7 +120,10 @@ class Detaching:
             return "", []
 
     def _pair(self, job: JobId) -> _Pair | None:
-        """Return the job's run here and its only other voter, if that can continue alone."""
+        """Return the job's run here and its only other voter, if that can continue alone.
+
+        A `strict` job never continues without a majority, so it gets None.
+        """
         run = self.candidates.jobs.running(job)
         if not isinstance(run, ReplicatedRun) or run.spec.options.strict:
             return None
@@ -140,11 +150,15 @@ class Detaching:
             await replica.committed(replica.propose([Noted(DETACHED, jobs.me)]))
             # Once the queue has chosen a script's machine, the job goes there and stays there.
             is_placed = is_placed_script(run.spec) and run.output.life.phase not in WAITING
+            # `run.place` is the job's workspace on this machine, if one is open.
             is_busy = run.place is not None and run.place.runner.held_s > BUSY_S
             # A machine that would rather not run scripts, such as another owner's workstation,
             # would pass the job straight back (see `grid.peer.rest.scripts`).
             if stays or is_placed or is_busy or self.neighbours.reluctance(other, run.spec):
                 return
+            # Repeat the handover until the list of jobs shows the new leader. `abandoned` means
+            # that this peer has already stepped down. `is_concluding` means that the job is about
+            # to end.
             while (entry := jobs.board.get(run.job)) is not None and entry.leader != other:
                 if not run.abandoned:
                     if run.is_concluding:

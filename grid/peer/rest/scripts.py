@@ -68,6 +68,7 @@ class Scripts:
             del self._offered[run.job]
 
     def _is_better(self, run: ReplicatedRun, peer: PeerId, spec: JobSpec) -> bool:
+        """Return True if `peer` is a voter that may run the job, with a lower penalty than ours."""
         reluctance = self.neighbours.reluctance
         return (
             peer in run.replica.voters

@@ -1,8 +1,10 @@
 """Runs the actors' workers: gives them their calls, and takes their answers and snapshots.
 
-Each actor has a stage with one endless task, which the leader itself owns. The task is placed and
-started again like any other. It announces itself with `wire.ActorServe`, and then gets the actor's
-snapshot and all calls since, followed by the new calls as they arrive.
+An actor is a stateful object that lives in one worker process. This code runs on the job's leader,
+through which all calls pass. Each actor has a stage with one endless task, which the leader itself
+opens. The scheduler thus chooses the actor's machine, and restarts the actor after a crash, as it
+does for any task. The task announces itself with `wire.ActorServe`. It then gets the actor's
+*snapshot* (its pickled state) and all calls since, followed by the new calls as they arrive.
 
 An actor's calls are numbered from 0, and its record (`Actor`) divides them like this:
 
@@ -10,7 +12,10 @@ An actor's calls are numbered from 0, and its record (`Actor`) divides them like
     [start, base)    have been compacted: moved from memory into blobs called volumes
     [base, end)      are in memory, and those before `answered` have an answer
 
-A new worker *rebuilds* the actor: it loads the snapshot, and repeats the calls from `start`.
+A new worker *rebuilds* the actor: it loads the snapshot, and repeats the calls from `start`. A
+`_Host` tracks that worker's progress in `sent` and `done`. For example, with start = 100,
+base = 500, answered = 520 and end = 530, a new worker gets the calls [100, 500) from volumes and
+[500, 530) from memory. Its answers to the calls before 520 are repeats, and are not recorded again.
 
 Flow control: a worker may send only as many bytes of answers as it has *credit* for. It gets no
 calls and no new credit while the leader is *backlogged* with earlier answers (see `record.py`).
@@ -89,14 +94,21 @@ class _Host:
     owed_bytes: int = 0
     """The bytes of answers for which the worker has not got new credit yet."""
     save_at: int = 0
-    """The number of calls that the script's checkpoint wants in a snapshot, or 0."""
+    """While `Hosts.save` waits for a snapshot, the number of calls that it must cover. Otherwise 0.
+    """
     was_asked_to_save: bool = False
+    """True once the current worker has been asked for that snapshot."""
     compacted_calls: dict[int, Received] | None = field(default_factory=dict)
-    """The compacted calls that a rebuild has reached, or None while they are being read."""
+    """During a rebuild, the calls of the volume that was read last, by number. It is None while the
+    next volume is being read.
+    """
 
 
 class Hosts(StageOwner):
-    """The tasks of one job's actors. It is the `StageOwner` of their stages."""
+    """The tasks of one job's actors.
+
+    As the `StageOwner` of their stages, it gets the scheduler's calls of `settle` and `remove`.
+    """
 
     def __init__(self, scheduler: Dispatcher, actors: Service) -> None:
         self.stages: dict[int, bytes] = {}
@@ -105,6 +117,7 @@ class Hosts(StageOwner):
         self._actors = actors
         self._record = actors.record
         self._hosts: dict[bytes, _Host] = {}
+        """The host of each actor whose task has not ended, by the actor's id."""
 
     def _actor_of(self, host: _Host) -> Actor:
         return self._record.table.actors[host.actor]
@@ -134,6 +147,9 @@ class Hosts(StageOwner):
         def declare(
             stage: StageState, lo: int, table: Table, data: bytes | None
         ) -> list[TaskRange]:
+            """Log the new task, or look it up in an earlier leader's log. Return what is left to
+            queue.
+            """
             if index is not None and self._actors.replayer is not None:
                 return self._actors.replayer.declare(stage, lo, table, data)
             scheduler.recorder.segments(stage.index, lo, table, data)
@@ -141,13 +157,15 @@ class Hosts(StageOwner):
             scheduler.run_again(TaskRange(stage.index, 0, 1))
             return []
 
-        # The stage has one segment with one task, whose arguments are the constructor's.
+        # Add the stage's only task, whose arguments are the constructor's. `add_page` takes a list
+        # of (task count, size, blobs referred to), and calls `declare` above.
         data = created.arguments
         scheduler.add_page(stage, 0, [(1, len(data), ())], data, [blake3(data).digest()], declare)
         scheduler.close_stage(stage, 1, recorded=index is not None)
 
     def serve(self, link: Link, message: wire.ActorServe) -> None:
         """Make a process the actor's worker, in place of any other, and begin to rebuild it."""
+        # `caller[0]` is the stage of the task that has announced itself.
         host = self._hosts.get(self.stages.get(message.caller[0], b""))
         if host is None:
             self._actors.dismiss(link)
@@ -157,6 +175,7 @@ class Hosts(StageOwner):
         actor = self._actor_of(host)
         host.link, link.serves, host.was_asked_to_save = link, host.actor, False
         host.sent, host.done, host.owed_bytes = actor.start, actor.start, 0
+        # An earlier release logged this marker when it dropped calls that a rebuild would need.
         if actor.snapshot == DROPPED:
             self._fail_rebuild(host)
             return
@@ -170,7 +189,10 @@ class Hosts(StageOwner):
             link.serves = b""
 
     def stop(self) -> None:
-        """End the actors' tasks. There is no event, because the next leader may need the actors."""
+        """End the actors' tasks, by giving each an empty result.
+
+        Nothing is logged, because the next leader may need the actors.
+        """
         for host in list(self._hosts.values()):
             self._scheduler.recorded(host.stage, 0, 1, 0, b"", self._scheduler.me)
 
@@ -186,6 +208,7 @@ class Hosts(StageOwner):
         link = host.link
         if link is None or self._record.is_backlogged:
             return
+        # Credit and calls are both topped up only when half is used, which saves messages.
         if host.owed_bytes >= CREDIT_BYTES / 2:
             link.post(wire.ActorWork((), credit=host.owed_bytes), b"")
             host.owed_bytes = 0
@@ -215,6 +238,7 @@ class Hosts(StageOwner):
         work = [(call.arguments, call.answer) for call in calls]
         for part in frames(work, lambda each: size_of(each[0]) + size_of(each[1])):
             link.post(wire.ActorWork(part), b"")
+        # Ask for the snapshot once the worker has all the calls that it must cover.
         if 0 < host.save_at <= end and not host.was_asked_to_save:
             host.was_asked_to_save = True
             link.post(wire.ActorWork((), save=True), b"")
@@ -223,6 +247,7 @@ class Hosts(StageOwner):
         """Read the compacted calls that include call `number`, and continue the rebuild."""
         volume_store = self._record.volume_store
         calls = dict[int, Received]()
+        # Volumes index an actor's calls under this key, and keep them in `lists[actor]`.
         for blob in volume_store.may_have((ACTOR_PATH + host.actor, number)):
             if number in (
                 volume_calls := (await volume_store.read(blob)).lists.get(host.actor, {})
@@ -260,10 +285,14 @@ class Hosts(StageOwner):
     def _on_snapshot(self, host: _Host, snapshot: wire.Parcel | None) -> None:
         """Record a snapshot if it is newer than the last, and free what it replaces.
 
-        `snapshot` is None if the worker has none to give. A checkpoint then stops waiting for one.
+        The snapshot is the actor's state after `host.done` calls. It is None if the worker has none
+        to give, and `save` then stops waiting for one.
         """
         actor = self._actor_of(host)
+        # The snapshot's blobs now belong to the record, and not to the actor's task (task 0).
         self._record.adopt((host.stage.index, 0), [snapshot])
+        # A snapshot is ignored if it is no newer, or if the worker is still repeating old calls
+        # from volumes.
         if snapshot is not None and host.done >= actor.base and host.done > actor.start:
             calls = actor.calls[: host.done - actor.base]
             replaced = [actor.snapshot, *(call.arguments for call in calls)]
@@ -278,6 +307,7 @@ class Hosts(StageOwner):
         actor = self._actor_of(host)
         if host.done + len(answers) > host.sent:
             raise RefusedError(f"an actor has answered {len(answers)} calls that it did not get")
+        # `answers` begins at call `host.done`, and the record has all answers before `answered`.
         new_answers = answers[actor.answered - host.done :]
         check_size(new_answers)
         self._record.adopt((host.stage.index, 0), new_answers)
@@ -289,14 +319,19 @@ class Hosts(StageOwner):
         offset = actor.answered - actor.base
         calls = actor.calls[offset : offset + len(new_answers)]
         self._end_waits(host, calls)
-        # Only deaths without progress in between count against the limit on a task's deaths.
+        # `lost` counts the deaths of the task's workers, which have a limit. The actor has made
+        # progress, so the count starts again.
         host.stage.lost.clear()
         self._actors.publish(ActorAnswered(host.actor, actor.answered, new_answers), new_answers)
         if actor.created.stateless:
+            # No rebuild repeats a stateless actor's calls, so their arguments can go.
             self._record.free(call.arguments for call in calls)
 
     def _end_waits(self, host: _Host, calls: list[Received]) -> None:
-        """Note that the makers of these calls have stopped waiting for the actor."""
+        """Remove these calls from the wait-for graph, which detects deadlocks between actors.
+
+        `call.owner` is the actor whose method has made the call, if any.
+        """
         for call in calls:
             if call.owner:
                 self._actors.waits.add(call.owner, host.actor, -1)
@@ -315,7 +350,10 @@ class Hosts(StageOwner):
         self._actors.publish(ActorDied(host.actor, wire.Parcel(exception, (), error)), ())
 
     async def save(self) -> None:
-        """Wait until every actor that can be pickled has a snapshot that covers its calls."""
+        """Wait until every actor that can be pickled has a snapshot that covers its calls.
+
+        A checkpoint of the script needs this.
+        """
         for host in list(self._hosts.values()):
             actor = self._actor_of(host)
             if actor.start < actor.end and not actor.created.stateless:

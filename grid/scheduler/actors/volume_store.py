@@ -1,9 +1,21 @@
-"""Finds the calls to actors that have moved into volumes, for the reruns that need them.
+"""Looks up old calls to actors, after they have moved from the leader's memory into blobs.
 
-A volume is a blob of old calls. Each call has a key, and a volume's *spans* are the ranges of keys
-that it may contain (see `volumes.py`). Whether a key may be in any volume is answered from memory,
-in logarithmic time. Volumes are read one at a time and in the order of the requests, so the steps
-that concern one caller never overtake each other.
+A task or script that runs again after a failure must get the answers that its calls to actors got
+the first time. The leader therefore keeps all such calls in a table, and moves old ones into
+immutable blobs called *volumes*. Nearly every lookup is for a new call that is in no volume, so it
+must not need the disk.
+
+Each call has a sortable key: (its caller, its position among that caller's calls). The table keeps
+each volume's *spans*, the ranges of keys that it may contain (see `volumes.py`). `may_have`
+searches an interval index of these spans in logarithmic time. With numbers for keys, a volume A
+with the span [0, 10) and a newer volume B with [5, 20) give this index:
+
+    _bounds         0        5          10        20
+    _covers     ()     (A,)     (B, A)      (B,)       ()
+
+If a volume may have the key, the caller passes `later` a *step*: an async function that reads the
+volume and acts on it. Steps run one at a time and in the order of the requests, so those for one
+caller never overtake each other.
 """
 
 from __future__ import annotations
@@ -29,7 +41,9 @@ CACHED_MAX: Final = 3
 """The number of volumes that stay in memory after a read. Each takes up to about 8 MB there."""
 
 Fetch: TypeAlias = Callable[[BlobRef, int], Awaitable[bytes | None]]
-"""Gets a volume and the number of earlier tries. It returns None if it should be called again."""
+"""A function that takes a volume's blob and the number of earlier tries, and returns the blob's
+bytes. It returns None if it should be called again.
+"""
 
 
 class VolumeStore:
@@ -41,9 +55,13 @@ class VolumeStore:
     """A function that ends this run, because volumes can't be stored or read here."""
 
     def __init__(self, volumes: Callable[[], dict[bytes, Volume]]) -> None:
-        """`volumes` returns the table's volumes. A checkpoint makes that a new dictionary."""
+        """`volumes` returns the table's summary of each volume, by hash and oldest first.
+
+        A checkpoint of the script replaces that dictionary, and the index is then built anew.
+        """
         self._volumes = volumes
         self._indexed_table: dict[bytes, Volume] = {}
+        """The dictionary of volumes that the index was built from."""
         self._indexed_blobs: set[bytes] = set()
         """The keys of `_indexed_table` that have been indexed so far."""
         self._bounds: list[VolumeKey] = []
@@ -53,6 +71,8 @@ class VolumeStore:
         """
         self._cache = BoundedTable[bytes, Contents](CACHED_MAX)
         self._steps: deque[Callable[[], Awaitable[None]]] = deque()
+        """The unfinished steps. The first is running, so `_run` is active exactly while any exist.
+        """
 
     def begin(
         self, nursery: trio.Nursery, put: Callable[[bytes], Awaitable[bytes]], fetch: Fetch
@@ -82,7 +102,8 @@ class VolumeStore:
     def may_have(self, key: VolumeKey) -> tuple[bytes, ...]:
         """Return the hashes of the volumes whose spans contain `key`, newest first.
 
-        Some of them may have become obsolete.
+        The index never drops single volumes, so some may be obsolete (removed from the table
+        because nobody needs their calls).
         """
         volumes = self._volumes()
         if volumes is not self._indexed_table:
@@ -99,6 +120,7 @@ class VolumeStore:
         for blob in reversed(list(new_volumes)):
             self._indexed_blobs.add(blob)
             for lo, hi in volumes[blob].spans:
+                # Make both ends bounds, and add the volume to each interval between them.
                 for index in range(self._split(lo), self._split(max(lo, hi))):
                     self._covers[index] = (blob, *self._covers[index])
         return self._covers[bisect.bisect_right(self._bounds, key)]
@@ -134,5 +156,6 @@ class VolumeStore:
                             "Run `grid doctor` on the job's machines to check their disks",
                         )
                     )
+                    # `disk_failed` has ended the run, so wait here to be cancelled.
                     await trio.sleep_forever()
         return self._cache.renew(blob, self._cache[blob])

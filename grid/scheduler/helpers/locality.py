@@ -10,10 +10,15 @@ another peer has the data.
   for a peer that has it. In the second, the peer has already been idle for as long as the move
   would take. The second case ensures that no task waits forever.
 - No data is moved for a peer that could run other tasks instead, for up to `DELAY_S_MAX`.
-- A task that reads a small input file prefers the holders of the file's pack, because another peer
-  would fetch the whole pack. It never makes a peer wait.
+- Small input files are bundled into blobs called *packs*. A task that reads such a file prefers the
+  peers that hold its pack, because another peer would fetch the whole pack. It never makes a peer
+  wait.
 - This module places a task (chooses a peer for it) only once. If the task returns to the queue
   because it was lost or late, any peer may run it.
+
+For example, all queued tasks read 500 MB each that only peer A has, and moving that takes 5 s. Peer
+B asks for work. If the last task would wait 20 s for A, B gets it at once. If it would wait only
+2 s, B gets nothing. Should tasks still be queued after B has been idle for 5 s, B gets one then.
 
 This module does no I/O, and takes the time as an argument.
 """
@@ -42,11 +47,14 @@ needed because the network may be faster than it was measured to be, or the peer
 be stuck.
 """
 RECHECK_S: Final = 0.2
-"""A peer that was left to other work is offered tasks again after this time, as it may get none."""
+"""A peer that is refused because it could run other tasks may not get those either. It is therefore
+offered tasks again after this time.
+"""
 SHARERS_MAX: Final = 64
 """If more tasks read the whole of one blob of input files, every peer may as well fetch it."""
 COMPARED_MAX: Final = 32
-"""The number of queued tasks among which one is chosen for a peer without tasks of its own."""
+"""If data has to be moved, this many tasks from the queue's end are compared to find the cheapest.
+"""
 READS_MAX: Final = 1 << 18
 """The maximum number of `Read` records that are remembered for one job. They take about 50 MB.
 Further tasks run on any free peer, wherever their data is.
@@ -77,11 +85,15 @@ class Choice(NamedTuple):
 
 class _Task(NamedTuple):
     reads: list[SizedBlob]
+    """Each blob that the task reads, with the bytes that the task is charged for it."""
     declared_s: float
+    """The time at which `declare` learned of the task."""
 
 
 @dataclass(slots=True)
 class _Stage:
+    """A stage's tasks that prefer some peers. Any task that is not recorded may run anywhere."""
+
     tasks: dict[int, _Task] = field(default_factory=dict)
     """The tasks that read large blobs and are not placed yet, by number."""
     unplaced: RangeSet = field(default_factory=RangeSet)
@@ -109,6 +121,7 @@ class Locality:
         self._bytes_per_s = bytes_per_s
         self._stages: dict[int, _Stage] = {}
         self._read_count = 0
+        """The total length of the `reads` of all recorded tasks, which `READS_MAX` limits."""
 
     def __contains__(self, stage: int) -> bool:
         return stage in self._stages
@@ -129,6 +142,7 @@ class Locality:
             reads_by_task.setdefault(task, []).append(
                 (blob, size // readers[blob] if whole else size)
             )
+        # These tasks prefer the holders of their packs, however little they read.
         input_file_tasks = {
             read.task for read in reads if read.is_input and readers[read.blob] <= SHARERS_MAX
         }
@@ -144,6 +158,7 @@ class Locality:
             stage = self._stages.setdefault(index, _Stage())
             stage.tasks[task] = _Task(task_reads, now_s)
             stage.unplaced.add(task, task + 1)
+            # The task is best on each peer that has about as much of its input as any other.
             bytes_by_peer = self._held_bytes(stage.tasks[task], holders)
             most_bytes = max(bytes_by_peer.values(), default=0)
             for peer, size in bytes_by_peer.items():
@@ -205,9 +220,14 @@ class Locality:
     ) -> Range | None:
         """Return one task whose data is worth moving to this peer, or None.
 
-        The candidates are one of the last queued tasks, which have the longest wait ahead of them,
-        and the first, which has waited longest. The peer may have got a copy of some task's data
-        since the task was declared, and that task is preferred.
+        `choose` calls this only if every queued task prefers other peers. Two tasks are considered:
+
+        1. Among the last `COMPARED_MAX` in the queue, the one that needs the least data moved. It
+           would otherwise wait for about `wait_s`. It may need none, if this peer has got a copy of
+           its data since the task was declared.
+        2. The first in the queue, which has waited longest, but is about to start elsewhere.
+
+        If both are refused, `retry_s` is lowered to the time at which the answer may change.
         """
 
         def lacking_bytes(number: int) -> int:
@@ -226,6 +246,7 @@ class Locality:
         for number, queue_wait_s in (cheapest_task, wait_s), (next(iter(queued))[0], 0.0):
             task = stage.tasks[number]
             move_bytes = lacking_bytes(number)
+            # Move no data for a peer that has something else to do, unless the task is overdue.
             if (
                 move_bytes >= MOVE_BYTES_MIN
                 and has_other_work
@@ -237,6 +258,7 @@ class Locality:
             due_s = max(stage.idle_since_s.setdefault(peer, now_s), task.declared_s) + self._move_s(
                 move_bytes
             )
+            # Move the data if it is small, if that beats waiting in the queue, or if it is due.
             if (
                 move_bytes < MOVE_BYTES_MIN
                 or self._move_s(move_bytes) <= queue_wait_s
@@ -267,4 +289,5 @@ class Locality:
         return held
 
     def _move_s(self, size: int) -> float:
+        """Return the estimated time to move `size` bytes, but no more than `DELAY_S_MAX`."""
         return min(DELAY_S_MAX, size / self._bytes_per_s())

@@ -5,6 +5,14 @@ This module runs on the job's leader. It keeps track of which peers have which b
 tasks. `locality.py` may leave a peer idle for a while if other peers have the tasks' inputs. When
 that time is over, this module offers the tasks again.
 
+For example, a map reads large results that an earlier map has left on several peers:
+
+1. `declare` learns which blob each task reads, and which peers hold it. It marks the stage as
+   *placed* in the leader's task queue, so that ordinary work stealing leaves it alone.
+2. The leader's own workers get the stage's tasks through `_choose_here`. Another peer (a *thief*)
+   sends a `Steal` request, and gets them through `take`. Both methods ask `_choose`.
+3. Once each task has been given to a peer, the mark is removed.
+
 A stage bypasses this module if its tasks read no large blob.
 """
 
@@ -43,8 +51,11 @@ be asked for a blob again, which wastes time but does no harm.
 
 
 class Placement:
-    """The locations of one job's blobs. `wake_idle_peers` tells the waiting peers to ask for tasks
-    again.
+    """Tracks where one job's blobs are, and hands out the tasks that read them.
+
+    `wake_idle_peers` tells the waiting peers to ask for tasks again. `speculator` is used only for
+    its measurements of task durations. `copies`, if given, replicates the job's blobs, and so knows
+    further holders.
     """
 
     def __init__(
@@ -65,8 +76,12 @@ class Placement:
         self._wake_peers = wake_idle_peers
         self._copies = copies
         self._holders = BoundedTable[bytes, list[PeerId]](BLOBS_WATCHED_MAX)
+        """The peers that are reported to have each blob. The least recently reported blob is first.
+        """
         self._disconnected = BoundedTable[PeerId, None](LOST_MAX)
+        """The peers whose connection has ended since their last request for tasks."""
         self._timer = trio.CancelScope()
+        """The scope in which `run` sleeps. `_choose` sets its deadline to `locality.retry_s`."""
 
     # ---- blobs ----
 
@@ -139,6 +154,7 @@ class Placement:
                 f"the list of blobs that the tasks read is invalid: {error}"
             ) from None
         if self._copies is not None:
+            # Input files that tasks are about to read are replicated before the others.
             self._copies.hurry(dict.fromkeys(read.blob for read in parsed_reads if read.is_input))
         self.locality.declare(stage, parsed_reads, trio.current_time())
         if stage in self.locality:
@@ -152,9 +168,11 @@ class Placement:
     def take(self, thief: PeerId, steal: Steal, room: Room) -> tuple[list[TaskRange], float]:
         """Take tasks from the queue for the peer `thief`, which has asked for work.
 
-        The peer gets only enough tasks to stay busy until its next request. Returns the tasks and a
-        number of seconds. For that long, `thief` should not hand the tasks to other peers. The
-        number estimates how long it would take to move a task's input from `thief` to another peer.
+        The peer gets only enough tasks to stay busy until its next request. `room` has further
+        limits, by stage, for a thief that is known to be slow.
+
+        Returns the tasks and `stay_s`, the time that it would take to move a task's input away from
+        `thief`. For that long, `thief` should not hand the tasks to other peers.
         """
         queue = self._runner.queue
         ranges: list[TaskRange] = []
@@ -165,6 +183,8 @@ class Placement:
             held_stage = self._runner.store.stages[stage]
             if ranges or not steal.offer.covers(held_stage.needs) or queue.room(stage) < math.inf:
                 continue
+            # A thief asks again when it has `STEAL_LOW_WATER_S` of work left for each slot. While
+            # the duration is unknown, this gives 0, and so one task for each slot below.
             tasks_per_slot = limits.STEAL_LOW_WATER_S / (self._task_s(stage) or math.inf)
             # The thief gets at most half of the queue, and at most its quota in `room`.
             count = max(1, int(min(steal.slots * max(1.0, tasks_per_slot), queue.count(stage) / 2)))
@@ -183,6 +203,7 @@ class Placement:
         """Ask `Locality` for up to `count` of the `queued` tasks. None means that `peer` waits."""
         held_stage = self._runner.store.stages[stage]
         local_slots = self._runner.slots
+        # A peer is *able* if its machine offers what the stage needs, such as GPUs or tags.
         slots_by_able_peer = {
             helper: steal.slots
             for helper, steal in self.asked.items()
@@ -200,7 +221,8 @@ class Placement:
         )
         wait_s = rounds * self._task_s(stage)
         # The peer has other work if a stage with the same needs and no large inputs has more tasks
-        # than there are slots. They may be queued on any peer, so they are counted in the ledger.
+        # than there are slots. Those tasks may be queued on any peer, so our own queue can't tell.
+        # The ledger, which is the leader's record of all tasks, counts them as `unsettled`.
         has_other_work = any(
             other.unsettled > sum(slots_by_able_peer.values())
             and other.index not in self.locality
@@ -235,6 +257,7 @@ class Placement:
         """
         ledger = self._scheduler.ledger
         for stage in self.locality.stages():
+            # If the whole stage has left the ledger, all of its tasks are forgotten.
             for part in ledger.stage(stage).settled if stage in ledger else [(0, limits.TASKS_MAX)]:
                 self.locality.forget(stage, *part)
             self._unhook_if_all_placed(stage)
@@ -247,6 +270,7 @@ class Placement:
             with trio.CancelScope(deadline=self.locality.retry_s) as self._timer:
                 await trio.sleep_forever()
             self.locality.retry_s = math.inf
+            # Offer the tasks to this machine's workers first, and what is left to the other peers.
             self._runner.slots.fill()
             if self._runner.queue:
                 self._wake_peers()

@@ -1,13 +1,22 @@
 """Defines the contents of a volume, and chooses the work that the next volume takes.
 
-A *volume* is a blob of compacted history, and a *fragment* holds consecutive finished tasks of one
-stage. A volume is a msgpack list of frames. Each frame is a zlib stream that holds a msgpack list
-of `Fragment`s. Volumes are therefore merged by joining their lists. Volumes are stored on disk and
-read by later releases, so a new field must go at the end and have a default. This module does no
-I/O.
+A job's replicated state records every task's arguments and outcome. If the leader is lost, the next
+leader reruns the script and answers its calls from these records, which is called a *replay*. The
+state must stay small although a job may have millions of tasks. The leader therefore moves the
+records of finished tasks out of the state, into immutable blobs called *volumes*:
 
-A *segment* (`Piece`) holds the pickled arguments of consecutive tasks. A *row* is one segment,
-range of results or failure. A *replay* is a new leader's rerun of the script on these records.
+    volume      a msgpack list of frames, so volumes are merged by joining their lists
+    frame       a zlib stream that holds a msgpack list of fragments
+    fragment    the records of consecutive finished tasks of one stage
+    row         one record: a segment, a range of results, or a failure
+
+A *segment* (`Piece`) holds the pickled arguments of consecutive tasks, and is never split here. For
+example, a running map has the segments [0, 100), [100, 200) and [200, 300), and only task 150 is
+unfinished. The next volume gets one fragment for [0, 100) and one for [200, 300). The middle
+segment stays in the state.
+
+Volumes are stored on disk and read by later releases, so a new field must go at the end and have a
+default. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -42,9 +51,13 @@ class Fragment(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The record of the tasks [lo, hi) of one stage."""
 
     opened: StageOpened
+    """The event that opened the stage. Each fragment repeats it, so it can be read alone."""
     root: int
-    """The index of the script's own stage from which this stage descends."""
+    """The index of this stage's top-level ancestor, which the script itself opened. Other stages
+    are opened by a task of their parent stage.
+    """
     total: int | None
+    """The number of tasks in the whole stage, or None if that was not known yet."""
     lo: int
     hi: int
     segments: list[Piece]
@@ -64,6 +77,8 @@ class Fragment(msgspec.Struct, array_like=True, frozen=True, gc=False):
         results = []
         for done in self.results:
             for lo, hi in newer.gaps(done.lo, done.hi):
+                # A turn is a result's position in the order of delivery, or -1. `done.turn` is that
+                # of the range's first task, so it shifts when the range's start does.
                 turn = done.turn + lo - done.lo if done.turn >= 0 else -1
                 results.append(done._replace(lo=lo, hi=hi, turn=turn))
         failures = [failure for failure in self.failures if failure.index not in newer]
@@ -95,7 +110,11 @@ def encode(fragments: list[Fragment], older: Iterable[bytes] = ()) -> bytes:
 
 
 def newest_first(volume: Volume, data: bytes) -> Iterator[Fragment]:
-    """Yield the valid fragments of a volume. Raises ValueError if `data` is not a volume."""
+    """Yield the fragments in `data`, the content of `volume`, from the newest frame to the oldest.
+
+    A volume can't change, so `volume.roots` says which of its fragments still count. The others are
+    skipped. Raises ValueError if `data` is not a volume.
+    """
     roots = RangeSet(volume.roots)
     for frame in reversed(codec.decode(data, list[bytes])):
         try:
@@ -108,41 +127,54 @@ def newest_first(volume: Volume, data: bytes) -> Iterator[Fragment]:
 class Draft:
     """The work that the next volume takes from a job's state.
 
-    Only work that the current run of the script has settled is taken, because a replay may still
-    change the rest. `opened` has the stages that this run has opened. `settled` has the settled
-    tasks of those among them that are not complete.
+    A task is *settled* once the current run of the script has its final outcome. Only such tasks
+    are taken, because a replay may still change the records of the others. The arguments `opened`
+    and `settled` describe the current run:
+
+        a stage is in         meaning                           what is taken
+        `opened` only         it is complete                    all of it
+        both                  it is still running               the tasks in `settled[stage]`
+        neither               only an earlier run opened it     all, once its parent task is settled
+
+    The draft changes nothing itself. The tasks leave the state when `parts` and `finished` are
+    logged in the event `Sealed`.
     """
 
     def __init__(self, state: JobState, opened: RangeSet, settled: Mapping[int, RangeSet]) -> None:
         self.fragments: list[Fragment] = []
+        """The contents of the new volume."""
         self.parts: list[StageRange] = []
+        """The (stage, lo, hi) of the tasks that move out of stages which stay in the state."""
         self.finished: list[int] = []
-        """`parts` and `finished` are the fields of the event `Sealed`."""
+        """The stages that leave the state altogether."""
         self._rows = 0
-        # A task whose result was replayed doesn't open its stages again. They are finished with it.
+        # 1. Find the stages that have ended, parents first.
         ended_stages: set[int] = set()
         for index, stage in sorted(state.stages.items()):
             if index in opened:
                 has_ended = index not in settled
             else:
+                # A task that is answered from the record doesn't run, and so doesn't open its
+                # stages again. They end with that task. -1 stands for no parent.
                 parent, task = stage.parent or (-1, -1)
                 has_ended = parent in ended_stages or task in settled.get(parent, ())
             if has_ended:
                 ended_stages.add(index)
-        # A checkpoint finds a stage's root through its parents, so a parent must outlast its
-        # children. They have higher indices and come first in this loop.
+        # 2. Take their tasks, children first (they have higher indices). A stage's root is found
+        # through its parents, so a parent must stay in the state for as long as any child does.
         needed_parents: set[int] = set()
         for index, stage in sorted(state.stages.items(), reverse=True):
-            # An ended stage leaves the job's state as a whole (`finished`) if nothing of it has to
-            # stay. Otherwise only the tasks that were taken leave it (`parts`).
             root = state.root_of(stage)
             first_fragment = len(self.fragments)
             if index in ended_stages or index in settled:
                 self._take(stage, root, settled.get(index))
+            # An ended stage leaves as a whole, unless something of it has to stay: rows that didn't
+            # fit, a child, or leftovers such as lost results (`has_remains`).
             if index in ended_stages and not (
                 self.is_full or index in needed_parents or stage.has_remains
             ):
                 self.finished.append(index)
+                # If no task was left to take, an empty fragment records the stage itself.
                 if len(self.fragments) == first_fragment:
                     self._add(stage, root, [])
             else:
@@ -168,6 +200,7 @@ class Draft:
                 stage.lost is not None and not stage.lost.is_free(piece.lo, piece.hi)
             ):
                 continue
+            # A fragment ends at a gap between segments, or when it is long enough.
             if pieces and (pieces[-1].hi != piece.lo or piece.lo - pieces[0].lo >= FRAGMENT_TASKS):
                 self._add(stage, root, pieces)
                 pieces = []

@@ -15,8 +15,7 @@ position in the order of delivery (`grid.replication.state.job_state`).
   manages the restarted run, calls `give_up` when results are waiting but nothing is running or
   making progress. From then on, results are delivered without waiting.
 
-For example, if turn 1 arrives before turn 0, the first call of `offer` returns nothing, and the
-second returns both results. This module does no I/O and reads no clock.
+This module does no I/O and reads no clock.
 """
 
 from __future__ import annotations
@@ -44,13 +43,27 @@ class Order(Generic[T]):
     """Holds results back until it is their turn.
 
     A task is identified by the number of its stage and its index in that stage. Both numbers refer
-    to the current run of the script. `place` maps tasks to turns.
+    to the current run of the script.
+
+    The state has three parts: the turns that are still expected, the turn of each task (given by
+    `place` when the script repeats that call), and the results that are held back. A held result is
+    released when no expected turn is lower than its own. For example:
+
+        order = Order(turns)         # the turns 0 and 1
+        order.place(3, 0, 1, 1)      # task 0 of stage 3 came second in the earlier run
+        order.place(3, 1, 2, 0)      # and task 1 came first
+        order.offer(3, 0, 1, a)      # returns nothing, because turn 0 is still expected
+        order.offer(3, 1, 2, b)      # returns the offers of b and a
     """
 
     def __init__(self, turns: RangeSet, more: Iterable[Range] = ()) -> None:
-        """Expect `turns` and `more`. The latter is sorted, and is read only as far as necessary."""
+        """Expect the turns in `turns`, and the sorted ranges of turns in `more`.
+
+        `more` comes from the job's compacted history, and may be too long to keep in memory. It is
+        therefore read only as far as delivery has got (see `_stop_expecting`).
+        """
         self._expected = turns
-        """The turns that have been neither delivered nor struck off, as far as they were read."""
+        """The turns that are neither delivered nor struck off, except for `_unread_ranges`."""
         self._unread_ranges = iter(more)
         self._last_read_start = -1
         """The start of the latest range that was read from `_unread_ranges`."""
@@ -84,15 +97,16 @@ class Order(Generic[T]):
         """Give tasks [lo, hi) consecutive turns from `turn` on, replacing any that they had."""
         table = self._turn_tables.setdefault(stage, RangeTable())
         table.cut(lo, hi)
-        # Only the table's first column is used. It holds the offset from a task's number to its
-        # turn.
+        # A `RangeTable` stores seven integers for each range, of which only the first is used here.
+        # It holds `turn - task`, which stays right for each task if the range is later cut.
         table.put(lo, hi, (turn - lo, 0, 0, 0, 0, 0, 0), None)
 
     def expect(self, lo: int, hi: int) -> None:
         """Add the turns [lo, hi). No higher turn may have been delivered yet.
 
-        A part of the record that is read on demand needs only its lowest turn to be expected from
-        the start. That holds back all later results until the part is read and adds the others.
+        The turns of old calls to actors are in blobs that are read on demand. For each blob, the
+        caller first adds only its lowest turn. That holds back all later results until the blob has
+        been read, and the caller adds its other turns.
         """
         self._expected.add(lo, hi)
 
@@ -152,6 +166,7 @@ class Order(Generic[T]):
             self._forget(offer.stage, offer.lo, offer.hi)
             out.append(offer)
         if not self._expected:
+            # The recorded order is used up, so the new results may follow.
             out += self._without_turn
             self._without_turn = []
             self._turn_tables = {}
@@ -166,8 +181,9 @@ class Order(Generic[T]):
     def _stop_expecting(self, lo: int, hi: int) -> None:
         """Stop expecting the turns [lo, hi).
 
-        One range beyond them is read first. It holds back later results in place of all the ranges
-        that have not been read.
+        First move ranges from `_unread_ranges` to `_expected`, up to one that starts at `hi` or
+        later. While any range is unread, `_expected` thus has a turn that is lower than all unread
+        ones, and no result can overtake those.
         """
         while self._last_read_start < hi and (turns := next(self._unread_ranges, None)) is not None:
             self._expected.add(*turns)

@@ -18,6 +18,14 @@ consists of *segments* (the pickled arguments of consecutive tasks), and each ta
 3. `_matches` looks up the results of the earlier tasks in the triples.
 4. `_fetch` gets each result in the background, and `_settle` logs and delivers it.
 
+The earlier job's calls and results come from its *book* (`grid.ipc.reuse.book`), which also defines
+the reasons why a call runs again. To *settle* a task means to give it its final outcome.
+
+Equal arguments are not always enough. Each task's random seed depends on its stage's index and its
+own number, so a call that may draw random numbers must keep both. A task that could reach data
+outside the job, such as the network, may have read something that has changed since. The user can
+waive most of these checks by *vouching* for a function with `--keep-results-of`.
+
 These rules hold:
 
 - A reused result enters the log like a computed one, and its blobs are copied like the job's own.
@@ -107,7 +115,11 @@ class _EarlierStage:
                 self.starts_by_hash.setdefault(piece.digest, []).append(piece.first)
 
     def rows(self, lo: int, hi: int) -> Iterator[tuple[int, int, book.Results]]:
-        """Yield the ranges of [lo, hi) that have unused results, each with its row."""
+        """Yield the ranges of [lo, hi) that have unused results, each with its row.
+
+        A row is one record of the book, with the results of consecutive tasks. Rows are sorted, and
+        all task numbers here are the earlier job's.
+        """
         results = self.stage.results
         for position in range(
             bisect.bisect_right(results, lo, key=lambda row: row.hi), len(results)
@@ -120,13 +132,19 @@ class _EarlierStage:
 
 @dataclass
 class Reuser:
-    """Answers the calls of one run of a script from an earlier job."""
+    """Answers the calls of one run of a script from an earlier job.
+
+    For each page, the scheduler calls `expect` with the verdict, and then the function that
+    `declare` returns. To *declare* tasks means to log their arguments and decide which must run.
+    """
 
     known: book.Book
     """The index of the earlier job's calls and results."""
     scheduler: Dispatcher
     copies: CopyManager
+    """Fetches blobs from other peers."""
     counts: StoredBlobs
+    """The reference counts of the blobs that the job's tasks have stored, as with `grid.put`."""
     nursery: trio.Nursery
 
     def __post_init__(self) -> None:
@@ -136,8 +154,10 @@ class Reuser:
         self._verdicts: dict[int, book.Verdict] = {}
         """The verdict on the next page of each stage, by the script's own number for the stage."""
         self._fetching: dict[TaskRange, None] = {}
+        """The tasks whose results are being fetched, as an ordered set."""
         self._fetch_slots = trio.CapacityLimiter(FETCHES_MAX)
         self._last_page_s = 0.0
+        """The time at which the script's latest page arrived."""
         self._reasons: Counter[str] = Counter()
         """The number of calls that run, by reason. The reason "" counts the reused calls."""
 
@@ -166,11 +186,13 @@ class Reuser:
     ) -> list[TaskRange]:
         """Log a page, begin to fetch its reusable results, and return the tasks that must run.
 
-        The page starts at task `lo`. `table` describes its segments, each of which holds the
-        pickled arguments of consecutive tasks. Raises RefusedError if the page has no verdict.
+        The page starts at task `lo`. `table` has the (task count, size, hash) of each segment, and
+        `data` the segments' bytes, if they are at hand. Raises RefusedError if the page has no
+        verdict.
         """
         if verdict is None or len(verdict.segments) != len(table):
             raise RefusedError(f"the page at task {lo} of stage {stage.index} has no verdict")
+        # 1. Log the page. All its tasks have to run, except those that this job's own log answers.
         to_run = [TaskRange(stage.index, lo, lo + sum(count for count, _, _ in table))]
         if replay is not None:
             to_run = replay(stage, lo, table, data)
@@ -182,6 +204,7 @@ class Reuser:
         offset = 0
         if source is not None:
             source.failed.update((task, task + 1) for task in verdict.unfit)
+        # 2. Match each segment. `lo` is its first task, and `offset` its place in `data`.
         for (count, size, digest), segment_verdict in zip(table, verdict.segments, strict=True):
             arguments = data[offset : offset + size] if data is not None else None
             if reason := self._why_not_reusable(stage, source, verdict.is_vouched, segment_verdict):
@@ -206,6 +229,7 @@ class Reuser:
                     )
             lo = lo + count
             offset = offset + size
+        # 3. The tasks that were not matched remain to be run.
         return [
             TaskRange(stage.index, *gap) for _, a, b in to_run for gap in reused_tasks.gaps(a, b)
         ]
@@ -219,14 +243,15 @@ class Reuser:
     ) -> str:
         """Return why none of a segment's calls can be reused, or "".
 
-        `segment_verdict.doubt` is the script's own reason, if it has one. That and the
-        constants of `book` are phrases for `summary`.
+        A reason is a phrase for `summary`, such as "changed function". `segment_verdict.doubt` is
+        the reason that the script's process has found, if any. `source` is None if the earlier job
+        has no corresponding stage.
         """
         if source is None:
             return segment_verdict.doubt or book.NEW
-        # The user vouches for a function's results with `--keep-results-of`.
         if is_vouched:
             return segment_verdict.doubt
+        # A stage is pure if its tasks have no side effects, which reuse would skip.
         if not (stage.options.pure and source.stage.pure):
             # Once a job has an actor, all of its further stages count as impure.
             return book.ACTOR if self.known.earlier.has_actors else book.IMPURE
@@ -262,6 +287,8 @@ class Reuser:
                 ):
                     finished_count += earlier_hi - earlier_lo
                     source.used.add(earlier_lo, earlier_hi)
+                    # `row.outside` has a flag for each kind of outside data that those tasks could
+                    # reach. The first flag's phrase is the reason, and "" means reuse.
                     flags = 0 if is_safe else row.outside
                     reason = next((text for flag, text in book.OUTSIDE.items() if flags & flag), "")
                     self._reasons[reason] += earlier_hi - earlier_lo
@@ -296,6 +323,8 @@ class Reuser:
         self, stage: StageState, earlier: book.Stage, match: _Match, is_call: bool
     ) -> None:
         """Settle tasks with their earlier results, or queue them if anything is missing."""
+        # The results are in the book itself, in a part of a blob, or not kept (None). They are
+        # usable only if all blobs that their tasks have stored still exist.
         data = match.row.data
         body: Payload | None = None
         try:
@@ -314,6 +343,7 @@ class Reuser:
             )
         # Wait until the script pauses between its calls (see `BURST_S`).
         if is_call and body is not None and _has_files(body):
+            # Each further page moves `_last_page_s`, which extends the wait.
             due_s = -math.inf
             while due_s < self._last_page_s + BURST_S:
                 due_s = self._last_page_s + BURST_S
@@ -323,7 +353,7 @@ class Reuser:
         if body is not None:
             self._settle(stage, earlier, match, body)
         elif stage.index in self.scheduler.ledger:
-            # `_matches` has counted these tasks as reused, so move them to the true reason.
+            # `_matches` has counted these tasks as reused (""), so move them to the true reason.
             self._reasons.update({"": -work.size, book.NOT_KEPT: work.size})
             self.scheduler.run_again(work, first=False)
 
@@ -361,6 +391,7 @@ class Reuser:
                 )
             )
             scheduler.recorder.again(StageClosed(index, 0))
+        # The blobs that the earlier tasks stored now count as stored by the new ones.
         for task, part in match.among(earlier.blobs):
             self.counts.add(part.blob, (stage.index, task))
             stored_by = scheduler.me, (stage.index, task)
@@ -371,6 +402,7 @@ class Reuser:
         # `body` begins with `skip` values of other tasks, so in this job's numbering its first
         # value belongs to task `lo - skip`.
         skip = earlier_lo - row.first
+        # Log the results of the tasks that are still unsettled, and then deliver them.
         for a, b in list(stage.settled.gaps(lo, hi)):
             peer = PeerId(row.peer)
             scheduler.recorder.done(stage, a, b, lo - skip, body, peer, row.elapsed_us, stored)
@@ -401,7 +433,7 @@ def _has_files(body: Payload) -> bool:
 def _by_hash(
     source: _EarlierStage, lo: int, count: int, digest: bytes, data: bytes | None, is_seeded: bool
 ) -> Iterator[tuple[int, int, int]]:
-    """Yield (lo, hi, source) for the calls that equal earlier ones of which only a hash is known.
+    """Yield (lo, hi, earlier lo) for calls that equal earlier ones of which only a hash is known.
 
     Submitted calls may be grouped differently in each run, so they are also looked up one by one.
     """

@@ -9,6 +9,9 @@ therefore depend on the neighbouring tasks. `SeparateReporter` removes that depe
   printed output. `grid.worker.result_hashes` reads both kinds of segment.
 - Files in the sandbox's /tmp and home folder are shared by all tasks on the machine, so they are
   not attached to any result.
+
+A task's *effects* are what it sends along with its result, such as changed files, printed text and
+notices. They are compared too, so the methods below leave out those that differ between machines.
 """
 
 from __future__ import annotations
@@ -34,6 +37,7 @@ class SeparateReporter(Reporter):
     """A `Reporter` that makes the bytes of each result independent of other tasks."""
 
     scalar_types = frozenset()
+    """No result takes the base class's shortcut of pickling many scalars together."""
     _probe: Probe | None = None
 
     def begin(self, run: wire.Run) -> None:
@@ -41,6 +45,11 @@ class SeparateReporter(Reporter):
         self._probe = None
 
     def probing(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        """Wrap `call` in a `Probe`, which notes whether the task reads the clock, for example.
+
+        A task is rerun this way if machines disagree on its result, to tell whether honest ones
+        could.
+        """
         setup = self._session.setup
         job_folders = setup.code, setup.workdir, setup.inputs, setup.models
         self._probe = Probe(call, (*job_folders, setup.loans_folder, setup.spool))
@@ -49,8 +58,11 @@ class SeparateReporter(Reporter):
     def add_result(self, index: int, value: Any) -> None:
         with self._lock:
             self.take_prints(index)
+            # Pickled classes get identifiers that derive from this string, so they depend only on
+            # the task, and not on what this worker has pickled before.
             set_namespace(f"{self._session.setup.job}/{self._run.stage}/{index}")
             # `item` becomes the value's pickle, and `table` collects the classes that it contains.
+            # `item` stays None for a large value, which the base class pickles.
             item, table = None, ClassTable()
             # If pickling fails, `Reporter.add_result` tries again and reports the error.
             with contextlib.suppress(BaseException):
@@ -109,10 +121,11 @@ class SeparateReporter(Reporter):
         pass
 
     def _attach_temporaries(self, index: int, found: list[Temporary]) -> None:
-        # These differ between machines too.
+        # Temporary files differ between machines too, so the user only gets a warning.
         if found and self._session.setup.is_remote:
             self._print_error(index, LEFT_BEHIND)
 
     def attach(self, index: int, found: TaskEffects) -> None:
+        """Attach effects to task `index`, or to the next task if its result is written already."""
         with self._lock:
             super().attach(max(index, self._first_unreported + self._writer.count), found)

@@ -1,16 +1,20 @@
 """Keeps some of this machine's resources for jobs that are about to start, and for their scripts.
 
-A queued job has neither tasks nor processes. Its *reservation* competes in `Slots` as one task of
-the job would, so owners' shares and priorities hold between queued and running jobs alike. For
-example, a job that needs four slots waits until its reservation has won four. They are kept while
-its script runs, until the job has a task for this machine.
+`Slots` shares the machine fairly between owners and their jobs. Each job (a `Party`) presents its
+waiting tasks as a `Demand`, and `turns.py` picks the demand that is served next. A queued job has
+no tasks yet, and so could not take part. It therefore gets a *reservation*, which competes as one
+task of the job would. Owners' shares and priorities thus hold between queued and running jobs.
+
+For example, a job needs four slots. It stays queued until its reservation has won four. They are
+kept while its script starts up, and pass to its first task on this machine.
 
 - A granted reservation ends when a task of its job could use it, and that task is served first. A
   script therefore never keeps its own tasks from running.
 - A job that fits may overtake one that doesn't, which is called backfilling. After `OVERTAKES_MAX`
   times, freed resources stay unused until the larger job fits.
-- `turns.py` prefers the job that holds least, and a queued job holds nothing. All of an owner's
-  queued jobs would thus start, while the started ones got no slots. `STARVED_MAX` prevents that.
+- `turns.py` prefers the job that holds least, and a queued job holds nothing. An owner's queued
+  jobs would thus all start, while the started ones got no slots for their tasks and *starved*. An
+  owner with `STARVED_MAX` starved jobs therefore can't start another.
 """
 
 from __future__ import annotations
@@ -57,8 +61,9 @@ class Reservation:
     lease: Lease | None = None
     """The GPUs that are kept for the job, if any."""
     overtakes: int = 0
-    """The number of jobs that went first, of other owners or of a later rank."""
+    """How often another job went first that has another owner, or ranks behind this one."""
     granted_s: float = 0.0
+    """The time at which the reservation was granted."""
 
 
 class Reservations:
@@ -92,7 +97,10 @@ class Reservations:
             reservation.lease = None
 
     def yield_to(self, tasks: Collection[Demand]) -> None:
-        """Release the granted reservation of each job that has waiting tasks, for those to use."""
+        """Release the granted reservation of each job that has waiting tasks, for those to use.
+
+        If the tasks leave the queue before one has started, the reservation simply ends.
+        """
         waiting = {demand.party for demand in tasks}
         for reservation in self.by_job.values():
             if reservation.state is State.GRANTED and reservation.party in waiting:
@@ -108,16 +116,20 @@ class Reservations:
             reservation.state = State.USED
 
     def is_owed(self, demand: Demand) -> bool:
-        """Return True if the demand's next task takes the place of its job's reservation."""
+        """Return True if the demand's next task inherits its job's reservation, and so goes first.
+
+        It doesn't if resources are already being kept free for that demand (`promised`).
+        """
         reservation = self.by_job.get(demand.party.job)
         return (
             reservation is not None and reservation.state is State.YIELDING and not demand.promised
         )
 
     def demands(self, room: Resources, starved: Collection[Party]) -> list[Demand]:
-        """Return the demands of the pending reservations that compete for what is free.
+        """Return the demands of the pending reservations that take part in the next turn.
 
-        `starved` are the jobs that run nothing here, although they have tasks that would fit.
+        `room` is what is free. `starved` are the jobs that run nothing here, although they have
+        tasks that would fit.
 
         For example, two slots are free, and one owner's jobs A, B and C need 4, 1 and 1 slots. Only
         B competes. Once A has been overtaken `OVERTAKES_MAX` times, it competes too.
@@ -134,7 +146,8 @@ class Reservations:
         # A job that doesn't fit stays in the competition only if it must not be overtaken.
         if fitting:
             pending = [each for each in pending if each in fitting or _holds_back(each, fitting)]
-        # Only an owner's first job that fits competes, because `Turns` knows no order of arrival.
+        # Only an owner's first fitting job competes, because `turns.py` knows no order of arrival.
+        # The list is reversed so that the first job overwrites the others in the dictionary.
         first_per_owner = {each.party.owner: each for each in reversed(fitting)}.values()
         return [
             Demand(each.party, each.needs, tasks=1)
@@ -148,6 +161,7 @@ class Reservations:
         if demand.needs.gpus:
             reservation.lease = self._gpus.take(demand.party, demand.needs.gpus, now_s)
             if reservation.lease is None:
+                # Stay pending, but have `Slots` keep the resources free until those workers exit.
                 demand.promised = 1
                 demand.awaits_exits = True
                 return
@@ -162,12 +176,16 @@ class Reservations:
         return self._gpus.has_room(demand.needs.gpus)
 
     def keeps_gpus(self, demand: Demand) -> bool:
-        """Return False, because a reservation always waits for its turn."""
+        """Return False: unlike some tasks, a reservation never gets GPUs out of turn."""
         return False
 
 
 def _holds_back(large: Reservation, fitting: list[Reservation]) -> bool:
-    """Return True if the reservations that fit must not overtake one that doesn't."""
+    """Return True if the reservations that fit must not overtake `large`, which doesn't.
+
+    That is so if it has been overtaken too often, or if its owner gave it a higher priority than
+    one of them.
+    """
     owner, _, priority = large.party
     outranks = any(each.party.owner == owner and each.party.priority < priority for each in fitting)
     return outranks or large.overtakes >= OVERTAKES_MAX

@@ -1,7 +1,8 @@
 """Merges the changes of many tasks into their caller's folder.
 
-Tasks run in parallel and their results arrive in any order, but the caller's folder should end up
-as if the tasks had run one after another. These are the rules:
+Each task works in a copy of its caller's folder, and sends its changes to files with its result.
+Results arrive in any order, but the caller's folder should end up as if the tasks had run one after
+another. These are the rules:
 
 - If two tasks overwrite the same file, the task that was called later wins.
 - If several tasks append to a file, their bytes appear in the order of the calls. If each of them
@@ -11,11 +12,24 @@ as if the tasks had run one after another. These are the rules:
 - If two tasks change the same file in place, their changes can't be merged. This raises an error,
   so that no update is lost silently.
 
-Each change has a `Basis`, which says whether it may begin with a header or may have been meant as
-an append (see `grid.api.folders.changes`). A task's `Key` is its position in the order of calls:
-(the call's number, the task's index in the call). A change is *stored* if its contents are in a
-blob instead of the result. If it needs no merging, it can become a placeholder that is downloaded
-only when the file is opened.
+A change's `kind` says what happened: `WHOLE` (the file was created or overwritten), `APPENDED`,
+`EDIT` (it was changed in place), or a new folder, a link or a removal. Its `Basis` says what the
+task might have done differently if it had seen the other tasks' files:
+
+    HEADER        It found no file, and wrote a header before it appended its rows.
+    FIRST_LINE    It found no file, and only appended. Its first line may be a header.
+    ASSUMED_...   The same two for a subprocess, which we only assume to have looked for the file.
+    LOOKED        It found no file, and wrote a whole one. It might have extended an existing one.
+    UNSURE        We can't tell whether it would have appended or overwritten.
+    DAMAGED       It used a file that workers share, and that was changed in place: an error.
+
+A task's `Key` is its position in the order of calls: (the call's number, the task's index in the
+call). A change is *stored* if its contents are in a blob instead of the result. If it needs no
+merging, it can become a placeholder that is downloaded only when the file is opened.
+
+For example, three tasks each find `all.csv` missing, write a header and append a row. Task 2
+arrives first, and gives the file its header and row. The headers of tasks 0 and 1 are then dropped,
+and their rows are inserted above that of task 2.
 
 A change passes through these methods:
 
@@ -85,6 +99,7 @@ class Arrivals:
         self.check_miss: Callable[[str, bool, Key], None] = lambda name, is_pattern, key: None
         """A function that warns if a name that a task has missed or listed is the user's file."""
         self.siblings = Siblings(self.shown)
+        """Warns if a task has read a file without seeing a parallel task's change to it."""
         self._warned_names: dict[str, list[str]] = {}
         """The names about which each warning has been given, by the warning's text."""
         self._pieces: dict[str, list[_Piece]] = {}
@@ -172,8 +187,10 @@ class Arrivals:
             change = self._without_header(change, path)
         self._merge(change, key, path)
         # The log normally learns this from the flags with which the merge opens the file. These are
-        # the cases that flags don't show: the file is an input that this folder lacked, or it was
-        # written whole although the task may have kept (`KEPT`) or appended to (`CONTINUED`) it.
+        # the cases that flags don't show:
+        #   SENT        The file is an input that this folder lacked.
+        #   KEPT        It was written whole here, but the task may have kept earlier contents.
+        #   CONTINUED   It was written whole here, but the task has appended to it.
         if change.name in self.inputs:
             opens.record(open_log.SENT, path)
         elif change.basis in _DOUBTFUL or basis is Basis.ASSUMED_HEADER:
@@ -194,7 +211,8 @@ class Arrivals:
         later_pieces = pieces[index:]
         kind = change.kind
         length = 0
-        # A stored change's `data` is (blob, size). The kinds up to `EDIT` are those with contents.
+        # A stored change's `data` is (blob, size). `kind <= EDIT` holds for the three kinds with
+        # contents: `WHOLE`, `APPENDED` and `EDIT`.
         if change.is_stored:
             length = change.data[1] - change.header_bytes
         elif kind <= EDIT:
@@ -234,10 +252,10 @@ class Arrivals:
             pieces.insert(index, _Piece(key, kind, length))
 
     def _may_lose_data(self, change: FileChange, path: str) -> bool:
-        """Return True if a whole file might, in a plain loop, have built on another version.
+        """Return True if a task that wrote a whole file might have extended one that it had seen.
 
         A task that has looked for the file may append to one that it finds. Or it may use that file
-        as a cache, and then all versions are usually equal.
+        as a cache. All versions are then usually equal, and nothing is lost by keeping only one.
         """
         if change.basis is Basis.LOOKED and os.path.isfile(path):
             return changes.digest(path) != hashlib.blake2b(change.data).digest()[:32]
@@ -269,12 +287,14 @@ class Arrivals:
         data = memoryview(change.data)
         is_assumed = change.basis is Basis.ASSUMED_FIRST_LINE
         header = bytes(data[:header_size]) or kinds.first_line(data)
+        # This is the first change to give the file any contents.
         if not os.path.isfile(path) or not os.path.getsize(path):
             if is_assumed or not header_size:
                 return change
             kind = WHOLE if change.basis is Basis.ASSUMED_HEADER else APPENDED
             changes.make(self.root, change._replace(kind=kind, data=header))
             return change._replace(data=data[header_size:])
+        # The file has contents, so the question is whether they begin with the same header.
         is_repeated = header.endswith(b"\n") and _beginning(path, len(header)) == header
         if is_repeated and header_size and is_assumed:
             # Two programs began with the same line. It is probably a header, but might be data.
@@ -389,6 +409,7 @@ class Arrivals:
         return False
 
     def _refuse_damaged(self, change: FileChange) -> None:
+        """Report a `DAMAGED` change as a conflict. Its data is the machine's name."""
         machine = os.fsdecode(bytes(change.data))
         reason = (
             f"a task changed the large file {self.shown(change.name)!r} in place or set its time, "
@@ -401,6 +422,7 @@ class Arrivals:
 
 
 def _version_name(name: str, label: str) -> str:
+    """Return the name of a saved version, such as "out/grid-versions/a.csv.~3-0~"."""
     folder, base = os.path.split(name)
     return os.path.join(folder, VERSIONS, f"{base}.~{label}~")
 
