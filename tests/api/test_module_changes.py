@@ -553,3 +553,163 @@ def test_copy_of_a_part_keeps_its_value_when_the_part_changes(tmp_path):
         """
     library = "DB = {'n': 1}\nBACKUP = {'db': DB}\ndef read(): return DB['n'], BACKUP['db']['n']"
     assert output(tmp_path, script, lib=library) == "(2, 1)\n"
+
+
+WORKING_STATE = """
+import functools
+
+def singleton(kind):
+    instances = {}
+    def get():
+        if kind not in instances:
+            instances[kind] = kind()
+        return instances[kind]
+    return get
+
+def counted(function):
+    @functools.wraps(function)
+    def wrapper(*args):
+        wrapper.calls += 1
+        return function(*args)
+    wrapper.calls = 0
+    return wrapper
+
+@singleton
+class Service:
+    n = 1
+
+@counted
+def fib(n, seen={}):
+    if n not in seen:
+        seen[n] = n if n < 2 else fib(n - 1) + fib(n - 2)
+    return seen[n]
+
+def option(name, default=None, known={}):
+    if name not in known:
+        known[name] = default
+    return known[name]
+
+def number(word, ids={}):
+    if word not in ids:
+        ids[word] = len(ids)
+    return ids[word]
+
+class Simulation:
+    def __init__(self):
+        self.time, self.state = 1, "new"
+    def run(self, n):
+        self.time, self.state = n, "done"
+        return self.time
+SIMULATION = Simulation()
+
+def one(n): return SIMULATION.run(fib(n) + Service().n)
+def two(n): return 2 * SIMULATION.run(n)
+def last(): return SIMULATION.time
+"""
+
+
+def test_memo_counter_and_scratch_object_get_no_warning(tmp_path):
+    script = """
+        import grid, lib
+        print(lib.fib(10), lib.Service().n, *grid.map(lib.one, [5, 6]), *grid.map(lib.two, [5, 6]))
+        """
+    assert output(tmp_path, script, lib=WORKING_STATE) == "55 1 6 9 10 12\n"
+
+
+@pytest.mark.parametrize(
+    ("change", "warning"),
+    [
+        ("lib.Service().n = 2", "variable 'instances' of lib.Service"),
+        ("lib.option('rate', 2)", "argument 'known' of lib.option"),
+        ("lib.number('a')", "argument 'ids' of lib.number"),
+        ("grid.submit(lib.two, 5).result()", "last uses lib.SIMULATION"),
+    ],
+)
+def test_setting_that_resembles_working_state_gets_a_warning(tmp_path, change, warning):
+    (tmp_path / "lib.py").write_text(WORKING_STATE)
+    script = f"""
+        import os
+        os.environ["GRID_SLOTS"] = "1"
+        import grid, lib
+        grid.submit(lib.fib, lib.Service().n).result()
+        {change}
+        grid.submit(lib.last).result()
+        """
+    assert warning in run(tmp_path, script).stderr
+
+
+def test_use_of_an_sqlalchemy_model_gets_no_warning(tmp_path):
+    pytest.importorskip("sqlalchemy")
+    library = """
+        from sqlalchemy import orm
+        class Base(orm.DeclarativeBase): pass
+        class User(Base):
+            __tablename__ = "users"
+            id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+        def make(n): return User(id=n).id
+        """
+    script = "import grid, lib\nprint(lib.make(1), *grid.map(lib.make, [2, 3]))"
+    assert output(tmp_path, script, lib=library) == "1 2 3\n"
+
+
+@pytest.mark.parametrize("setting", ["Config().n", "ADAPTER.extra['n']"])
+def test_sweep_of_a_singleton_or_an_adapter_can_return_to_its_default(tmp_path, setting):
+    library = f"""
+        import logging
+        class Config:
+            instance = None
+            def __new__(cls):
+                if cls.instance is None:
+                    cls.instance = super().__new__(cls)
+                    cls.instance.n = 1
+                return cls.instance
+        CONFIG = Config()
+        ADAPTER = logging.LoggerAdapter(logging.getLogger(__name__), dict(n=1))
+        def read(_): return {setting}
+        """
+    script = f"""
+        import grid, lib
+        for lib.{setting} in (2, 3, 1, 2, 1):
+            print(*set(grid.map(lib.read, range(8))), end="")
+        """
+    assert output(tmp_path, script, lib=library) == "23121"
+
+
+def test_change_that_only_a_default_still_holds_gets_a_warning(tmp_path):
+    script = """
+        import grid, lib
+        lib.OPTIONS["rate"] = 2
+        lib.OPTIONS = {}
+        grid.submit(lib.read, 0).result()
+        """
+    (tmp_path / "lib.py").write_text(TRIALS)
+    assert "change to the argument 'options' of lib.read" in run(tmp_path, script).stderr
+
+
+def test_change_of_a_pool_to_an_imported_global_ends_with_the_pool(tmp_path):
+    script = """
+        import grid, lib
+        from lib import OPTIONS
+        def trial(rate):
+            OPTIONS["rate"] = rate
+            return lib.read(0)
+        with grid.Pool(2) as pool:
+            print(*pool.map(trial, [2, 3, 4]))
+        print(*set(grid.map(lib.read, range(8))))
+        """
+    assert output(tmp_path, script, lib=TRIALS) == "2 3 4\n1\n"
+
+
+def test_initializer_reaches_a_module_that_only_a_later_function_imports(tmp_path):
+    script = """
+        import grid, lib
+        from lib import STATE
+        def initialize(): STATE["n"] = 2
+        def first(_): return STATE["n"]
+        with grid.Pool(2, initialize) as pool:
+            for _ in range(2):
+                print({*pool.map(first, range(8)), *pool.map(lib.read, range(8))})
+                print(grid.submit(lambda: len(lib.STATE)).result())
+        """
+    library = "STATE = {}\ndef read(_): return STATE['n']"
+    assert output(tmp_path, script, lib=library) == "{2}\n0\n" * 2

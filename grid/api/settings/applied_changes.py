@@ -43,6 +43,7 @@ from grid.api.settings.module_snapshot import (
     Changes,
     Snapshot,
     Target,
+    dump,
     is_constant,
     module_of,
     reference_to,
@@ -112,8 +113,11 @@ class AppliedChanges:
         """During an import, the module's entry in `history.imports`. Otherwise it is None."""
         self._thread = get_ident()
 
-    def begin(self, changes: Changes) -> None:
-        """Apply freshly unpickled changes to the modules that are imported already."""
+    def begin(self, changes: Changes, singletons: dict[int, tuple[Any, contents.Contents]]) -> None:
+        """Apply freshly unpickled changes to the modules that are imported already.
+
+        `singletons` is `Modules._singletons`: the originals that may be their own copies.
+        """
         self.changes = changes
         self._backups = {
             target: changes[target]
@@ -125,6 +129,10 @@ class AppliedChanges:
         self._copies = self._find_copies(
             {target: value for target, value in changes.items() if target not in self._backups}
         )
+        for copy in self._copies.values():
+            if copy.is_changed and id(copy.value) in singletons:
+                original, old = singletons[id(copy.value)]
+                self._objects.append(_Edit(copy.origin[0], original, contents, old))
         self._apply(None)
 
     def _find_copies(self, changes: Changes) -> dict[Address, _Copy]:
@@ -149,7 +157,7 @@ class AppliedChanges:
         """Return True if a name's original has the contents that the caller's import gave it."""
         owner, name = target
         snapshot = self._snapshots[owner]
-        is_intact = snapshot.matches(name, snapshot.original(name))
+        is_intact = dump(snapshot.original(name)) == snapshot.pickles.get(name)
         return is_intact and snapshot.checksums[name].crc == self.history.crcs[target]
 
     def _pair_backups(self) -> None:

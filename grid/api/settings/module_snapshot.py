@@ -44,7 +44,9 @@ _CONSTANT = SCALARS | {types.FunctionType, types.BuiltinFunctionType, LazyImport
 _CONSTANTS_OF = frozenset(
     {"datetime", "decimal", "fractions", "functools", "logging", "pathlib", "re", "typing", "uuid"}
 )
-"""The modules whose objects are immutable or are pickled by name, and so need no comparison."""
+"""The modules whose objects are immutable or are pickled by name, and so need no comparison.
+`logging.LoggerAdapter` is the exception.
+"""
 Target = tuple[str, str]
 """An owner and the name of one of its attributes. The owner is "module" or "module:Class"."""
 Changes = dict[Target, Any]
@@ -63,6 +65,7 @@ class Snapshot:
         "holder",
         "parts",
         "pickled",
+        "pickles",
         "settings",
         "tracked",
         "values",
@@ -91,6 +94,8 @@ class Snapshot:
         """
         self.settings: dict[str, dict[Any, Any]] = {}
         """After `find_parts`, the result of `settings_in` for each of the small values."""
+        self.pickles: dict[str, bytes] = {}
+        """After `find_parts`, a pickle of each value in `data`, by name."""
         for name, value in self.values.items():
             if name[:2] == "__" or is_constant(value):
                 continue
@@ -107,10 +112,12 @@ class Snapshot:
         self.pickled = dump(self.data)
 
     def find_parts(self) -> None:
-        """Fill in `parts` and `settings`. Only the snapshot of an import needs them."""
+        """Fill in `parts`, `settings` and `pickles`. Only the snapshot of an import needs them."""
         for name, checksum in self.checksums.items():
             if checksum.size <= QUICK_BYTES_MAX:
                 self.settings[name] = settings_in(self.values[name])
+                if pickled := dump(self.values[name]):
+                    self.pickles[name] = pickled
             for path, part in parts_of(self.values[name], is_constant).items():
                 self.parts[name, path] = [reference_to(part)]
 
@@ -215,7 +222,7 @@ def is_constant(value: Any) -> bool:
     kind = type(value)
     return (
         kind in _CONSTANT
-        or kind.__module__ in _CONSTANTS_OF
+        or (kind.__module__ in _CONSTANTS_OF and kind.__name__ != "LoggerAdapter")
         or issubclass(kind, (type, types.ModuleType))
         or is_library_function(value)
     )

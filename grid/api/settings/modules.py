@@ -30,11 +30,11 @@ import pickle
 import sys
 import types
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
-from grid.api.settings import compiled
-from grid.api.settings.contents import add_missing
+from grid.api.pickling.module_origin import is_user_code
+from grid.api.settings import compiled, contents
 from grid.api.settings.module_history import LATEST, History, ImportLog, SentHistory, origins_of
 from grid.api.settings.module_snapshot import (
     MISSING,
@@ -104,6 +104,10 @@ class Modules:
         """The changes that a worker's current caller has made to its modules."""
         self.overwritten: Counter[Target] = Counter()
         """The number of times that `enter` has given each name a caller's value."""
+        self._singletons: dict[int, tuple[Any, contents.Contents]] = {}
+        """The modules' objects whose classes define `__new__`, by id. Unpickling may return such an
+        object itself and overwrite it, so each comes with its contents from before that.
+        """
         self._entered: object = None
         """The state and the sources that `_applied` came from."""
         self._pool: object = None
@@ -178,6 +182,7 @@ class Modules:
         for owner, holder in pending:
             snapshot = snapshots[owner] = Snapshot(holder, self.tracked)
             snapshot.find_parts()
+            self._save_singletons(references[0]() for references in snapshot.parts.values())
             for key, value in snapshot.values.items():
                 if not issubclass(type(value), type) or value.__module__ != module.__name__:
                     continue
@@ -186,10 +191,15 @@ class Modules:
                     pending.append((f"{owner}:{key}", value))
         return snapshots
 
+    def _save_singletons(self, values: Iterable[Any]) -> None:
+        for value in values:
+            if type(type(value).__new__) is types.FunctionType and contents.is_updatable(value):
+                self._singletons[id(value)] = value, contents.read(value)
+
     def release(self) -> None:
         """Drop all references to the script's objects, so that they can be freed when it ends."""
         self._imported, self._early, self._last = {}, set(), (None, [])
-        self.tracked = {}
+        self.tracked, self._singletons = {}, {}
         self._captured = {}, {}
         self.unsent = UnsentChanges()
         SOURCES.release()
@@ -218,9 +228,9 @@ class Modules:
             return {}
         from grid.api.settings import script_aliases
 
-        self.unsent.report(is_quick=False)
         modules = {name: self._imported[name] for name in self.names()}
         entries = {HISTORY: self.history(), ALIASES: script_aliases.find(modules, used_ids)}
+        self.unsent.report(is_quick=False)
         return {key: entry for key, entry in entries.items() if entry}
 
     def covers(self, module: str, name: str) -> bool:
@@ -302,6 +312,18 @@ class Modules:
             (owner, name): self._imported[owner].checksums[name].crc
             for ((owner, name), _), _ in origins.values()
         }
+        # After `lib.T[0] = 5; lib.T = []`, a default argument may be all that holds the old list.
+        for owner, name in (changes.keys() - own.keys()) if self.unsent.covered else ():
+            snapshot = self._imported.get(owner)
+            if snapshot and name in snapshot.checksums and (owner, name) not in crcs:
+                old = snapshot.values[name]
+                is_held = id(old) in self.unsent.covered
+                if (
+                    is_held
+                    and id(old) not in map(id, changes.values())
+                    and snapshot.is_mutated(name)
+                ):
+                    self.unsent.uncover(old)
         self.changes_in_place |= any(is_changed for _, is_changed in origins.values())
         if self._applied is not None:
             crcs = self._applied.history.crcs | crcs
@@ -347,9 +369,27 @@ class Modules:
                 "tasks see {}.{} as it was when its module was imported, because its new value"
             )
             for target, value in list(to_pickle.items()):
-                if not can_send(value, warning.format(*target).replace(":", ".")):
+                loss = warning.format(*target).replace(":", ".")
+                if self._is_bookkeeping(target, value) or not can_send(value, loss):
                     del changes[target], to_pickle[target]
             return cloud_dumps((to_pickle, sources)) if to_pickle or sources else None
+
+    def _is_bookkeeping(self, target: Target, value: Any) -> bool:
+        """Return True for an unpicklable object that a library keeps in a private attribute of one
+        of the user's classes, such as SQLAlchemy's `_sa_class_manager`. It changes in ordinary use.
+        """
+        owner, name = target
+        snapshot = self._imported.get(owner)
+        if (
+            ":" not in owner
+            or name[0] != "_"
+            or not snapshot
+            or value is not snapshot.original(name)
+        ):
+            return False
+        module = type(value).__module__
+        is_standard = module.partition(".")[0] in sys.stdlib_module_names
+        return not (is_standard or is_user_code(module) or dump(value))
 
     def changed(self, state: bytes | None) -> bool:
         """Return True if the modules no longer match `state`, an earlier result of `capture`.
@@ -412,6 +452,7 @@ class Modules:
             return
         from grid.api.settings.applied_changes import AppliedChanges
 
+        self._save_singletons([value for value, _ in self._singletons.values()])
         record = History({}, {}, {}, {})
         if history is not None:
             origins, imports, early = pickle.loads(history[0])
@@ -419,14 +460,14 @@ class Modules:
         # Unpickling the changes may import modules, which must find the values that they found in
         # the caller. So `record.early` is applied meanwhile, and then gives way to all changes.
         self._applied = AppliedChanges(self._imported, record, self._log)
-        self._applied.begin(record.early)
+        self._applied.begin(record.early, {})
         changes, reloaded = pickle.loads(state) if state else ({}, {})
         SOURCES.run(SOURCES.sent or reloaded)
         self._applied.undo()
         self._applied = AppliedChanges(self._imported, record, self._log)
-        self._applied.begin(changes)
+        self._applied.begin(changes, self._singletons)
         for value, earlier_contents in surviving:
-            add_missing(value, earlier_contents)
+            contents.add_missing(value, earlier_contents)
         self._entered = state, SOURCES.sent
         self.overwritten.update(changes.keys())
 
@@ -458,8 +499,16 @@ class Modules:
         applied = self._applied
         return applied is not None and target in applied.names and target in applied.changes
 
-    def left_by_tasks(self) -> dict[Target, Any]:
-        """Return the modules' objects in which this worker's tasks have overwritten a setting.
+    def is_changed_by_tasks(self, target: Target) -> bool:
+        """Return True if a name's value has changed in a way that `enter` won't undo."""
+        snapshot = self._imported[target[0]]
+        return not (
+            self._is_applied(target) or snapshot.matches(target[1], snapshot.read(target[1]))
+        )
+
+    def left_by_tasks(self) -> dict[Target, tuple[Any, set[Any]]]:
+        """Return the modules' objects in which this worker's tasks have overwritten a setting, each
+        with the keys of those settings, as in a `contents.Path`.
 
         A setting is a number or a string among an object's items or attributes (`settings_in`).
         Objects that the caller or a set-up has changed are left out.
@@ -477,8 +526,8 @@ class Modules:
                     continue
                 # Only the first module that holds an object has seen it as its import made it.
                 explained_ids.add(id(value))
-                if settings and not settings.items() <= settings_in(value).items():
-                    left[owner, name] = value
+                if overwritten := settings and settings.items() - settings_in(value).items():
+                    left[owner, name] = value, {key for key, _ in overwritten}
         return left
 
     def review(self) -> Iterator[tuple[bool, list[Any]]]:

@@ -10,7 +10,9 @@ The variables are the script's globals, and the defaults of its global functions
 
 from __future__ import annotations
 
+import contextlib
 import gc
+import importlib
 import sys
 import types
 from collections import Counter
@@ -80,8 +82,9 @@ def find(modules: dict[str, Snapshot], used_ids: Container[int] | None) -> Alias
     return {variable: targets[key] for variable, key in candidates.items() if key in targets}
 
 
-def link(aliases: Aliases, counterpart: Callable[[Target, Any], Any]) -> None:
-    """In a worker, replace the copies that came with a function.
+def link(aliases: Aliases, counterpart: Callable[[Target, Any], Any]) -> set[Target]:
+    """In a worker, replace the copies that came with a function, and return their modules' names
+    for them.
 
     `counterpart` returns the module's object for a copy, or `MISSING` if that must not be used. A
     copy also stays if anything else refers to it or to an object inside it. After
@@ -90,6 +93,7 @@ def link(aliases: Aliases, counterpart: Callable[[Target, Any], Any]) -> None:
     values = variables()
     counts = Counter(map(id, values.values()))
     replacements = {}
+    linked = set()
     for variable in aliases.keys() & values.keys():
         copy_id = id(values[variable])
         # Each variable refers to the copy, and so do its entry in `values` and the argument here.
@@ -98,7 +102,17 @@ def link(aliases: Aliases, counterpart: Callable[[Target, Any], Any]) -> None:
             original = counterpart(aliases[variable], values[variable])
             if original is not MISSING:
                 replacements[copy_id] = original
+                linked.add(aliases[variable])
     substitute(replacements)
+    return linked
+
+
+def import_modules(aliases: Aliases) -> None:
+    """In a worker, import the modules that hold the aliases that came with a function."""
+    for variable in filter(variables().__contains__, aliases):
+        # The function may well work with its copy, so a failed import must not stop it.
+        with contextlib.suppress(Exception):
+            importlib.import_module(aliases[variable][0])
 
 
 def _shares_parts(value: Any) -> bool:

@@ -43,29 +43,49 @@ QUICK_CHECKS_MAX: Final = 4
 """Each further submit of a function checks this many variables, which take turns."""
 _STORE_DEREF: Final = opcode.opmap["STORE_DEREF"]
 _Getter: TypeAlias = Callable[[], Any]
-_Variables: TypeAlias = Iterator[tuple[str, _Getter]]
-"""The name of each variable, and a function that returns its value."""
+_Variables: TypeAlias = Iterator[tuple[str, Any, _Getter]]
+"""The kind and the name of each variable, and a function that returns its value."""
 
 
 class _Variable:
-    """A watched variable, with a summary of the value that a worker is expected to have too."""
+    """A watched variable, with a summary of the value that a worker is expected to have too.
 
-    def __init__(self, name: str, owner: str, get: _Getter) -> None:
-        self.name = name
-        self.owner = owner
+    `holder` is the function, partial or object that has the variable, and `owner` is its name.
+    """
+
+    def __init__(self, owner: str, holder: Any, kind: str, name: Any, get: _Getter) -> None:
+        self.label = f"{kind} {name!r} of {owner}"
         self.get = get
-        size = checksum_of(get()).size
+        self._kind = kind
+        self._name = name
+        self._code = holder.__code__ if type(holder) is types.FunctionType else None
+
+    def accept(self) -> None:
+        """Take the present value for the one that a worker has."""
+        size = checksum_of(self.get()).size
         self.is_large = size > QUICK_BYTES_MAX
         # A pickle is the fastest summary of a small value. For a huge one, only identity counts.
         self._summarize: Callable[[Any], object] = checksum_of
         if size > SENDING_BYTES_MAX:
             self._summarize = id
-        elif not self.is_large and dump(get()):
+        elif not self.is_large and dump(self.get()):
             self._summarize = dump
-        self._summary = self._summarize(get())
+        self._summary = self._summarize(self.get())
 
     def has_changed(self) -> bool:
         return self._summarize(self.get()) != self._summary
+
+    def is_working_state(self) -> bool:
+        """Return True for a function's own counter or memo table, which tasks don't need."""
+        from grid.api.settings import idioms
+
+        if self._code is None:
+            return False
+        if self._kind == "attribute":
+            return idioms.is_counter(self._code, self._name)
+        # The script may have configured an object in the table, as in `Settings().rate = 3`.
+        is_plain = type(table := self.get()) is dict and not any(map(_has_state, [*table.values()]))
+        return is_plain and idioms.is_memo(self._code, self._name)
 
 
 class UnsentChanges:
@@ -75,15 +95,17 @@ class UnsentChanges:
         self._watched: list[_Variable] = []
         self._changed: list[_Variable] = []
         """The variables that the script has changed, and that have yet to be reported."""
+        self.covered: dict[int, _Variable] = {}
+        """The variables that need no watching while a module's name has their value, by its id."""
         self._warnings = 0
         self._covered_ids: set[int] = set()
         """The functions that are watched already, and the objects that workers update in place."""
 
     def add(self, module: str, snapshots: list[Snapshot]) -> None:
         """Watch the variables of a module. `snapshots` are those of the module and its classes."""
-        # `variables` has (owner's name, variable's name, getter). `values` has the objects in which
-        # to search for functions.
-        variables = []
+        # `holders` has what may have variables, with its name. `values` has the objects in which to
+        # search for functions.
+        holders = []
         values = []
         for snapshot in snapshots:
             for references in snapshot.parts.values():
@@ -93,14 +115,29 @@ class UnsentChanges:
             for name, value in snapshot.values.items():
                 if name[:2] != "__" and name not in snapshot.checksums:
                     values.append(value)
-                    variables += [(name, *each) for each in self._variables_of(value)]
-        for function in functions_in(values, module):
-            if not is_cache_name(function.__code__.co_qualname):
-                variables += [(function.__name__, *each) for each in self._variables_of(function)]
-        for owner, name, get in variables:
-            parts = contents.parts_of(_object_behind(get()), is_constant).values()
-            if self._covered_ids.isdisjoint(map(id, parts)) and not is_cache_name(name):
-                self._watched.append(_Variable(name, f"{module}.{owner}", get))
+                    holders.append((name, value))
+        holders += [
+            (function.__name__, function)
+            for function in functions_in(values, module)
+            if not is_cache_name(function.__code__.co_qualname)
+        ]
+        found = [
+            (owner, holder, *each)
+            for owner, holder in holders
+            for each in self._variables_of(holder)
+        ]
+        for owner, holder, kind, name, get in found:
+            if is_cache_name(str(name)):
+                continue
+            variable = _Variable(f"{module}.{owner}", holder, kind, name, get)
+            value = _object_behind(get())
+            if self._covered_ids.isdisjoint(
+                map(id, contents.parts_of(value, is_constant).values())
+            ):
+                variable.accept()
+                self._watched.append(variable)
+            else:
+                self.covered[id(value)] = variable
 
     def _variables_of(self, value: Any) -> _Variables:
         """Yield the variables of a function, a partial or an object, unless it is covered."""
@@ -117,7 +154,7 @@ class UnsentChanges:
             attributes = {} if type(value).__module__ == "queue" else contents.attributes_of(value)
             for name, part in list(attributes.items()):
                 if name[:1] != "_" and (type(part) in SCALARS or type(part) in (dict, list, set)):
-                    yield f"attribute {name!r}", partial(attributes.get, name)
+                    yield "attribute", name, partial(attributes.get, name)
 
     def _take_changed(self, is_quick: bool = False) -> list[_Variable]:
         """Return the variables that have changed, and stop watching them."""
@@ -125,7 +162,12 @@ class UnsentChanges:
         if is_quick:
             self._watched = due[QUICK_CHECKS_MAX:] + due[:QUICK_CHECKS_MAX]
             due = [variable for variable in due[:QUICK_CHECKS_MAX] if not variable.is_large]
-        changed = [variable for variable in due if variable.has_changed()]
+        changed = []
+        for variable in filter(_Variable.has_changed, due):
+            if variable.is_working_state():
+                variable.accept()
+            else:
+                changed.append(variable)
         if changed:
             self._watched = [variable for variable in self._watched if variable not in changed]
         return changed
@@ -139,8 +181,12 @@ class UnsentChanges:
         try:
             yield
         finally:
-            accepted = self._take_changed()
-            self._watched += [_Variable(each.name, each.owner, each.get) for each in accepted]
+            for variable in filter(_Variable.has_changed, self._watched):
+                variable.accept()
+
+    def uncover(self, value: Any) -> None:
+        """Report the variable that holds `value`, which has changed and is not sent."""
+        self._changed.append(self.covered.pop(id(value)))
 
     def report(self, is_quick: bool) -> None:
         """Warn about the changed variables. A quick report checks only a few small ones."""
@@ -150,8 +196,8 @@ class UnsentChanges:
             variable = self._changed.pop(0)
             self._warnings += 1
             tell(
-                f"warning: tasks don't see the script's change to the {variable.name} of "
-                f"{variable.owner}. If they need it, make it in a function passed to grid.setup"
+                f"warning: tasks don't see the script's change to the {variable.label}. "
+                "If they need it, make it in a function passed to grid.setup"
             )
 
 
@@ -165,10 +211,10 @@ def _variables_of_function(function: types.FunctionType) -> _Variables:
         # A constant in a closure can change only through `nonlocal`. Each instruction has two
         # bytes, of which the first is the operation.
         if _is_mutable(_cell_value(cell)) or _STORE_DEREF in code.co_code[::2]:
-            yield f"variable {name!r}", partial(_cell_value, cell)
+            yield "variable", name, partial(_cell_value, cell)
     for name in vars(function):
         if name[:2] != "__":
-            yield f"attribute {name!r}", partial(vars(function).get, name)
+            yield "attribute", name, partial(vars(function).get, name)
 
 
 def _is_mutable(value: Any) -> bool:
@@ -177,10 +223,16 @@ def _is_mutable(value: Any) -> bool:
     return not is_constant(value)
 
 
+def _has_state(value: Any) -> bool:
+    """Return False for a constant, and for an instance without any attributes."""
+    is_instance = is_user_code(type(value).__module__) and contents.is_updatable(value)
+    return contents.read(value) != (None, {}, {}) if is_instance else _is_mutable(value)
+
+
 def _mutable(arguments: dict[Any, Any]) -> _Variables:
     for name, value in arguments.items():
         if _is_mutable(value):
-            yield f"argument {name!r}", partial(arguments.get, name)
+            yield "argument", name, partial(arguments.get, name)
 
 
 def _cell_value(cell: types.CellType) -> Any:

@@ -32,7 +32,8 @@ from grid.api.pickling import main_module, serialize
 from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.pickling.functions import States, load_function, load_states, unwrap
 from grid.api.session import function_table, initializers, process_state
-from grid.api.settings import pristine, script_aliases, threads
+from grid.api.settings import idioms, pristine, script_aliases, threads
+from grid.api.settings.module_snapshot import Target
 from grid.api.settings.modules import ALIASES, MODULES
 from grid.ipc import file_use, wire
 from grid.worker.child import kept_caches
@@ -48,7 +49,7 @@ _USED: Final = object()
 
 
 class OutdatedWorkerError(Exception):
-    """A new pool needs the job's own modules in a state that this process can't restore."""
+    """A function needs the job's own modules in a state that this process can't restore."""
 
 
 class LoadedFunction:
@@ -94,6 +95,8 @@ class Loader:
         """The latest pool whose tasks have run here. It is None before any task, and () if only
         tasks outside of pools have run.
         """
+        self._linked_by_pools: set[Target] = set()
+        """The modules' values that pools' functions have got in place of the script's globals."""
         self._caches = kept_caches.KeptCaches()
         self._segments: deque[tuple[wire.Run, Any, serialize.Segment]] = deque(maxlen=SEGMENTS_KEPT)
         """The partly used segments, as (bundle, its message's body, unpickled segment)."""
@@ -130,7 +133,12 @@ class Loader:
         with main_module.after_initializer():
             function, caches = self._caches.load(partial(load_function, pickled), states)
         if ALIASES in states:
-            script_aliases.link(states[ALIASES], MODULES.counterpart)
+            # An initializer's changes must reach a module that only a later function imports.
+            if pool:
+                script_aliases.import_modules(states[ALIASES])
+            linked = script_aliases.link(states[ALIASES], MODULES.counterpart)
+            if initializers.FRESH in states:
+                self._linked_by_pools |= linked
         if initializers.FRESH not in states:
             self._warn_of_leftovers(function)
         loaded = self._functions[run.fn] = LoadedFunction(function, states, caches)
@@ -151,8 +159,12 @@ class Loader:
         is_first = len(self._function_names) == 1 and not self._pool
         if not is_new or is_first or os.environ.get(lost_updates.SETTING) == "0":
             return
-        for (owner, key), value in MODULES.left_by_tasks().items():
-            if id(value) in uses_of(function).module_ids:
+        for (owner, key), (value, settings) in MODULES.left_by_tasks().items():
+            uses = uses_of(function)
+            # The key of an attribute is a tuple of its name.
+            if id(value) in uses.module_ids and not all(
+                type(each) is tuple and idioms.is_scratch(uses.codes, *each) for each in settings
+            ):
                 outside_writes.current.warn(
                     f"{name} uses {owner}.{key}, in which earlier tasks have left their changes, "
                     "so its results may depend on the worker. Have those tasks change a copy"
@@ -163,10 +175,14 @@ class Loader:
 
         A pool expects the job's own modules to be as the script has them. A worker is unfit if it
         comes from other work, and a task may have changed those modules. Tasks outside of pools
-        accept any worker, and don't replace the recorded pool.
+        don't replace the recorded pool. They refuse a worker only if a pool's tasks have changed a
+        module's value through one of the script's globals, which a forked process keeps to itself.
         """
         pool = states.get(initializers.FRESH, ())
         if pool and self._pool not in (None, pool) and not pristine.is_pristine():
+            raise OutdatedWorkerError
+        is_leaving_pool = not pool and initializers.FRESH in (self._applied_states or ())
+        if is_leaving_pool and any(map(MODULES.is_changed_by_tasks, self._linked_by_pools)):
             raise OutdatedWorkerError
         self._pool = pool or self._pool or ()
 
