@@ -43,17 +43,17 @@ class ProjectFiles:
 
     def __init__(self, into: str, names: Iterable[str], starts: Iterable[str]) -> None:
         # The destination as a prefix of paths, both as given and with its links resolved.
-        self._chosen = into + "/", os.path.realpath(into) + "/"
-        self._is_obeyed: dict[tuple[int, int], bool] = {}
+        self._destination_prefixes = into + "/", os.path.realpath(into) + "/"
+        self._is_searched_by_inode: dict[tuple[int, int], bool] = {}
         """The verdict on each folder, by device and inode, since a folder can have many paths."""
-        self._new: set[str] = set()
+        self._created_folders: set[str] = set()
         """The real paths of the folders that the download creates for project files."""
         self._link_targets: set[str] = set()
         """The paths, in lower case, to which the user's project files are symbolic links."""
         for start in starts:
             for folder in _folder_and_parents(start):
                 with suppress(OSError):
-                    self._is_obeyed[_identity(folder)] = True
+                    self._is_searched_by_inode[_identity(folder)] = True
                     self._link_targets.update(
                         os.path.realpath(folder / name).lower()
                         for name in os.listdir(folder)
@@ -69,17 +69,20 @@ class ProjectFiles:
             self._is_searched(os.path.realpath(path[: name_match.start()]))
             for name_match in NAMES.finditer(path)
             # The user may have chosen a destination within a folder such as `.venv`.
-            if not any(prefix.startswith(path[: name_match.end()] + "/") for prefix in self._chosen)
+            if not any(
+                prefix.startswith(path[: name_match.end()] + "/")
+                for prefix in self._destination_prefixes
+            )
         )
 
     def _is_searched(self, folder: str) -> bool:
         """Return whether a later submission may look for project files in `folder`."""
-        if folder in self._new or not os.path.isdir(folder):
-            self._new.add(folder)
+        if folder in self._created_folders or not os.path.isdir(folder):
+            self._created_folders.add(folder)
             return False
-        if (key := _identity(folder)) not in self._is_obeyed:
-            self._is_obeyed[key] = _has_scripts(folder)
-        return self._is_obeyed[key]
+        if (key := _identity(folder)) not in self._is_searched_by_inode:
+            self._is_searched_by_inode[key] = _has_scripts(folder)
+        return self._is_searched_by_inode[key]
 
 
 def _folder_and_parents(folder: str) -> list[Path]:

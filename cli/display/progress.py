@@ -66,7 +66,7 @@ class Progress:
         self._next_line_s = now() + LINE_INTERVAL_S
         self._stages: list[Stage] = []
         self._machines = 0
-        self._printed: object = None
+        self._printed_counts: object = None
         """The counts in the last progress lines. A new estimate alone doesn't add to a log."""
 
     def take(self, name: str, data: object) -> None:
@@ -74,7 +74,7 @@ class Progress:
         if name == "progress":
             self._update(typed(following.Progress, data))
         elif name == "waiting":
-            self._wait(typed(following.Waiting, data))
+            self._show_waiting(typed(following.Waiting, data))
         elif name == "note":
             console.note(typed(following.Note, data).text)
 
@@ -109,11 +109,11 @@ class Progress:
             if now_s >= self._next_redraw_s:
                 self._next_redraw_s = now_s + REDRAW_INTERVAL_S
                 console.live([self._line(stage, now_s) for stage in self._running()])
-        elif counts != self._printed and self._time_for_a_line(now_s):
-            self._printed = counts
+        elif counts != self._printed_counts and self._time_for_a_line(now_s):
+            self._printed_counts = counts
             console.say_line(*[self._line(stage, now_s) for stage in self._running()])
 
-    def _wait(self, event: following.Waiting) -> None:
+    def _show_waiting(self, event: following.Waiting) -> None:
         # The estimates of the time left don't hold while the job waits, and 0 hides them.
         for stage in self._stages:
             stage.left_s = 0

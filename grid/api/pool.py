@@ -111,12 +111,12 @@ class Pool:
         self._initializer = initializer
         self._executor = Executor(limit, initializer, tuple(initargs), options=options)
         self._is_running = True
-        self._fixed: dict[tuple[Any, bool], Fixed] = {}
+        self._wrappers: dict[tuple[Any, bool], Fixed] = {}
         """The results of `_wrap` for global functions, by (function, for_chunks)."""
-        self._used: dict[Any, list[str]] = {}
+        self._globals_read: dict[Any, list[str]] = {}
         """The names of the script's globals that each function reads."""
         self._iterators: weakref.WeakSet[IMapIterator] = weakref.WeakSet()
-        self._globals = {
+        self._initial_global_ids = {
             name: id(value)
             for name, value in vars(sys.modules["__main__"]).items()
             if type(value) is not LazyImport
@@ -257,37 +257,39 @@ class Pool:
 
     def _wrap(self, func: Function, for_chunks: bool = False) -> Fixed:
         """Return the wrapper to send for `func`. All calls of a global function share one."""
-        wrapper = self._fixed.get((func, for_chunks)) if _is_global(func) else None
+        wrapper = self._wrappers.get((func, for_chunks)) if _is_global(func) else None
         self._warn_of_new_globals(func)
         if wrapper is None:
             prepared = self._executor._prepare(func)
             wrapper = Fixed(_call_each, prepared) if for_chunks else Fixed(prepared)
             vars(wrapper).update(dict.fromkeys(("__name__", "__qualname__"), function_name(func)))
             wrapper.pool = self._executor._number
-            if _is_global(func) and len(self._fixed) < PREPARED_MAX:
-                self._fixed[func, for_chunks] = wrapper
+            if _is_global(func) and len(self._wrappers) < PREPARED_MAX:
+                self._wrappers[func, for_chunks] = wrapper
         return wrapper
 
     def _warn_of_new_globals(self, func: Function) -> None:
         """Warn if `func` uses a global of which a forked process would have an earlier value."""
         script_globals = vars(sys.modules["__main__"])
-        names = self._used.get(func) if _is_global(func) else None
+        names = self._globals_read.get(func) if _is_global(func) else None
         if names is None:
             # Find the script's globals that `func` reads and that existed when the pool was made.
             # `uses.values` has a getter for each variable that it uses, and `uses.bound` the names
             # that it assigns.
             uses = uses_of(func)
             assigned_in_workers = uses.bound | uses_of(self._initializer).bound
-            inherited_names = uses.values.keys() & (self._globals.keys() - assigned_in_workers)
+            inherited_names = uses.values.keys() & (
+                self._initial_global_ids.keys() - assigned_in_workers
+            )
             names = [
                 name
                 for name in sorted(inherited_names)
                 if uses.values[name]() is script_globals.get(name)
             ]
-            if _is_global(func) and len(self._used) < PREPARED_MAX:
-                self._used[func] = names
+            if _is_global(func) and len(self._globals_read) < PREPARED_MAX:
+                self._globals_read[func] = names
         for name in names:
-            if id(script_globals.get(name)) != self._globals[name]:
+            if id(script_globals.get(name)) != self._initial_global_ids[name]:
                 warn(
                     f"{function_name(func)} uses {name!r}, which the script has assigned after it "
                     "made the pool. Tasks may get either value: pass it as an argument instead",

@@ -130,7 +130,7 @@ class CopyHolder:
         """The running calls of `keep` for each job, as a cancel scope and its blob."""
         self._ended_jobs = BoundedTable[JobId, None](ENDED_JOBS_MAX)
         self._fetch_slots = trio.Semaphore(FETCHES_MAX)
-        self._waiting = 0
+        self._pending_count = 0
         """The number of requested blobs whose `Keep` message is still being handled."""
         self._downloading_file_bytes = 0
 
@@ -146,7 +146,7 @@ class CopyHolder:
         """
         job = JobId(message.job)
         blobs = message.blobs[:KEEP_BLOBS_MAX]
-        accept_count = max(0, WAITING_MAX - self._waiting)
+        accept_count = max(0, WAITING_MAX - self._pending_count)
         holders = [
             PeerId(holder) for holder in message.holders[: core.SOURCES_MAX] if holder != self._me
         ]
@@ -158,7 +158,7 @@ class CopyHolder:
         local_blobs = [
             (blob, size) for blob, size in blobs[:accept_count] if self.store.has(BlobId(blob))
         ]
-        self._waiting += len(blobs[:accept_count])
+        self._pending_count += len(blobs[:accept_count])
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._answer, peer, message, local_blobs, sources)
@@ -166,7 +166,7 @@ class CopyHolder:
                     if sized_blob not in local_blobs:
                         nursery.start_soon(self._answer, peer, message, [sized_blob], sources)
         finally:
-            self._waiting -= len(blobs[:accept_count])
+            self._pending_count -= len(blobs[:accept_count])
 
     async def _answer(
         self,
@@ -375,9 +375,9 @@ class CopyManager:
         self._plan = core.CopyPlan(me, submitter, may_run)
         self._began_s = trio.current_time()
         self._silent_until_s: dict[PeerId, float] = {}
-        self._wake = trio.lowlevel.ParkingLot()
+        self._plan_changed = trio.lowlevel.ParkingLot()
         """`run` waits here until there may be new copies to request."""
-        self._changed = trio.lowlevel.ParkingLot()
+        self._holders_changed = trio.lowlevel.ParkingLot()
         """The methods that wait for copies park here until a peer answers, comes or goes."""
         for peer in peers:
             self._plan.up(peer)
@@ -407,7 +407,7 @@ class CopyManager:
         if holders is None:
             holders = (self._me,) if self.store.has(BlobId(blob)) else ()
         added = self._plan.add(blob, size, copies, vital=vital, unconfirmed=holders)
-        self._wake.unpark_all()
+        self._plan_changed.unpark_all()
         return added
 
     def spread(self, blob: bytes, size: int, holders: Iterable[PeerId] = ()) -> None:
@@ -424,7 +424,7 @@ class CopyManager:
             spread=True,
             unconfirmed=[*local_holder, *holders],
         )
-        self._wake.unpark_all()
+        self._plan_changed.unpark_all()
 
     def spread_input(self, blob: bytes, size: int) -> None:
         """Spread a blob of input files. The submitter has it, unless that machine is gone."""
@@ -498,7 +498,7 @@ class CopyManager:
             blob: peers for blob in blobs if (peers := self._plan.discard(blob)) is not None
         }
         self._copy_holder.discard(self.job, list(peers_by_blob))
-        self._wake.unpark_all()
+        self._plan_changed.unpark_all()
         return peers_by_blob
 
     def demote(self, blobs: Iterable[bytes]) -> None:
@@ -519,7 +519,7 @@ class CopyManager:
     def set_replicas(self, replicas: Iterable[PeerId]) -> None:
         """Record a change of the job's replicas, which are the preferred peers for new copies."""
         self._plan.set_replicas(replicas)
-        self._wake.unpark_all()
+        self._plan_changed.unpark_all()
 
     def set_departing(self, peers: Iterable[PeerId]) -> None:
         """Record the peers that are about to leave the grid, so that their copies are replaced."""
@@ -530,7 +530,7 @@ class CopyManager:
         """Record whether the network is congested. If so, few results are copied at a time."""
         if is_congested != self._plan.is_congested:
             self._plan.is_congested = is_congested
-            self._wake.unpark_all()
+            self._plan_changed.unpark_all()
 
     # ---- events from other peers ----
 
@@ -571,8 +571,8 @@ class CopyManager:
         self._notify()
 
     def _notify(self) -> None:
-        self._wake.unpark_all()
-        self._changed.unpark_all()
+        self._plan_changed.unpark_all()
+        self._holders_changed.unpark_all()
 
     # ---- requesting copies ----
 
@@ -587,7 +587,7 @@ class CopyManager:
                         files = tuple(blob for blob, _ in order.blobs if self._plan.is_spread(blob))
                         self._post(order.peer, Keep(self.job, order.blobs, order.sources, files))
                 with trio.move_on_at(self._plan.wake_s()):
-                    await self._wake.park()
+                    await self._plan_changed.park()
                     await trio.sleep(GATHER_S)
 
     async def _keep_here(self, order: core.Order) -> None:
@@ -640,7 +640,7 @@ class CopyManager:
             for blob in waiting:
                 while self.expected(blob):
                     with trio.move_on_after(RECHECK_S):
-                        await self._changed.park()
+                        await self._holders_changed.park()
         return min(map(self.counted, blobs), default=core.FILE_COPIES)
 
     async def durable(
@@ -658,7 +658,7 @@ class CopyManager:
             if blob not in self._plan:
                 self.add(blob, size, vital=True)
             self._plan.require(blob, majority_of)
-        self._wake.unpark_all()
+        self._plan_changed.unpark_all()
         with trio.move_on_after(timeout_s):
             while True:
                 holder_count = sum(
@@ -669,7 +669,7 @@ class CopyManager:
                     # `settled` also returns for a blob that no connected peer has at all.
                     if all(map(self.holders, spread_blobs)):
                         return True
-                await self._changed.park()
+                await self._holders_changed.park()
         return False
 
     def entrust_to_replicas(self, blobs: Iterable[bytes]) -> bool:
@@ -688,7 +688,7 @@ class CopyManager:
                 is_done &= not self.expected(blob) and {*self.holders(blob)} <= {*plan.replicas}
             elif not all(plan.keeps(peer, blob) for peer in plan.replicas if self.is_up(peer)):
                 plan.require(blob, plan.replicas)
-                self._wake.unpark_all()
+                self._plan_changed.unpark_all()
                 is_done = False
         return is_done
 
@@ -714,7 +714,7 @@ class CopyManager:
             return any(peer != source or is_alone for peer in confirmed)
 
         while not all(is_safe(blob) for blob in blobs if blob in self._plan):
-            await self._changed.park()
+            await self._holders_changed.park()
 
     async def finish_inputs(self) -> None:
         """Let the copies of the inputs finish if that is quick, because the job has succeeded.
@@ -729,8 +729,10 @@ class CopyManager:
         # The network is slow if the average speed, `copied_bytes / elapsed_s`, is below
         # `SLOW_BYTES_PER_S`. Small inputs give a low average on any network, so we also require
         # more bytes than a quarter of a second carries at that speed.
-        share = 0.05 if SLOW_BYTES_PER_S / 4 < copied_bytes < SLOW_BYTES_PER_S * elapsed_s else 0.5
-        limit_s = min(FINISH_INPUTS_S_MAX, share * elapsed_s)
+        time_fraction = (
+            0.05 if SLOW_BYTES_PER_S / 4 < copied_bytes < SLOW_BYTES_PER_S * elapsed_s else 0.5
+        )
+        limit_s = min(FINISH_INPUTS_S_MAX, time_fraction * elapsed_s)
         # Wait only if the rest would arrive within `limit_s` at twice the average speed, which
         # copying may reach once the tasks have ended. The test is multiplied out to avoid division.
         if remaining_bytes and remaining_bytes * elapsed_s <= 2 * copied_bytes * limit_s:
@@ -744,7 +746,7 @@ class CopyManager:
             while self.uncopied_bytes and any(
                 peer != self._me and self.is_up(peer) for peer in self._plan.replicas
             ):
-                await self._changed.park()
+                await self._holders_changed.park()
 
     @property
     def uncopied_bytes(self) -> int:
@@ -802,7 +804,7 @@ class CopyManager:
             if not await self.store.intact(blob):
                 tiers = self._tiers(stored)
 
-                async def more(blob: BlobId) -> Sequence[PeerId]:
+                async def next_holders(blob: BlobId) -> Sequence[PeerId]:
                     """Give the fetcher the holders in the next group of peers that has any."""
                     while tiers:
                         holders = await self._who_has(blob, tiers.pop(0))
@@ -812,10 +814,14 @@ class CopyManager:
 
                 with self.lane.during(RESULTS, size=stored.blob_size):
                     await self._copy_holder.fetcher.ensure(
-                        blob, stored.blob_size, (), more_holders=more, owner=owner_of(self.job)
+                        blob,
+                        stored.blob_size,
+                        (),
+                        more_holders=next_holders,
+                        owner=owner_of(self.job),
                     )
                 self._plan.note_source(self._me, stored.blob)
-                self._wake.unpark_all()
+                self._plan_changed.unpark_all()
             return await self._body(stored)
         except (BlobUnavailable, BlobMissing, BadBlob, ValueError) as error:
             log.debug("stored data of job %s could not be fetched: %s", short_id(self.job), error)

@@ -118,7 +118,7 @@ class TaskRunner:
         self.workers = self.supervisor.workers
         self._nursery = nursery
         self._last_bundle = 0
-        self._starts = Buckets(limits.STARTS_PER_S, limits.STARTS_BURST)
+        self._start_notice_rate = Buckets(limits.STARTS_PER_S, limits.STARTS_BURST)
 
     # ---- adding and removing tasks ----
 
@@ -247,7 +247,7 @@ class TaskRunner:
 
     def task_begins(self) -> None:
         """Tell the scheduler at once that a task has begun, unless that happens too often."""
-        if not self.runs_commands and self._starts.allows(None, trio.current_time()):
+        if not self.runs_commands and self._start_notice_rate.allows(None, trio.current_time()):
             self.scheduler.began()
 
     @property
@@ -468,12 +468,12 @@ class TaskRunner:
     def _idle_worker(self, kind: WorkerKind) -> WorkerHandle | None:
         for worker in self.workers:
             if not worker.bundles and worker.kind == kind and worker.idle:
-                if not self._is_evicted(worker):
+                if not self._has_stale_gpus(worker):
                     return worker
                 worker.end("idle")
         return None
 
-    def _is_evicted(self, worker: WorkerHandle) -> bool:
+    def _has_stale_gpus(self, worker: WorkerHandle) -> bool:
         """Return True if the worker may see a GPU that the machine's owner has stopped offering.
 
         A worker without a lease may see all GPUs, so any change of the offer makes it outdated.
@@ -503,13 +503,16 @@ class TaskRunner:
                 return
             # Skip workers that may wait for nested calls, or that are ending or must be replaced.
             if 0 < len(worker.bundles) < limits.BUNDLES_AHEAD and not (
-                worker.blocked or worker.has_nested_calls or worker.gone or self._is_evicted(worker)
+                worker.blocked
+                or worker.has_nested_calls
+                or worker.gone
+                or self._has_stale_gpus(worker)
             ):
-                last = next(reversed(worker.bundles.values()))
-                if last.expected_s > LONG_S:
+                last_bundle = next(reversed(worker.bundles.values()))
+                if last_bundle.expected_s > LONG_S:
                     continue
-                is_short = not self._runs_long(last.stage) and not recall.is_overdue(worker)
-                if is_short and self.store.stages[last.stage].needs == needs:
+                is_short = not self._runs_long(last_bundle.stage) and not recall.is_overdue(worker)
+                if is_short and self.store.stages[last_bundle.stage].needs == needs:
                     self._assign(worker, needs, ahead=True)
 
     def _assign(self, worker: WorkerHandle, needs: Resources, ahead: bool = False) -> bool:
@@ -518,7 +521,7 @@ class TaskRunner:
         `ahead` means that the worker is busy, so the new bundle will wait behind its current one.
         """
 
-        def count_of(stage: int) -> int:
+        def bundle_size(stage: int) -> int:
             """Return the size of a stage's next bundle, or 0 if the worker can't run it now."""
             held_stage = self.store.stages[stage]
             if held_stage.function.body is None or held_stage.needs != needs:
@@ -541,7 +544,7 @@ class TaskRunner:
         # ranges until the worker has a bundle, or enough downloads are under way.
         bundle_count = 0
         while not bundle_count and len(self.fetches) < limits.PREFETCH_SEGMENTS:
-            work = self.queue.take_head(count_of)
+            work = self.queue.take_head(bundle_size)
             if work is None:
                 break
             stage = self.store.stages[work.stage]
@@ -552,7 +555,9 @@ class TaskRunner:
                 # retries), so the range is split further.
                 while start < end:
                     piece = TaskRange(work.stage, start, stage.same_attempt(start, end))
-                    bundle_count += self._give(worker, piece, stage, stage.held[segment.first])
+                    bundle_count += self._send_or_fetch(
+                        worker, piece, stage, stage.held[segment.first]
+                    )
                     start = piece.hi
         return bundle_count > 0
 
@@ -566,15 +571,15 @@ class TaskRunner:
             for segment in self.store.stages[work.stage].segments.overlapping(work.lo, work.hi)
         ]
 
-    def _give(
-        self, worker: WorkerHandle, work: TaskRange, stage: HeldStage, held: HeldSegment
+    def _send_or_fetch(
+        self, worker: WorkerHandle, work: TaskRange, stage: HeldStage, segment: HeldSegment
     ) -> int:
         """Give the tasks to a worker and return 1, or start to fetch their segment and return 0."""
-        if not held.ready:
-            self.fetches.add(held, work)
+        if not segment.ready:
+            self.fetches.add(segment, work)
             return 0
         self._last_bundle += 1
-        bundle = Bundle(self._last_bundle, work.stage, work.lo, work.hi, work.lo, held.arrived_s)
+        bundle = Bundle(self._last_bundle, work.stage, work.lo, work.hi, work.lo, segment.arrived_s)
         if work.hi - work.lo > 1:
             bundle.expected_s = work.size * (stage.pace.per_task_s or 0.0)
         if stage.options.task_timeout_s:
@@ -592,8 +597,8 @@ class TaskRunner:
         if not worker.bundles:
             worker.busy_since_s = bundle.began_s = trio.current_time()
         threads = self.slots.threads * cpus
-        stores = self._stores_results()
-        worker.run(bundle, stage, held, self.spool, cpus, threads, checks_late, stores)
+        stores_results = self._stores_results()
+        worker.run(bundle, stage, segment, self.spool, cpus, threads, checks_late, stores_results)
         if work.hi - work.lo > 1 or len(worker.bundles) > 1:
             # Some task now waits behind another, so `Slots` must start calling `recall_tasks`.
             self.slots.batched.set()
@@ -606,7 +611,7 @@ class TaskRunner:
         """Return True if the worker is running a task that is not known to be short."""
         if (bundle := worker.running) is None:
             return False
-        return self._runs_long(bundle.stage) or self.runs_commands or self._has_outlasted(worker)
+        return self._runs_long(bundle.stage) or self.runs_commands or self._has_proved_long(worker)
 
     def _runs_long(self, stage: int) -> bool:
         """Return True unless a task of this stage is known to take at most `GRAIN_S`."""
@@ -614,7 +619,7 @@ class TaskRunner:
         return pace is None or pace > limits.GRAIN_S
 
     @staticmethod
-    def _has_outlasted(worker: WorkerHandle) -> bool:
+    def _has_proved_long(worker: WorkerHandle) -> bool:
         """Return True if a worker's task has run for so long that it is evidently not short."""
         index, started_ns = worker.child.progress()
         return index >= 0 and time.monotonic_ns() - started_ns > OUTLASTED_S * 1e9
@@ -649,7 +654,7 @@ class TaskRunner:
             if worker is None or self.slots.draining:
                 self.put_back(piece)
             else:
-                self._give(worker, piece, stage, stage.held[segment.first])
+                self._send_or_fetch(worker, piece, stage, stage.held[segment.first])
 
     def give_up(self, error: WorkerStartError) -> None:
         """Raise `error` in the job's nursery, because workers have repeatedly failed to start.
@@ -688,7 +693,7 @@ class TaskRunner:
         for worker in self.workers:
             bundle = worker.running
             is_dropped = bundle and bundle.dropped and bundle.dropped.covers(bundle.at, bundle.hi)
-            if is_dropped and self._has_outlasted(worker):
+            if is_dropped and self._has_proved_long(worker):
                 worker.end("dropped")
-            if worker.idle and worker.sees_gpus and self._is_evicted(worker):
+            if worker.idle and worker.sees_gpus and self._has_stale_gpus(worker):
                 worker.end("idle")

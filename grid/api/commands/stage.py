@@ -59,10 +59,10 @@ class CommandStage(MapStage):
         self._is_stopped = False
         self._permits = threading.Semaphore(pace.limit)
         """Under `--jobs`, sending a command takes one permit, and its result returns it."""
-        self._held: dict[int, Arrived] = {}
+        self._early_results: dict[int, Arrived] = {}
         """The results that wait for their turn, by their first task."""
-        # `_next` is the position in the plan of the result whose turn it is.
-        self._held_bytes = self._next = 0
+        # `_next_position` is the position in the plan of the result whose turn it is.
+        self._early_bytes = self._next_position = 0
         self._positions: deque[int] = deque()
         """The position in the plan of each result that `outcomes` is about to yield."""
         timeout_s = settings.timeout_s + TIMEOUT_GRACE_S if settings.timeout_s else None
@@ -120,7 +120,7 @@ class CommandStage(MapStage):
 
         An `Arrived` is a batch: the results of `tasks` commands, from the position `lo` on.
         """
-        while self._next not in self._held and not self._is_stopped:
+        while self._next_position not in self._early_results and not self._is_stopped:
             if (arrived := super()._take(deadline)) is None:
                 break
             # An entry from `on_cancelled` has none of these.
@@ -129,12 +129,12 @@ class CommandStage(MapStage):
             if not self._is_stopped:
                 self._permits.release(arrived.tasks)
         # After a stop, the commands that never ended leave gaps.
-        while self._held and self._next not in self._held:
-            self._next += 1
-        if (arrived := self._held.pop(self._next, None)) is not None:
-            self._held_bytes -= len(arrived.body)
-            self._next += arrived.tasks
-            self._positions += range(arrived.lo, self._next)
+        while self._early_results and self._next_position not in self._early_results:
+            self._next_position += 1
+        if (arrived := self._early_results.pop(self._next_position, None)) is not None:
+            self._early_bytes -= len(arrived.body)
+            self._next_position += arrived.tasks
+            self._positions += range(arrived.lo, self._next_position)
         return arrived
 
     def _hold(self, arrived: Arrived) -> None:
@@ -149,7 +149,7 @@ class CommandStage(MapStage):
             results = serialize.load_results(data, arrived.skip, arrived.skip + arrived.tasks)
             if failure_count := sum(result.ended.status != 0 for result in results):
                 self.add_failures(failure_count)
-            if arrived.body and self._held_bytes > HELD_BYTES_MAX:
+            if arrived.body and self._early_bytes > HELD_BYTES_MAX:
                 arrived = arrived._replace(body=b"", path=self.session.requests.spool([data]))
-        self._held[arrived.lo] = arrived
-        self._held_bytes += len(arrived.body)
+        self._early_results[arrived.lo] = arrived
+        self._early_bytes += len(arrived.body)

@@ -132,8 +132,8 @@ def pack_command(
 
     has_items = command.items is not None
     template = Template(program.words, command.headings, command.named)
-    varies = template.varies if has_items else lambda word: False
-    scripts = _collect(command, collector, varies)
+    has_placeholder = template.varies if has_items else lambda word: False
+    scripts = _collect_mentions(command, collector, has_placeholder)
     if command.lines_file:
         # With `--commands`, each item is itself a line of shell code.
         scripts += [row[0] for row in command.items or ()]
@@ -144,22 +144,22 @@ def pack_command(
 
     # Step 2. `sent_labels` describes what is sent unasked, for a message to the user.
     sent_labels = [*command.sent]
-    in_tarball, large = _choose(
+    in_tarball, too_large = _split_by_size(
         collector, specs, code_files, sent_labels, notes, template.item_path_templates
     )
     # A job without items has a single command, which gets real copies of its large files in place
     # of read-only links. To that end, step 3 adds `copied` to that command's own files.
-    linked, copied = (large, []) if has_items else ([], [*map(os.path.relpath, large)])
-    sizes = tarball.sizes_of(in_tarball + large)
+    linked, copied = (too_large, []) if has_items else ([], [*map(os.path.relpath, too_large)])
+    sizes = tarball.sizes_of(in_tarball + too_large)
     # The whole tarball is sent again after any change, so bulk data goes into packs even if it
     # fits.
     bulky = inputs.bulky(sizes, cwd) - {*map(str, code_files)}
     linked += [path for path in in_tarball if path in bulky]
     in_tarball = [path for path in in_tarball if path not in bulky]
     # With `--as-is`, the rest of the user's project is sent too.
-    project = add_project(collector, in_tarball, [*large, *bulky], submission)
-    in_tarball += project
-    checks.check_outside(collector, sizes | project, notes)
+    project_files = add_project(collector, in_tarball, [*too_large, *bulky], submission)
+    in_tarball += project_files
+    checks.check_outside(collector, sizes | project_files, notes)
     # Step 3. A call is one entry of the plan. `own_files.call` fills in the call's files and
     # folders, and also adds them to the totals in `own_files`.
     own_files = _OwnFiles({*in_tarball, *linked}, collector.hidden)
@@ -186,12 +186,14 @@ def pack_command(
                 del call.files[path]
     if job_options.get("stdin") and (size := os.path.getsize(job_options["stdin"])):
         sent_labels.append(f"stdin ({format_size(size)})")
-    generated = write_plan(command, calls, submission, staging)
+    plan_files = write_plan(command, calls, submission, staging)
     notes += _about_absolute(own_files.absolute, program.words[1:])
 
     # Step 4. `snapshot` lists the tarball's contents. A database whose copy is too large for it
     # moves to the packs.
-    snapshot = _snapshot(collector, script_imports, own_files, in_tarball, "after" in job_options)
+    snapshot = _tarball_contents(
+        collector, script_imports, own_files, in_tarball, "after" in job_options
+    )
     linked += database_copies.into_tarball(snapshot)
     outside_tarball = [*linked, *map(os.path.abspath, own_files.files), *database_copies.superseded]
     own_folders = map(os.path.abspath, own_files.folders)
@@ -202,7 +204,7 @@ def pack_command(
     notes += sent_line.describe(sent_labels, scan, collector, submission, item_lists)
     add_script(snapshot, staging)
     # A plan that is rebuilt when the job starts lists no folders, so the tarball must create them.
-    if plan.RECIPE in generated:
+    if plan.RECIPE in plan_files:
         snapshot.folders.update(Path(os.path.abspath(path)) for path in own_files.folders)
     if program.file in in_tarball and (runnable := runnable_copy(program, staging, notes)):
         snapshot.substitutes[snapshot.name(collector.script)] = runnable
@@ -216,7 +218,7 @@ def pack_command(
     # Step 5. `input_paths` maps names in the job's manifest to local paths. A linked file is named
     # relative to the folder of `SCRIPT`, from which "../" leads to the tarball's root.
     input_paths = {plan.input_name(path): os.path.abspath(path) for path in own_files.files}
-    input_paths |= generated
+    input_paths |= plan_files
     input_paths |= {
         patterns.manifest_name(f"../{snapshot.name(Path(path))}"): path for path in linked
     }
@@ -299,10 +301,10 @@ def calls_of(
         yield command.adjust(call) if command.adjust else call
 
 
-def _snapshot(
+def _tarball_contents(
     collector: FileCollector,
-    found: imports.Imports,
-    own: _OwnFiles,
+    script_imports: imports.Imports,
+    own_files: _OwnFiles,
     in_tarball: list[str],
     has_dependencies: bool,
 ) -> tarball.FolderSnapshot:
@@ -311,13 +313,17 @@ def _snapshot(
     The root lies above all folders in the first argument of `FolderSnapshot`. Files in packs, such
     as an item ../../in/a.fq, need a place below the root too, so `parents` adds their folders.
     """
-    empty = _folders(collector)
-    above = [path for path in (*own.files, *own.folders) if path.startswith("..")]
-    parents = {os.path.dirname(os.path.abspath(path)) for path in (*own.shared, *above)}
+    shared_folders = _shared_folders(collector)
+    paths_above_cwd = [
+        path for path in (*own_files.files, *own_files.folders) if path.startswith("..")
+    ]
+    parents = {
+        os.path.dirname(os.path.abspath(path)) for path in (*own_files.shared, *paths_above_cwd)
+    }
     return tarball.FolderSnapshot(
-        [collector.cwd, *empty, *found.path, *map(Path, parents)],
+        [collector.cwd, *shared_folders, *script_imports.path, *map(Path, parents)],
         map(Path, in_tarball),
-        empty,
+        shared_folders,
         has_dependencies,
     )
 
@@ -355,7 +361,7 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
         # If the user works in no environment, the packages are instead chosen from the imports of
         # the Python scripts that the command names.
         mentions = FileCollector(cwd, script)
-        _collect(command, mentions, lambda word: False)
+        _collect_mentions(command, mentions, lambda word: False)
         package_request.imports = python_files.foreign_imports(mentions.groups)
     shipment = pack_packages(
         package_request, staging, peers_index=recipient.peers_index, show=recipient.show
@@ -375,24 +381,28 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     return Prepared(text, collector, script_imports, code, specs, submission, shipment.has_conda)
 
 
-def _collect(
-    command: Command, collector: FileCollector, varies: Callable[[str], bool]
+def _collect_mentions(
+    command: Command, collector: FileCollector, has_placeholder: Callable[[str], bool]
 ) -> list[str]:
     """Find the shared files, by passing all text that is the same for each item to `collector`.
 
     That text comes from the command's words, from `command.named`, and from its shell scripts:
     those after `sh -c`, and the program if it is one. Return the texts of these scripts.
 
-    `varies` is true for a word with a placeholder. Such a word names own files, and is skipped.
+    A word for which `has_placeholder` is true names own files, and is skipped.
     """
     program = command.program
     scripts = [*shells.scripts(program.words)]
     # The first word is a path only if the program is sent. Otherwise it is an installed program.
-    fixed = [word for word in program.words[0 if program.file else 1 :] if not varies(word)]
-    for word in shell_lines.shared_paths(command.items or []) if command.lines_file else fixed:
+    fixed_words = [
+        word for word in program.words[0 if program.file else 1 :] if not has_placeholder(word)
+    ]
+    for word in (
+        shell_lines.shared_paths(command.items or []) if command.lines_file else fixed_words
+    ):
         collector.take_argument(word)
     for path in command.named:
-        if not varies(path):
+        if not has_placeholder(path):
             collector.take(path, collector.cwd)
     if is_shell_script(program) and os.path.getsize(program.file) <= auto_files.TEXT_BYTES_MAX:
         scripts.append(Path(program.file).read_text("utf-8", "replace").replace("\0", ""))
@@ -402,7 +412,7 @@ def _collect(
         # In a Slurm script (the only kind with `adjust`), the targets of `>` don't count as inputs.
         text = placeholders.without_outputs(text) if command.adjust else text
         for word in dict.fromkeys(placeholders.paths_in(text)):
-            if varies(word):
+            if has_placeholder(word):
                 continue
             if "." in word or "/" in word or os.path.isfile(word.replace(UNKNOWN, "*")):
                 collector.take(word, collector.cwd)
@@ -456,11 +466,11 @@ def _about_absolute(paths: list[str], arguments: Words) -> Notes:
     ]
 
 
-def _choose(
+def _split_by_size(
     collector: FileCollector,
     specs: list[FileSpec],
     code: list[Path],
-    sent: list[str],
+    sent_labels: list[str],
     notes: Notes,
     item_path_templates: list[str],
 ) -> tuple[list[str], list[str]]:
@@ -469,7 +479,7 @@ def _choose(
     The files of `specs`, the `code`, and the files that are arguments are sent whatever their size.
     A file that a script merely mentions is sent only if it fits. `item_path_templates` are the
     command's paths with placeholders, such as "in/{}.fq". A description of the automatically chosen
-    files is appended to `sent`. Raises PackError.
+    files is appended to `sent_labels`. Raises PackError.
     """
     explicit_files = inputs.find(specs, collector.cwd, notes)
     sizes = inputs.placed(explicit_files)
@@ -480,20 +490,20 @@ def _choose(
         )
     sizes |= tarball.sizes_of(code)
     in_tarball, free_bytes = tarball.fit(sizes, tarball.BYTES_MAX)
-    mentioned_files, included, omitted = collector.choose(free_bytes, sizes)
-    large = dict.fromkeys(sorted(sizes.keys() - in_tarball))
+    mentioned_files, sent_groups, omitted_groups = collector.choose(free_bytes, sizes)
+    too_large = dict.fromkeys(sorted(sizes.keys() - in_tarball))
     mentioned_files += add_libraries(
-        collector, {*in_tarball, *mentioned_files}, large, included, omitted, notes
+        collector, {*in_tarball, *mentioned_files}, too_large, sent_groups, omitted_groups, notes
     )
     # A group is the files that one path or pattern matches. If it did not fit, there are three
     # cases. An argument goes into packs. A folder that the command lists would silently look empty,
     # which is an error unless the user has chosen files with `--file`. Anything else gets a
     # warning, unless it equals one of `item_path_templates`, whose files reach their commands
     # anyway.
-    for group in omitted:
+    for group in omitted_groups:
         if Path(group.path) in collector.argument_paths:
-            large |= dict.fromkeys(inputs.expand(group.path, collector.cwd, notes))
-            included.append(group)
+            too_large |= dict.fromkeys(inputs.expand(group.path, collector.cwd, notes))
+            sent_groups.append(group)
         elif group.is_listed and not explicit_files:
             raise PackError(
                 f"the command names {auto_files.listed([group])}, "
@@ -509,13 +519,13 @@ def _choose(
                     f"to send it, add {file_option(group)}"
                 )
             )
-    if included:
-        sent.append(auto_files.listed(included))
+    if sent_groups:
+        sent_labels.append(auto_files.listed(sent_groups))
     packed = dict.fromkeys([*in_tarball, *mentioned_files])
-    return [*packed], [path for path in large if path not in packed]
+    return [*packed], [path for path in too_large if path not in packed]
 
 
-def _folders(collector: FileCollector) -> set[Path]:
+def _shared_folders(collector: FileCollector) -> set[Path]:
     """Return the folders that exist for every command, even if none of their files is sent.
 
     These are the folders that the command names, and the empty folders in the working folder. A

@@ -170,15 +170,15 @@ class Helpers:
         self._data = data
         self._outgoing = outgoing
         self._nursery = nursery
-        self._known: dict[PeerId, tuple[int, int]] = {}
+        self._slots_and_interval: dict[PeerId, tuple[int, int]] = {}
         """Each helper's number of slots, and the milliseconds between its heartbeats. A slot is the
         capacity to run one task.
         """
         self._idle = IdlePeers()
         self._spare_task_count = 0
-        """The tasks that helpers could spare at the last sweep, or 0 unless `_sends_away`."""
+        """The tasks that helpers could spare at the last sweep, or 0 unless `_sheds_requests`."""
         self._declare = lru_cache(DECLARATIONS_CACHED)(partial(self._sign_declaration, identity))
-        self._copies = copies
+        self._blob_copies = copies
         self._forecasts: BoundedTable[object, Forecast] = BoundedTable(FORECASTS_MAX)
         self._speculator = Speculator(
             scheduler.me,
@@ -229,7 +229,7 @@ class Helpers:
     @property
     def machines(self) -> list[PeerId]:
         """The peers that work on the job, or have tried to."""
-        return [*self._known, *self.installing, *self.reasons]
+        return [*self._slots_and_interval, *self.installing, *self.reasons]
 
     def _sign_declaration(self, identity: Identity, stage: int) -> Signed:
         """Sign the function and the options of a stage, which a helper needs to run its tasks."""
@@ -253,18 +253,22 @@ class Helpers:
 
     def is_set_up(self, peer: PeerId) -> bool:
         """Return True if a peer's heartbeats show that it is set up to run the job's tasks."""
-        return peer in self._known and peer not in self.reasons
+        return peer in self._slots_and_interval and peer not in self.reasons
 
     def has_heard(self, peer: PeerId) -> bool:
         """Return True if a connected peer has sent a heartbeat or asked for tasks."""
-        return peer in self._known or peer in self._placement.asked
+        return peer in self._slots_and_interval or peer in self._placement.asked
 
     def has_no_room(self, peer: PeerId) -> bool:
         """Return True if a peer's last heartbeat says that all its tasks of the job are queued.
 
         A machine that rests reports no slots either, but it keeps only tasks that are running.
         """
-        return peer in self._known and self._known[peer][0] == 0 and peer not in self.resting
+        return (
+            peer in self._slots_and_interval
+            and self._slots_and_interval[peer][0] == 0
+            and peer not in self.resting
+        )
 
     async def steal(self, thief: PeerId, steal: Steal) -> Message:
         """Answer a peer's request for tasks with a `Give` or a `Nothing`.
@@ -288,23 +292,23 @@ class Helpers:
         self._placement.heard(thief, steal)
         # This is the number of further tasks that the thief may hold, for each stage in which it
         # has a quota.
-        room = {
+        quota_left = {
             stage: quotas[thief] - self.scheduler.claims.held(thief, stage).count
             for stage, quotas in self._quotas()
             if thief in quotas
         }
         # The thief is full if it has reached any of its quotas.
-        is_full = min(room.values(), default=1) <= 0
+        is_full = min(quota_left.values(), default=1) <= 0
         # This is the ordinary way to choose tasks. The gate decides whether to use it.
-        by_stealing = partial(self._share, thief, steal, room, is_full)
+        by_stealing = partial(self._grant_share, thief, steal, quota_left, is_full)
         grant = None
         # A request for no slots only makes a busy machine known.
         if steal.slots > 0:
             grant = await self.scheduler.gate.assign(self.granter, thief, steal, by_stealing)
         if grant is not None:
-            give, works = grant
-            self.scheduler.granted.add(thief, works)
-            self.scheduler.claims.grant(thief, works, trio.current_time())
+            give, task_ranges = grant
+            self.scheduler.granted.add(thief, task_ranges)
+            self.scheduler.claims.grant(thief, task_ranges, trio.current_time())
             self._referrals.heard(thief)
             self._idle.remove(thief)
             return give
@@ -312,18 +316,20 @@ class Helpers:
         # Other helpers don't know the quotas, so a full peer is not sent to them. In a job with
         # many helpers, any other peer asks its neighbours for `away_ms`. That time is chosen so
         # that all helpers together ask the leader only `THIEVES_PER_S_MAX` times a second.
-        helpers = len(self.scheduler.claims.peers()) if self._sends_away and not is_full else 0
+        helper_count = (
+            len(self.scheduler.claims.peers()) if self._sheds_requests and not is_full else 0
+        )
         return Nothing(
             () if is_full else self.hints(thief),
             parked=thief in self._idle.parked,
             state="running",
             fence=self.epoch,
             pause_ms=self._idle.pause_ms,
-            away_ms=1000 * helpers // limits.THIEVES_PER_S_MAX,
+            away_ms=1000 * helper_count // limits.THIEVES_PER_S_MAX,
         )
 
     @property
-    def _sends_away(self) -> bool:
+    def _sheds_requests(self) -> bool:
         """True if refused peers are told to ask their neighbours for a time.
 
         Every helper runs out of tasks now and then. If the leader referred it each time, the
@@ -331,18 +337,18 @@ class Helpers:
         """
         return self.scheduler.claims.is_crowded and self.scheduler.gate.allows_referrals
 
-    async def _share(
-        self, thief: PeerId, steal: Steal, room: Room, is_full: bool
+    async def _grant_share(
+        self, thief: PeerId, steal: Steal, quota_left: Room, is_full: bool
     ) -> tuple[Give, list[TaskRange]] | None:
         """Grant a peer its share of the queue, or duplicates of late tasks if it gets no share."""
-        thieves = self._idle.competitors(thief)
-        grant = await self.granter.give(thief, steal, thieves=thieves, room=room)
+        competitor_count = self._idle.competitors(thief)
+        grant = await self.granter.give(thief, steal, thieves=competitor_count, room=quota_left)
         if grant is not None or is_full:
             return grant
         # A duplicate would waste a slot while the helpers have plenty of tasks that haven't begun.
-        has_plenty = self._spare_task_count > len(self._known)
-        copies = [] if has_plenty else self._speculator.copies(thief, steal.offer)
-        return await self.granter.give(thief, steal, copies) if copies else None
+        has_plenty = self._spare_task_count > len(self._slots_and_interval)
+        duplicates = [] if has_plenty else self._speculator.copies(thief, steal.offer)
+        return await self.granter.give(thief, steal, duplicates) if duplicates else None
 
     def hints(self, thief: PeerId) -> tuple[PeerId, ...]:
         """Return some helpers that have queued tasks, so that `thief` can ask them for work."""
@@ -355,7 +361,7 @@ class Helpers:
     def _slots_of(self, peer: PeerId) -> int:
         if peer == self.scheduler.me:
             return self.scheduler.runner.slots.total
-        slots, _ = self._known.get(peer, (1, BEAT_MS))
+        slots, _ = self._slots_and_interval.get(peer, (1, BEAT_MS))
         # A peer without slots for this job loses its queued tasks through referrals. Where there
         # are none, those tasks have to count as running, so that they become late and are copied.
         return slots if self.scheduler.gate.allows_referrals else max(1, slots)
@@ -428,17 +434,20 @@ class Helpers:
         ledger = self.scheduler.ledger
         # This value changes when the job gets new tasks, which makes a forecast renew its quotas.
         version = ledger.next_stage, sum(stage.declared for stage in ledger.live)
-        tasks = ledger.unsettled
+        open_task_count = ledger.unsettled
         now_s = trio.current_time()
         for stage in ledger.live:
             if stage.unsettled and self.scheduler.gate.allows_referrals:
-                yield stage.index, self._forecast(stage.index).quotas(tasks, version, now_s)
+                yield (
+                    stage.index,
+                    self._forecast(stage.index).quotas(open_task_count, version, now_s),
+                )
 
     def _enforce_quotas(self, reclaimer: Reclaimer) -> None:
         """Take back the excess that slow helpers got from others, or before they were measured."""
         claims = self.scheduler.claims
         for stage, quotas in self._quotas():
-            holders = [peer for peer in self._known if claims.table(peer).get(stage)]
+            holders = [peer for peer in self._slots_and_interval if claims.table(peer).get(stage)]
             self._forecast(stage).held_by(holders, trio.current_time())
             for peer, quota in quotas.items():
                 excess = claims.held(peer, stage).count - quota
@@ -473,9 +482,9 @@ class Helpers:
                 self._referrals.heard(peer)
                 self.scheduler.tallies[peer].stolen += sum(work.size for work in works)
             case Claims() if peer == self.scheduler.me:
-                self._own_claims(message)
+                self._on_own_heartbeat(message)
             case Claims():
-                self._claims(peer, message)
+                self._on_heartbeat(peer, message)
             case Completed(signed=signed):
                 if not self._policy.may_lead():
                     raise FencedError("this peer has stopped leading the job")
@@ -505,7 +514,7 @@ class Helpers:
                         self.scheduler.recorder.stored(
                             peer, task, blob, size, blob in message.files
                         )
-                self._holds(peer, blobs[: limits.HAVE_MAX])
+                self._record_blobs(peer, blobs[: limits.HAVE_MAX])
             # A `Relay` carries a nested call from the worker `token`. If the peer may not hold
             # tasks, that worker is ended. With the reason "given back", its task is not blamed.
             case Relay() if peer not in granted or self._policy.lacks_feature(peer):
@@ -519,7 +528,7 @@ class Helpers:
             case _:
                 raise RefusedError(f"a leader does not accept {type(message).__name__} messages")
 
-    def _own_claims(self, message: Claims) -> None:
+    def _on_own_heartbeat(self, message: Claims) -> None:
         """Handle a heartbeat that this machine sends to itself.
 
         It lists the tasks that are still running here from an earlier epoch. Unlike a helper's
@@ -529,10 +538,10 @@ class Helpers:
         scheduler = self.scheduler
         scheduler.reruns.running(message.running)
         scheduler.claims.claim(scheduler.me, dict(message.held), trio.current_time())
-        if tasks_to_drop := tuple(self._over(message)):
+        if tasks_to_drop := tuple(self._finished_tasks(message)):
             self._outgoing.post(scheduler.me, Drop(scheduler.job, self.epoch, tasks_to_drop))
 
-    def _claims(self, peer: PeerId, message: Claims) -> None:
+    def _on_heartbeat(self, peer: PeerId, message: Claims) -> None:
         """Handle a helper's heartbeat.
 
         Record which tasks the helper holds and runs, and queue those that it has returned. Tell it
@@ -563,13 +572,13 @@ class Helpers:
             self._requeue(previous_claims, message.returned)
         # 2. Update the peer's slots and whether it seeks work. The interval between heartbeats
         # grows with the number of helpers, and `Beat` tells the peer of a change.
-        _, previous_interval_ms = self._known.get(peer, (1, BEAT_MS))
+        _, previous_interval_ms = self._slots_and_interval.get(peer, (1, BEAT_MS))
         interval_ms = round(self.scheduler.claims.pace() * 1e3)
-        self._known[peer] = (message.slots, interval_ms)
+        self._slots_and_interval[peer] = (message.slots, interval_ms)
         self._referrals.heard(peer)
         if self._surplus(peer) >= 0:
             self._idle.mark_busy(peer)
-        elif self._sends_away:
+        elif self._sheds_requests:
             self._idle.add(peer)
         if interval_ms != previous_interval_ms:
             self._outgoing.post(peer, Beat(self.scheduler.job, interval_ms))
@@ -582,8 +591,8 @@ class Helpers:
         else:
             self.reasons.pop(peer, None)
         # 4. Note the blobs that the peer has downloaded, and tell it which tasks to drop.
-        self._holds(peer, message.have[: limits.HAVE_MAX])
-        if tasks_to_drop := (*self._over(message), *unproven):
+        self._record_blobs(peer, message.have[: limits.HAVE_MAX])
+        if tasks_to_drop := (*self._finished_tasks(message), *unproven):
             self._outgoing.post(peer, Drop(self.scheduler.job, self.epoch, tasks_to_drop))
 
     def _requeue(self, claimed: Mapping[int, RangeSet], returned: Iterable[StageRange]) -> None:
@@ -593,16 +602,16 @@ class Helpers:
         """
         scheduler = self.scheduler
         claims = self.scheduler.claims
-        parts = (
+        returned_ranges = (
             (stage, *part)
             for stage, lo, hi in returned
             if stage in claimed and stage in scheduler.ledger and lo < hi
             for part in claimed[stage].intersect(lo, hi)
         )
         # Subtract the tasks that this machine or any helper still holds, and queue the rest.
-        tables = [scheduler.runner.held(), *map(claims.table, claims.holders())]
-        for stage, tasks in by_stage(parts, {}).items():
-            for table in tables:
+        held_by_machine = [scheduler.runner.held(), *map(claims.table, claims.holders())]
+        for stage, tasks in by_stage(returned_ranges, {}).items():
+            for table in held_by_machine:
                 for part in table.get(stage, ()):
                     tasks.remove(*part)
             for part in tasks:
@@ -626,7 +635,7 @@ class Helpers:
             self._outgoing.post(peer, Drop(self.scheduler.job, self.epoch, ranges))
         self.lost(peer)
 
-    def _over(self, message: Claims) -> Iterator[tuple[int, tuple[Range, ...]]]:
+    def _finished_tasks(self, message: Claims) -> Iterator[tuple[int, tuple[Range, ...]]]:
         """Yield the tasks in a heartbeat that are already cancelled or finished, by stage."""
         # `dict` keeps only the last entry of a stage that is listed twice. That is the only entry
         # that `Granted.sift` has validated.
@@ -643,13 +652,13 @@ class Helpers:
     def _speculate(self, now_s: float) -> None:
         """Find late tasks, and offer duplicates of them to this machine and the waiting peers."""
         arrivals = self._completions.sweep()
-        if self._copies is not None:
+        if self._blob_copies is not None:
             # Backup copies of blobs compete with results for the network, and a requested copy
             # can't be cancelled. They are therefore throttled even before results are delayed,
             # unless the network is known to be fast.
             is_slow = (self._data.bytes_per_s or 0) < SLOW_BYTES_PER_S
             is_behind = any(arrival.after_s > limits.HEARTBEAT_S for arrival in arrivals)
-            self._copies.set_congested(is_slow or is_behind)
+            self._blob_copies.set_congested(is_slow or is_behind)
         # An exclusive job (`--in-place`) must never run a task on two machines at once.
         if not self.scheduler.runner.is_exclusive and self._speculator.sweep(now_s, arrivals):
             self._duplicate_here()
@@ -669,7 +678,7 @@ class Helpers:
             ):
                 self.scheduler.run_again(work)
 
-    def _holds(self, peer: PeerId, blobs: Sequence[bytes]) -> None:
+    def _record_blobs(self, peer: PeerId, blobs: Sequence[bytes]) -> None:
         """Record that a peer has these blobs. If the script has discarded any of them, tell the
         peer to delete those.
         """
@@ -708,7 +717,7 @@ class Helpers:
         self.granter.lost(peer)
         self._referrals.heard(peer)
         self._idle.remove(peer)
-        self._known.pop(peer, None)
+        self._slots_and_interval.pop(peer, None)
         self._placement.lose(peer)
         self.installing.pop(peer, None)
         self.resting.pop(peer, None)
@@ -753,7 +762,7 @@ class Helpers:
                 self.wake_idle_peers()
             # Peers that were sent away may not find the last spare tasks among their neighbours.
             self._spare_task_count = (
-                self._referrals.spare(self._speculator.suspect) if self._sends_away else 0
+                self._referrals.spare(self._speculator.suspect) if self._sheds_requests else 0
             )
             for peer in self._idle.recall(self._spare_task_count):
                 self._wake_peer(peer)

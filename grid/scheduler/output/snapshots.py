@@ -8,9 +8,8 @@ out, and the blobs are not pinned, so they give way when the job needs the disk.
 its folder to learn what its task has read. That is why we open only the files there that the task
 has already written, and announce the walk (see `grid.api.folders.listings`).
 
-In this file, `place` is the job's workspace on this machine, `root` is a process's copy of the
-job's folder, and `top` is an open file descriptor of `root`. A `Found` describes a file as (path,
-mode, size, mtime in ns).
+In this file, `root` is a process's copy of the job's folder, and `root_fd` is an open file
+descriptor of `root`. A `Found` describes a file as (path, mode, size, mtime in ns).
 """
 
 from __future__ import annotations
@@ -55,53 +54,53 @@ SPARE_RESERVES: Final = 2.0
 
 
 async def take(
-    place: Workspace, script_root: Path | None, store: BlobStore
+    workspace: Workspace, script_root: Path | None, store: BlobStore
 ) -> tuple[list[OutputFile], int]:
     """Return the files of a snapshot, and the number of those that were left out.
 
     Raises OSError, StoreFull or `trees.TooDeepError`.
     """
-    files, left_out = await _take(place, script_root, store)
+    files, left_out = await _refresh(workspace, script_root, store)
     # Tasks from an earlier term may still be running in workspaces of their own.
-    for retired in [each for each in place.family if each is not place]:
-        more, count = await _take(retired, None, store)
-        files = files + more
-        left_out = left_out + count
+    for retired in [each for each in workspace.family if each is not workspace]:
+        retired_files, retired_left_out = await _refresh(retired, None, store)
+        files = files + retired_files
+        left_out = left_out + retired_left_out
     return files, left_out
 
 
-async def _take(
-    place: Workspace, script_root: Path | None, store: BlobStore
+async def _refresh(
+    workspace: Workspace, script_root: Path | None, store: BlobStore
 ) -> tuple[list[OutputFile], int]:
     """Replace the snapshot of one workspace, reusing the blobs of unchanged files."""
-    roots = _running_tasks(place)
+    since_ns_by_root = _running_tasks(workspace)
     if script_root is not None:
         # Of the script's folder, all changed files count, whenever they were written.
-        roots = {script_root: 0, **roots}
-    old_snapshot = place.snapshot
-    place.snapshot = {}
+        since_ns_by_root = {script_root: 0, **since_ns_by_root}
+    old_snapshot = workspace.snapshot
+    workspace.snapshot = {}
     left_out = 0
-    with trees.announced_walk(place.folder, COUNTING):
-        for root, since_ns in roots.items():
+    with trees.announced_walk(workspace.folder, COUNTING):
+        for root, since_ns in since_ns_by_root.items():
             # A worker may exit at any time, and its folder is then removed.
             with suppress(FileNotFoundError):
-                left_out += await _add_folder(place, root, since_ns, old_snapshot, store)
-    current_blobs = {file.blob.id for file in place.snapshot.values()}
+                left_out += await _add_folder(workspace, root, since_ns, old_snapshot, store)
+    current_blobs = {file.blob.id for file in workspace.snapshot.values()}
     for blob in {file.blob.id for file in old_snapshot.values()} - current_blobs:
         store.discard(BlobId(blob))
-    workdir = place.setup.workdir.removeprefix(place.setup.code).strip("/")
+    workdir = workspace.setup.workdir.removeprefix(workspace.setup.code).strip("/")
     files = [
         replace(file, name=posixpath.relpath(f"/{file.name}", f"/{workdir}"))
-        for file in place.snapshot.values()
+        for file in workspace.snapshot.values()
     ]
     return files, left_out
 
 
-def _running_tasks(place: Workspace) -> dict[Path, int]:
+def _running_tasks(workspace: Workspace) -> dict[Path, int]:
     """Return the folder of each busy worker, with the time at which its task began."""
     booted_ns = time.time_ns() - time.monotonic_ns()
     start_ns_by_folder = {}
-    for worker in place.runner.workers:
+    for worker in workspace.runner.workers:
         index, started_ns = worker.child.progress()
         if worker.child.root and (bundle := worker.running) and bundle.at <= index < bundle.hi:
             start_ns_by_folder[Path(worker.child.root)] = booted_ns + started_ns
@@ -109,46 +108,48 @@ def _running_tasks(place: Workspace) -> dict[Path, int]:
 
 
 async def _add_folder(
-    place: Workspace,
+    workspace: Workspace,
     root: Path,
     since_ns: int,
-    earlier: dict[tuple[Path, Found], OutputFile],
+    old_snapshot: dict[tuple[Path, Found], OutputFile],
     store: BlobStore,
 ) -> int:
-    """Add the files of one process to `place.snapshot`, and return how many were left out.
+    """Add the files in `root` to `workspace.snapshot`, and return how many were left out.
 
-    `earlier` is the previous snapshot, whose entries are reused for unchanged files.
+    `old_snapshot` is the previous snapshot, whose entries are reused for unchanged files.
     """
-    with open_root(place, root) as top:
+    with open_root(workspace, root) as root_fd:
         written_files = await trio.to_thread.run_sync(
-            _files_written_since, place, top, root, since_ns
+            _files_written_since, workspace, root_fd, root, since_ns
         )
-        initial_count = len(place.snapshot)
+        initial_count = len(workspace.snapshot)
         # If there are too many files, keep those with the latest mtime.
         newest_first = sorted(written_files, key=lambda file: file[3], reverse=True)
         newest = newest_first[: NAMED_FILES_MAX - initial_count]
         changed = []
         for file in sorted(newest):
-            old_entry = earlier.get((root, file))
+            old_entry = old_snapshot.get((root, file))
             if old_entry is not None and store.has(BlobId(old_entry.blob.id)):
-                place.snapshot[root, file] = old_entry
-            elif stub := _stub_entry(place, root, file):
-                place.snapshot[root, file] = stub
+                workspace.snapshot[root, file] = old_entry
+            elif stub := _stub_entry(workspace, root, file):
+                workspace.snapshot[root, file] = stub
             else:
                 changed.append(file)
         for batch in batches(changed, ()):
-            for file, entry in await _store(place, top, batch, store):
-                place.snapshot[root, file] = entry
-    return len(written_files) - (len(place.snapshot) - initial_count)
+            for file, entry in await _store_batch(workspace, root_fd, batch, store):
+                workspace.snapshot[root, file] = entry
+    return len(written_files) - (len(workspace.snapshot) - initial_count)
 
 
-def _files_written_since(place: Workspace, top: int, root: Path, since_ns: int) -> list[Found]:
+def _files_written_since(
+    workspace: Workspace, root_fd: int, root: Path, since_ns: int
+) -> list[Found]:
     """Return the regular files in `root` that were written since `since_ns`."""
     files = []
-    for file in left_in(top, root, submitted(place), umask_of(place), Tally()):
+    for file in left_in(root_fd, root, submitted(workspace), umask_of(workspace), Tally()):
         path, mode, _, _ = file
         folder, name = os.path.split(path)
-        with suppress(OSError), trees.opened(top, folder) as folder_fd:
+        with suppress(OSError), trees.opened(root_fd, folder) as folder_fd:
             status = os.stat(name, dir_fd=folder_fd, follow_symlinks=False)
             # Files that the task received from its caller must not count as written. They may
             # arrive in the clock tick in which it began, but their mtime is set explicitly, and so
@@ -160,22 +161,22 @@ def _files_written_since(place: Workspace, top: int, root: Path, since_ns: int) 
     return files
 
 
-def _stub_entry(place: Workspace, root: Path, file: Found) -> OutputFile | None:
+def _stub_entry(workspace: Workspace, root: Path, file: Found) -> OutputFile | None:
     """Return the entry of a file whose content is a blob already, perhaps on another machine."""
     name, mode, size, time_ns = file
     path = str(root / name)
     with suppress(OSError):
-        if place.stubs and overlays.is_unadopted(path):
-            path = os.path.join(place.setup.code, name)
-    content = place.stubs and place.stubs.content_of(path)
+        if workspace.stubs and overlays.is_unadopted(path):
+            path = os.path.join(workspace.setup.code, name)
+    content = workspace.stubs and workspace.stubs.content_of(path)
     if not content:
         return None
     blob = BlobRef(content.blob, content.blob_size)
     return OutputFile(name, blob, mode, content.offset, size, time_ns)
 
 
-async def _store(
-    place: Workspace, top: int, batch: list[Found], store: BlobStore
+async def _store_batch(
+    workspace: Workspace, root_fd: int, batch: list[Found], store: BlobStore
 ) -> list[tuple[Found, OutputFile]]:
     """Copy a batch into one blob, and return the files that could be copied, with their entries."""
     size = sum(length for _, _, length, _ in batch)
@@ -186,33 +187,33 @@ async def _store(
             "there is no room for a copy of the job's files. "
             "Free some disk space, or wait until the job has ended",
         )
-    path = place.spool.exchange.private_path()
+    path = workspace.spool.exchange.private_path()
     with path.open("wb") as pack:
-        starts = await trio.to_thread.run_sync(lambda: dict(_pack(top, batch, pack)))
+        offsets = await trio.to_thread.run_sync(lambda: dict(_pack(root_fd, batch, pack)))
         pack_bytes = pack.tell()
     blob = BlobRef(bytes(await store.adopt(path)), pack_bytes)
     entries = []
-    for file, start in starts.items():
+    for file, start in offsets.items():
         name, mode, length, time_ns = file
         entries.append((file, OutputFile(name, blob, mode, start, length, time_ns)))
     return entries
 
 
-def _pack(top: int, batch: list[Found], pack: BinaryIO) -> Iterator[tuple[Found, int]]:
+def _pack(root_fd: int, batch: list[Found], pack: BinaryIO) -> Iterator[tuple[Found, int]]:
     """Append the files to `pack`, and yield each with its start, unless it was being rewritten."""
     for file in batch:
         start = pack.tell()
-        if _copy(top, file, pack):
+        if _copy_file(root_fd, file, pack):
             yield file, start
         else:
             pack.truncate(pack.seek(start))
 
 
-def _copy(top: int, file: Found, pack: BinaryIO) -> bool:
+def _copy_file(root_fd: int, file: Found, pack: BinaryIO) -> bool:
     """Copy the bytes that a file had when it was listed. Return False if they have changed."""
     name, _, size, time_ns = file
     try:
-        source = open_below(top, name)
+        source = open_below(root_fd, name)
     except OSError:
         return False
     with source:

@@ -67,14 +67,14 @@ class JobRecord:
         self.first_parts: dict[str, dict[str, int]] = {}
         """The checksums of what each function depends on (`KeyTail.parts`), by its name."""
         self._alike_count = 0
-        self._siblings: dict[Kind, list[int]] = {}
+        self._stages_by_kind: dict[Kind, list[int]] = {}
         """The indices of the stages in `live`, by kind. `_free` has the unpaired ones."""
         for index, stage in self.live.items():
             self._read_key(stage.opened)
             kind = stage.function, stage.ordered, stage.parent
-            self._siblings.setdefault(kind, []).append(index)
+            self._stages_by_kind.setdefault(kind, []).append(index)
             self.arguments += stored_arguments(pieces(stage) if not stage.ordered else ())
-        self._free = {kind: [*stages] for kind, stages in self._siblings.items()}
+        self._free = {kind: [*stages] for kind, stages in self._stages_by_kind.items()}
 
     def _read_key(self, opened: StageOpened) -> None:
         """Add a stage's function to `first_parts` and `alike`."""
@@ -121,7 +121,7 @@ class JobRecord:
 
     def parts(self, kind: Kind) -> Iterator[StageRange]:
         """Yield (stage, lo, hi) for ranges that together contain all tasks of this kind."""
-        for index in self._siblings.get(kind, ()):
+        for index in self._stages_by_kind.get(kind, ()):
             yield from ((index, lo, hi) for lo, hi in covered(self.live[index]))
 
     def usable(self, stage: int) -> int:

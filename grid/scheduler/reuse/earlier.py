@@ -40,28 +40,34 @@ def extract(job: bytes, state: JobState, epochs: Iterable[int]) -> book.Earlier:
     job_flags = 0 if exposure.is_complete(state.notes, epochs) else book.UNREPORTED
     flags_of = functools.cache(functools.partial(exposure.flags_of, state.notes))
     # For each stage, this lists the stages that its tasks opened, as (task, entry).
-    children: dict[int, list[tuple[int, book.Stage]]] = {}
-    stages = []
+    children_by_parent: dict[int, list[tuple[int, book.Stage]]] = {}
+    script_stages = []
     # A stage has a higher index than its parent's stage, so the reverse order visits it first.
     for index, record in sorted(state.stages.items(), reverse=True):
-        child_stages = children.pop(index, [])
+        child_stages = children_by_parent.pop(index, [])
         inherited_flags = job_flags
         for row in (row for _, child in child_stages for row in child.results):
             inherited_flags |= row.outside
         results = tuple(
             book.Results(
-                lo, hi, first, _data(result), peer, us, flags_of(peer, index) | inherited_flags
+                lo,
+                hi,
+                first,
+                _data(result),
+                peer,
+                elapsed_us,
+                flags_of(peer, index) | inherited_flags,
             )
-            for lo, hi, first, result, peer, us, _ in record.results.all()
+            for lo, hi, first, result, peer, elapsed_us, _ in record.results.all()
         )
         stage = _stage(record, results, child_stages)
         if record.parent is not None:
-            children.setdefault(record.parent[0], []).append((record.parent[1], stage))
+            children_by_parent.setdefault(record.parent[0], []).append((record.parent[1], stage))
         else:
-            stages.append(stage)
+            script_stages.append(stage)
     return book.Earlier(
         state.notes.get(NAMESPACE, job.hex().encode()).decode(errors="replace"),
-        tuple(reversed(stages)),
+        tuple(reversed(script_stages)),
         features.ACTORS in state.needs,
         state.notes.get(REUSED, b""),
     )
@@ -91,13 +97,15 @@ def restore_history(state: JobState, volumes: Iterable[tuple[Volume, bytes]]) ->
 
 
 def _stage(
-    record: StageRecord, results: tuple[book.Results, ...], below: list[tuple[int, book.Stage]]
+    record: StageRecord,
+    results: tuple[book.Results, ...],
+    child_stages: list[tuple[int, book.Stage]],
 ) -> book.Stage:
-    """Return a stage's entry. `below` has the stages that its tasks opened, as (task, entry)."""
+    """Return a stage's entry. `child_stages` are those that its tasks opened, as (task, entry)."""
     blobs = [(task, _part(blob)) for task, stored in record.blobs.items() for blob in stored]
-    blobs += [(task, part) for task, child in below for _, part in child.blobs]
-    nested = [(task, child.name) for task, child in below]
-    nested += [(task, name) for task, child in below for _, name in child.nested]
+    blobs += [(task, part) for task, child in child_stages for _, part in child.blobs]
+    nested = [(task, child.name) for task, child in child_stages]
+    nested += [(task, name) for task, child in child_stages for _, name in child.nested]
     options = record.opened.options
     # A task may have caught a failure of its own calls, and failures are never reused.
     is_pure = options.pure and not (record.parent and record.failures)
@@ -108,7 +116,7 @@ def _stage(
         record.opened.submitted,
         record.opened.key,
         resources_of(options),
-        is_pure and all(child.pure for _, child in below),
+        is_pure and all(child.pure for _, child in child_stages),
         tuple(
             book.Arguments(piece.first, piece.count, piece.digest, _data(piece.arguments))
             for piece in record.segments.all()

@@ -154,21 +154,27 @@ def plan_mounts(mounts: Iterable[Mount], unanswered: Sequence[str] = ()) -> Moun
     # `mount_guard.py` gets each mount as a letter for its rights and a path, such as "r/usr".
     guarded = [_guard_letter(mount) + mount.path for mount in planned.values()]
     # Then find the outermost mounts that must wait for a file server.
-    silent = [path for path in planned if any(is_within(path, share) for share in unanswered)]
-    late = sorted({_late_root(path, planned) for path in silent})
-    late = [path for path in late if not _is_below(path, late) and _can_come_late(path, planned)]
-    guarded += [mount_guard.UNANSWERED + path for path in late]
+    unanswered_mounts = [
+        path for path in planned if any(is_within(path, share) for share in unanswered)
+    ]
+    late_mounts = sorted({_late_root(path, planned) for path in unanswered_mounts})
+    late_mounts = [
+        path
+        for path in late_mounts
+        if not _is_below(path, late_mounts) and _can_come_late(path, planned)
+    ]
+    guarded += [mount_guard.UNANSWERED + path for path in late_mounts]
     # Finally write the options. A late mount gets a folder without permissions as its mount point,
     # unless an enclosing mount shows the real folder.
     options: list[str] = []
     for path, mount in planned.items():
-        if path in late and _outer(path, planned).kind not in SHOWN:
+        if path in late_mounts and _enclosing_mount(path, planned).kind not in SHOWN:
             options += "--perms", "0000", "--tmpfs", path
-        elif path not in ("/", *late) and not _is_below(path, late):
+        elif path not in ("/", *late_mounts) and not _is_below(path, late_mounts):
             options += _options(mount)
     # Hidden folders become read-only last, because bubblewrap must create mount points in them.
     for path in hidden:
-        if not _is_below(path, late):
+        if not _is_below(path, late_mounts):
             options += "--remount-ro", path
     private_prefixes = tuple(f"{folder}/" for folder in private)
     mounted = tuple(path for path in planned if path.startswith(private_prefixes))
@@ -180,7 +186,7 @@ def _is_below(path: str, folders: Iterable[str]) -> bool:
     return any(path != folder and is_within(path, folder) for folder in folders)
 
 
-def _outer(path: str, planned: dict[str, Mount]) -> Mount:
+def _enclosing_mount(path: str, planned: dict[str, Mount]) -> Mount:
     """Return the innermost mount above `path`."""
     return planned[max((each for each in planned if _is_below(path, [each])), key=len)]
 
@@ -196,7 +202,7 @@ def _late_root(path: str, planned: dict[str, Mount]) -> str:
     Likewise, a hidden folder at or below `path` can't be covered until the server answers. Any
     enclosing mount that would show it is therefore left out too.
     """
-    outer = _outer(path, planned)
+    outer = _enclosing_mount(path, planned)
     contains_hidden = any(
         each.kind is Kind.HIDDEN and is_within(each.path, path) for each in planned.values()
     )
@@ -212,7 +218,7 @@ def _can_come_late(path: str, planned: dict[str, Mount]) -> bool:
     """Return False if the job's own folders lie below `path`, as they do in the peer's home."""
     inner = [each for each in planned if _is_below(each, [path])]
     return planned[path].kind in SHOWN and all(
-        _outer(each, planned).kind in SHOWN for each in inner
+        _enclosing_mount(each, planned).kind in SHOWN for each in inner
     )
 
 

@@ -86,9 +86,11 @@ def to_stop(tasks: Sequence[Task], excess_bytes: int) -> list[Task]:
     """
     if not tasks:
         return []
-    blamed = max(tasks, key=lambda task: task.used_bytes - task.share_bytes).job
-    liable = [task for task in tasks if task.job == blamed or task.used_bytes > task.share_bytes]
-    _oldest, *younger = sorted(liable, key=lambda task: task.began_s)
+    blamed_job = max(tasks, key=lambda task: task.used_bytes - task.share_bytes).job
+    candidates = [
+        task for task in tasks if task.job == blamed_job or task.used_bytes > task.share_bytes
+    ]
+    _oldest, *younger = sorted(candidates, key=lambda task: task.began_s)
     stopped = []
     for task in sorted(younger, key=lambda task: (task.has_effects, -task.began_s)):
         if excess_bytes > 0:
