@@ -117,8 +117,9 @@ class Tables:
         if fs.is_url(place.path):
             return place
         path = _absolute(place.path, self._query)
-        # A view outlasts the working folder, so its paths get no marker. The exception is a working
-        # folder that could be mistaken for a Hive partition, such as `year=2024`.
+        # Mark where the relative part of the path begins (see `_mark_typed_part`). A view outlasts
+        # the working folder, so its paths get no marker. The exception is a working folder that
+        # could be mistaken for a Hive partition, such as `year=2024`.
         if place.kind == "files" and (not self._is_view or "=" in os.getcwd()):
             path = _mark_typed_part(path, place.path)
         # On a grid, the database is sent with the job, so it must be one consistent file.

@@ -1,4 +1,8 @@
-"""The screens of `grid top` for one machine, one job and one task."""
+"""The screens of `grid top` for one machine, one job and one task.
+
+Each is a `Page`, which polls the peer. `parts` yields the screen's Textual widgets. `read` asks the
+peer in a background thread. `show` puts the answer into the widgets, and returns the title line.
+"""
 
 from __future__ import annotations
 

@@ -116,6 +116,7 @@ class CatalogueReplica:
         leader = PeerId(raft.leader.peer) if raft.leader is not None and has_leader else None
         end = raft.log.last_term, raft.log.last_index
         members = tuple(map(masked, raft.log.config.members))
+        # `awaited` is not empty while the history is provisional, having begun without a majority.
         return Standing(
             self.history, masked(raft.node), leader, members, end, bool(self.state.awaited)
         )

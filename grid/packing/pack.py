@@ -11,6 +11,15 @@ Files are selected in three ways. The script imports them, the user names them w
 they are sent *automatically*, because a string in the code or an argument mentions them. A
 `FileCollector` gathers those mentions, as one `Group` of files for each path or pattern.
 
+For example, `grid submit --file big.parquet job.py`, where job.py imports util and opens "a.json":
+
+    job.py, util.py    the script and its import    tarball
+    a.json             mentioned in the code        tarball
+    big.parquet        named with `--file`          a pack
+    notes.txt          none of these                not sent
+
+`pack` has the steps. `prepare` does the first one, and `_divide_files` decides where a file goes.
+
 This module guarantees three things:
 
 - A problem with the script, its options or its imports is reported in one line, before anything is
@@ -77,7 +86,8 @@ def pack(
     comment, except that "files", "with" and "requirements" of both apply, and "env" is merged.
     `option_names` lists the options of `grid submit`, such as "--verify", so that the user can be
     warned if one of them appears in `args`. If the job is run with `-m`, then `script` is the file
-    of `module`.
+    of `module`. `recipient` has the callbacks that show progress, and that ask this machine's peer
+    which packs it has already.
 
     Raises PackError if the script can't be submitted as it is.
     """
@@ -98,24 +108,26 @@ def pack(
     # 2. Expand the `--file` options, and divide all files between the tarball and the packs.
     input_files = inputs.find(specs, script_path.parent, notes)
     input_sizes = inputs.placed(input_files)
+    # Warn if the script seeds a random generator although the job has no `--seed`.
     if script_header.seeds_generator(text) and "seed" not in submission.options:
         notes.append(script_header.UNSEEDED)
     checks.check_dotenv(collector, submission.env, input_sizes)
 
+    # `snapshot` lists the tarball's contents, and `oversized` the paths that fit nowhere.
     sent_descriptions: list[str] = []
     snapshot, pack_files, oversized = _divide_files(
         collector, code, input_sizes, sent_descriptions, submission
     )
     checks.check_absolute(collector, notes)
     checks.check_variables(collector, submission.options | {"env": submission.env}, notes)
-    # 3. A SQLite file may be incomplete without its log, so send a consistent copy in place of
+    # 3. A SQLite file may be incomplete without its WAL, so send a consistent copy in place of
     # both. A copy that turns out too large moves from the tarball to the packs.
     copies = databases.Copies(
         [*map(str, snapshot.files), *pack_files, *input_files.values()], staging
     )
     pack_files |= copies.into_tarball(snapshot)
     # 4. List the files that stay behind. The job uses the list to notice that it misses one, and
-    # the user gets a summary. The logs of step 3 (`superseded`) count as sent.
+    # the user gets a summary. The WALs of step 3 (`superseded`) count as sent.
     scan = unsent.Scan(
         snapshot, collector.bases, [*pack_files, *copies.superseded], oversized=oversized
     )
@@ -159,8 +171,9 @@ class Prepared(NamedTuple):
     submission: Submission
     """The submission so far. In a Python job, its `script` is still an absolute path."""
     has_conda: bool
+    """True if the job's packages include a conda environment."""
     launcher: Path | None = None
-    """The script of the Python tool that the job runs."""
+    """If the job runs an installed Python tool, this is its script, such as .venv/bin/pylint."""
 
 
 def prepare(
@@ -173,7 +186,8 @@ def prepare(
 ) -> Prepared:
     """Find a job's imports and packages. Raises PackError.
 
-    This is the part of `pack` that a job with `--in-place` needs too. It serves four kinds of job:
+    This is the part of `pack` that is needed even with `--in-place`, where the job runs in a shared
+    folder. It serves four kinds of job, of which `--as-is` runs an unmodified program:
 
         the user typed       `module`   `is_installed`   the source that is parsed
         job.py, job.ipynb    None       False            that file
@@ -376,6 +390,8 @@ def _divide_files(
         *map(str, omitted_folders),
         *(path for group in omitted for path in group.files or ()),
     }
+    # The third argument lists folders to create even if they stay empty. A job with `--after`
+    # inherits other jobs' files, which may lie anywhere, so its tarball's root is that of the disk.
     snapshot = tarball.FolderSnapshot(
         folders, files, [*collector.folders, *omitted_folders], "after" in submission.options
     )

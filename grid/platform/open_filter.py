@@ -27,6 +27,14 @@ process can't listen itself, because C code may hold the GIL while it opens a fi
 thread could then answer. The listening process must also be an ancestor of the caller, because it
 reads the path from the caller's memory, which many systems allow only to ancestors.
 
+A worker's filters are set up in these steps:
+
+1. `connect` takes its socket to the fork server, the process that has forked it.
+2. `start` installs the narrow filter.
+3. If the worker gets a stub, `widen` adds the wide filter.
+
+From then on, the kernel pauses each matching call until the fork server has dealt with the file.
+
 This is not a security measure. An ordinary user may install a filter only in a process that has
 given up the ability to gain privileges. Processes in the sandbox have done so. Giving up that
 ability outside the sandbox would break `sudo`, so there only root gets a filter.
@@ -62,8 +70,8 @@ AT_START, LATER = "at start", "later"
 program. Later, a program that it has started would lack the filter, so the fork server may refuse.
 """
 CHECK_FLAGS: Final = os.O_WRONLY | os.O_APPEND | os.O_ASYNC | os.O_NOCTTY | os.O_NOFOLLOW
-"""No program opens a file with these flags. Such a call is the question of `was_interrupted`, and
-the answer "yes" is the error ECANCELED.
+"""No program opens a file with these flags. `was_interrupted` uses such a call to ask the fork
+server whether a paused call was interrupted. The server answers "yes" with the error ECANCELED.
 """
 
 # These are instruction codes of classic BPF, the language of seccomp filters.
@@ -308,6 +316,7 @@ def _rule(call: Call, is_wide: bool) -> _Program:
         return [load_flags, *tests, _NOTIFY, _ALLOW]
     if call.purpose == USE:
         return [_NOTIFY if is_wide else _ALLOW]
+    # The remaining calls matter only for merging a task's changes, so the script isn't paused.
     if not _watched.is_worker:
         return [_ALLOW]
     if call.purpose == RENAME:

@@ -1,7 +1,14 @@
 """The connection state that `grid.transport.mesh` keeps for each remote peer.
 
 A link is a running connection. A peer has at most one control link, for messages and requests. It
-can also have links for transferring blobs.
+can also have links for transferring blobs, which the mesh opens when it needs to read one.
+
+This module only holds state, and does no I/O. A `Remote` has three groups of attributes:
+
+- The control link is `link`. While there is none, `dial` may be an attempt to open it.
+- If that attempt fails, `has_failed`, `why` and `protocol` describe the failure, and `backoff` and
+  `retry_at` delay the next one. The mesh keeps trying by itself only if the peer is `kept`.
+- The attributes with "blob" in their names, and `reads`, belong to `blob_reader.py`.
 """
 
 from __future__ import annotations
@@ -71,11 +78,15 @@ class Remote:
         self.blob_links: deque[Link] = deque()
         """All links for blobs, oldest first. `blobs` is the link that new reads use."""
         self.blobs_lock = trio.Lock()
+        """Held while a link for blobs is being opened, so that concurrent reads share that link."""
         self.blob_attempts: set[bool] = set()
-        """The running attempts at a link for blobs: False for our dial, True for the reverse."""
+        """The running attempts to open a link for blobs. False stands for our own dial. True stands
+        for a request that the other peer dial us, which helps if it accepts no connections.
+        """
         self.blobs_changed = trio.lowlevel.ParkingLot()
         """The trio tasks that wait for a link for blobs, or for an attempt at one to end."""
         self.reads = trio.Semaphore(BLOB_READS_MAX)
+        """Limits the number of reads from this peer that run at once."""
 
     @property
     def kept(self) -> bool:
@@ -84,6 +95,7 @@ class Remote:
 
     @property
     def forgettable(self) -> bool:
+        """True if no link, attempt or wish to stay connected needs this state any more."""
         return not (
             self.link
             or self.blobs
@@ -128,6 +140,7 @@ class Remotes(dict[PeerId, Remote]):
     def __init__(self, own_id: PeerId) -> None:
         self.own_id = own_id
         self.addresses = AddressBook(self.__contains__)
+        """The known addresses of peers. The book is told which peers have a state here."""
 
     def of(self, peer: PeerId) -> Remote:
         """Return the state of `peer`, creating it if necessary. Raises PeerUnreachable."""

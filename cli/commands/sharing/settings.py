@@ -1,7 +1,15 @@
 """Implements `grid set`, which shows and changes the settings of `grid join`.
 
-A running peer applies its slots, memory, GPUs and tags at once. For any other setting it restarts.
-Without a peer, a change is only saved. A command changes either all of its settings or none.
+A command changes either all of its settings or none. `_apply` takes one of three routes:
+
+    example                         what happens
+    grid set --slots 4              The running peer applies it. Slots, memory, GPUs and tags are
+                                    such *live* settings, and are sent to it as a `Change`.
+    grid set --slots 4 --keep 7d    `keep` is one of `SETTINGS`, so the peer restarts with both.
+    either, with no peer running    The values are only saved, for the next `grid join`.
+
+Three options aren't handled like settings, and need a running peer: `--until` (the time at which
+the peer leaves), `--via` (another address of the grid) and `--trust` (whose jobs need no sandbox).
 
 Three values of `JoinOptions` recur below. In each, None means that a setting has no value.
 
@@ -93,7 +101,9 @@ FIELDS = {"slots": "slots", "memory": "memory_bytes", "gpus": "gpus", "tags": "t
 }
 """The field of `JoinOptions` for each name that `--reset` takes."""
 LIVE_DEFAULTS: dict[str, Any] = {"memory_bytes": 0, "gpus": "none", "tags": ()}
-"""The values that mean the same as no saved value. Resetting these fields needs no restart."""
+"""The default of each live setting that has a fixed one. `--reset` assigns this value, which a
+running peer can do without a restart.
+"""
 
 
 class SetFlags(SettingFlags, frozen=True):
@@ -137,7 +147,8 @@ def _apply(home: Home, flags: SetFlags, before: JoinOptions) -> Offer:
     for field in reset & LIVE_DEFAULTS.keys():
         if getattr(given, field) is None:
             given = replace(given, **{field: LIVE_DEFAULTS[field]})
-    # Turning work back on without a number of slots restores the saved number.
+    # Turning work back on (`no_work` is False, not None) without a number of slots restores the
+    # saved number.
     slots = before.slots if given.no_work is False and not given.slots else given.slots
     # The part that a running peer can apply without a restart.
     change = Change(
@@ -152,9 +163,10 @@ def _apply(home: Home, flags: SetFlags, before: JoinOptions) -> Offer:
     # turns `--add-tag` and `--drop-tag` into the complete list of tags.
     given = replace(given, reset=tuple(reset - LIVE_DEFAULTS.keys()), **change.applied_to(before))
     if flags.restart:
-        # The warning about a peer of another release advises this very command.
+        # Silence the warning that the peer runs another release, as it advises this very command.
         NOTICE.show = lambda text: None
     try:
+        # This only tests whether a peer is running.
         Client.open(home.path).close()
     except NoPeer:
         # These options act on a running peer, and are not settings that could be saved for later.
@@ -186,6 +198,7 @@ def _restart_if_needed(
     a new `--until` also cause a restart. Raises ControlError if the peer doesn't come back with the
     new settings.
     """
+    # `settle` fills in the saved settings for all that `given` leaves open.
     after = home.settle(given, save=False)
     # `fields` lists the settings to compare. It omits those that show their default both before and
     # after. For example, `--hours off` differs from no saved value, but is not worth a restart.
@@ -201,6 +214,7 @@ def _restart_if_needed(
         if flags.trust:
             call_peer("trust", peers=flags.trust)
         return False
+    # This raises for unusable GPUs, while the peer still runs.
     checked_gpus(given.gpus)
     # Test new ports before stopping the peer. Those that it holds itself would appear busy, and are
     # skipped. If one of them fails later, the peer returns to its earlier settings.
@@ -222,6 +236,7 @@ def _restart_if_needed(
     if any(getattr(after, name) != getattr(saved, name) for name in fields):
         message = "the peer died while it was restarting, and runs with its earlier settings"
         raise ControlError("peer-failed", message, "run this again")
+    # Print the notes and warnings of the peer that has just started.
     remark(ready)
     return True
 

@@ -4,7 +4,13 @@ Every process of a job starts with a copy of the submitted files, called the bas
 is a request to run tasks, such as `grid.map` or `grid.submit`. The caller is the script or task
 that makes the request. Before each call, the caller stores its changes since the previous call as a
 layer. A layer is a blob, so other machines can fetch it. The call lists all layers so far, and a
-worker applies them in order (`folder.py`).
+worker applies them in order (`folder.py`). For example:
+
+    the script                        the call's layers
+    writes a.txt, and calls map       L1 = {a.txt}
+    calls map again                   L1
+    removes a.txt, writes b.txt,      L1, L2 = {a.txt removed, b.txt}
+    and calls submit
 
 The grid records the script's calls and their results. After a failure, the script is run again, and
 its calls are matched with the recorded ones in order to reuse the results. The match also compares
@@ -98,6 +104,7 @@ class _LayerFacts:
     absent there.
     """
     eager_bytes: int = 0
+    """The size of the files whose contents are inside the layer, and not deferred."""
     deferred: list[str] = field(default_factory=list)
     """The hex hashes of the blobs that hold the layer's deferred files."""
 
@@ -109,9 +116,16 @@ class LayerBuilder:
     one that is being built. `_captured_states` describes the folder as all these layers leave it,
     so the next layer is the difference between `_captured_states` and the disk.
 
-    There are two sets of fingerprints. `_own_fingerprints` covers this process's own writes, and
-    its XOR goes into `Layers`. `_all_fingerprints` also covers the files that tasks have returned,
-    and its XORs go into `contents`.
+    The folder changes in two ways: this process writes files (its *own* writes), and results bring
+    the files that tasks have written. Layers hold both kinds, but fingerprints tell them apart:
+
+        per name            covers       their XOR                   used for
+        _own_fingerprints   own writes   _written_fingerprint        matching calls after a restart
+        _all_fingerprints   both kinds   _files_fingerprint and      `--reuse` (see `contents`)
+                                         _folders_fingerprint
+
+    `copy` is the folder. It collects inotify events in `since_call`, so that only the names with
+    events need to be compared, and its `arrivals` writes the tasks' files.
     """
 
     def __init__(self, copy: LocalCopy) -> None:
@@ -126,7 +140,11 @@ class LayerBuilder:
         self.begin(copy.first, ())
 
     def begin(self, states: States, layers: Layers) -> None:
-        """Start again from a folder that consists of `layers`. `states` describes its files."""
+        """Start again from a folder that consists of `layers`.
+
+        `states` has the mode, size, mtime and inode of each name. A worker inherits `layers` from
+        its task's caller. Only the layers that are added from now on can be merged here.
+        """
         self._captured_states = states
         self._layers = layers
         self._has_copied_states = False
@@ -153,6 +171,7 @@ class LayerBuilder:
         # The XORs of `_all_fingerprints`: one for folders, and one for all other names.
         self._files_fingerprint = self._folders_fingerprint = 0
         self._folder_names: set[str] = set()
+        """The names in `_all_fingerprints` that are folders, and so count in the second XOR."""
         self.contents: tuple[Layers, int, int] = layers, 0, 0
         """The current layers, and the XORs of the fingerprints of their files and of their folders.
         Unlike the layers' hashes, these don't depend on the order in which files were written.
@@ -254,6 +273,7 @@ class LayerBuilder:
         writing_inodes = open_inodes(self._copy.root)
         read_write_inodes = open_inodes(self._copy.root, os.O_RDWR) if writing_inodes else {}
         self._read_write_names = tuple(read_write_inodes.values())
+        # `events` has an inotify mask for each name to examine. The mask 0 stands for no event.
         events = {**dict.fromkeys(self._read_write_names, 0), **self._copy.since_call}
         self._copy.since_call = {}
         if events == {}:
@@ -319,6 +339,7 @@ class LayerBuilder:
                 by_name.get(name) or Change(name, changes.REMOVED), name in own_names
             )
         for name in own_names:
+            # A name that needs no change in this layer gets 0, which takes it out of the XOR.
             fingerprint = self._all_fingerprints[name] if name in by_name else 0
             self._written_fingerprint ^= self._own_fingerprints.get(name, 0) ^ fingerprint
             self._own_fingerprints[name] = fingerprint
@@ -347,6 +368,7 @@ class LayerBuilder:
         the names in the dropped layers. It gives each name's state before the oldest dropped layer.
         """
         sizes = [len(facts.before) for facts in self._layer_facts]
+        # Start at the oldest layer that is small, or no larger than all newer ones together.
         merge_starts = (
             index
             for index, size in enumerate(sizes)
@@ -387,6 +409,7 @@ class LayerBuilder:
         return Change(name, WHOLE, state.mode, data, time_ns=time_ns)
 
     def _store_deferred(self, change: Change) -> Change:
+        """Return the change with its data as a blob's (hash, size). Store the blob if necessary."""
         if not isinstance(change.data, tuple):
             size = memoryview(change.data).nbytes
             change = change._replace(data=(requests.current().put([change.data], size), size))
@@ -428,6 +451,7 @@ def _fingerprint(change: Change, is_own: bool) -> int:
     """
     data = change.data
     head = repr((change.name, stat.S_IMODE(change.mode))).encode()
+    # For a change that names a blob, the blob's hash stands for the contents.
     data = data[0] if isinstance(data, tuple) else data
     digest = hashlib.blake2b(head, digest_size=16) if is_own else hashlib.sha256(head)
     digest.update(data.encode(errors="surrogatepass") if isinstance(data, str) else data)

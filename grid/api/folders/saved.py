@@ -13,6 +13,15 @@ private /tmp and home of each sandbox that runs the job. The rules are:
 - A file that is open for writing prevents a checkpoint, unless it is a text file that was opened
   before the loop or for appending. Writers such as gzip, Parquet and SQLite keep state in memory,
   which can't be saved.
+
+For example, a script opens loss.csv before its loop, and each iteration adds a line to it. The
+checkpoint after iteration 40 has the file's 40 lines and its write position. A restarted script
+opens loss.csv again, which empties it. `restore` then writes the 40 lines into that same file, and
+moves the open stream to their end.
+
+A *name* is a path relative to the job's folder. *Private* files are those in the /tmp and home of
+the script's own sandbox. *Leftovers* are those that tasks have left in other sandboxes. The object
+`outside_writes.current` tracks both: its `own()` maps the private files' names to their paths.
 """
 
 from __future__ import annotations
@@ -61,13 +70,16 @@ class Snapshot(NamedTuple):
     """
 
     changes: list[Change]
-    """The differences from the submitted files. The `data` of a file is a list of chunks, and its
-    `before` is its value in `open_log.origins`, if it has one.
+    """The differences from the submitted files. The `data` of a file is a list of chunks. Its
+    `before` is its *origin*, if known: a letter that says whether the script has overwritten the
+    file or built on an earlier version (see `open_log.origins`).
     """
     positions: dict[str, int]
     """The write position of each open text file, by name."""
     own: dict[str, int]
-    """The fingerprints of the files that the script itself wrote (see `LayerBuilder.own`)."""
+    """A hash of each file that the script itself wrote, as opposed to its tasks. The script's calls
+    are matched with recorded ones by these hashes, so they must survive a restart.
+    """
     private: dict[str, Change | None]
     """The files in the /tmp and home of the script's sandbox, by name. A value of None means that
     the file existed before the loop and has been removed.
@@ -85,15 +97,19 @@ class SavedFiles:
     def __init__(self, folder: Folder) -> None:
         self._copy = folder.copy
         self._layer_builder = folder.layer_builder
+        """Tracks the script's changes to the job's folder (`_copy`), to send them to workers."""
         self._private_names_before_loop = list(outside_writes.current.own())
         """The names of the files that the sandbox's /tmp and home had before the loop."""
         self._chunk_cache: dict[tuple[State, int], list[Chunk]] = {}
         """The chunks of each file in the last checkpoint, so unchanged files aren't reread.
 
-        The key is the file's state and its `LayerBuilder.version_of` (0 outside the job's folder).
+        The key is the file's state (mode, size, mtime and inode) and a hash of its last change,
+        which is `LayerBuilder.version_of`, or 0 outside the job's folder.
         """
         self._streams: weakref.WeakSet[io.TextIOWrapper] = weakref.WeakSet()
-        """The text streams that searches of the heap have found so far."""
+        """The text streams found so far. The system lists the open files, but to flush or seek one
+        we need its Python object, which only a search of the heap reveals.
+        """
         self._streams_before_loop = weakref.WeakSet(
             stream for _, stream in self._files_being_written() if stream is not None
         )
@@ -117,6 +133,7 @@ class SavedFiles:
                     f"{os.path.basename(name)} is open for writing and is not a plain text file; "
                     "close it first"
                 )
+            # A resumed script would open this file after `restore` has written it, and so empty it.
             if (
                 stream not in self._streams_before_loop
                 and not fcntl.fcntl(stream, fcntl.F_GETFL) & os.O_APPEND
@@ -138,6 +155,7 @@ class SavedFiles:
         # changes for its workers, and `capture` brings it up to date. Its `version_of` is nonzero
         # for each name that it has seen change, even if the size and the mtime were preserved.
         self._layer_builder.capture()
+        # Files from later tasks are applied on top of the saved ones, as they are after a restart.
         self._copy.arrivals.forget()
         now_ns = changes.now_ns()
         states = changes.scan(self._copy.root)
@@ -288,6 +306,8 @@ def _write(path: str, change: Change) -> None:
     if change.data and isinstance(blob := change.data[0], tuple) and blob[1] > CHUNK_BYTES:
         changes.make(folder, change._replace(name=name, kind=DEFERRED, data=blob))
         return
+    # The first chunk overwrites the file, and the others are appended. The file stays writable
+    # until the last one is in.
     for number, chunk in enumerate(change.data or [b""]):
         data = chunk if isinstance(chunk, bytes) else changes.read_blob(chunk)
         changes.make(

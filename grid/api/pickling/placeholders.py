@@ -5,9 +5,16 @@ values yet. A future is therefore pickled as "load the value in the next out-of-
 `FutureBuffer` for that buffer. Filling in the value means replacing the buffer. Nothing is pickled
 twice, and a future can be at any depth of an argument.
 
-The buffer is a segment with one item (see `serialize.py`). It is cut from the bytes in which the
-result arrived, so the caller never unpickles a value in order to pass it on. For a large result,
-the item only names the blob from which the worker loads the value.
+For example, `grid.submit(g, [future, 5])` goes through these steps:
+
+    at submission       pickle: [load_value(buffer 0), 5]    buffer 0: an empty `FutureBuffer`
+    after `filled`      the same pickle                      buffer 0: the future's pickled result
+    in the worker       `load_value` unpickles buffer 0, and `g` gets [result, 5]
+
+Results travel in *segments*, which are batches of pickled values (`grid.ipc.segment_format`). The
+buffer is a segment with one value. `Splitter` cuts it from the segment in which the result arrived,
+so the caller never unpickles a user's object in order to pass it on. For a large result, that one
+value is a `Stored`, which only names the blob from which the worker loads the result.
 
 Pickles name the functions `load_value` and `load_stored`, which must not be renamed or moved.
 """
@@ -88,12 +95,18 @@ def segment_of(value: Any) -> bytes:
 class Splitter:
     """Cuts single values out of a segment of results, without running any of the user's code.
 
-    The bytes of a value don't depend on the other values in the segment, apart from the table of
-    classes. A replay can therefore recognize a dependent call, however the results were batched.
+    A segment has a header, a table with one row per *chunk* (a pickle of values), the pickle of the
+    classes that the values need, and then the chunks.
+
+    Apart from those classes, the bytes that are cut out don't depend on the segment's other values.
+    If the script is restarted, a call with a future therefore has the same argument bytes, however
+    the results were batched, and is matched with its recorded result.
     """
 
     def __init__(self, data: Buffer) -> None:
         self._view = memoryview(data)
+        # A row is a chunk's (length, number of scalars, number of out-of-band buffers). `start` and
+        # `length` locate the classes.
         _, _, self._rows, _, start, length = serialize.read_tables(self._view)
         self._classes = self._view[start : start + length]
         self._firsts: list[int] = []
@@ -123,5 +136,6 @@ class Splitter:
             return None
         chunk = bytes(self._view[start : start + length])
         classes = self._classes if _CLASS_AT in chunk else b""
+        # This heads a segment with no flags, one chunk and no buffers.
         head = HEAD.pack(MAGIC, ONE, 0, 1, 0, len(classes))
         return b"".join((head, CHUNK.pack(length, 0, 0), classes, chunk))

@@ -8,6 +8,16 @@ does what.
 A page is a batch of a stage's pickled arguments. A slot is a running task's share of its machine.
 A task that waits for calls of its own gives up its slot, so that those calls can run.
 
+A map goes through the session's parts in this order:
+
+1. `functions` sends the pickled function, and `open_stage` enters the map's stage into `stages`.
+2. The stage sends its pages with `send`, and its consumer blocks in `wait`.
+3. `reading` receives each result, and `_take` passes it to the stage. `callbacks` runs the
+   callbacks of futures, in a thread of its own.
+4. When the script or the task ends, `finish` waits for the stages that are still open.
+
+`requests` handles the messages that have a single reply, such as storing a blob.
+
 If the channel is lost, or one of the session's threads has an internal error, the session fails.
 All pending and later calls then raise the same GridError, so that the script ends with a message
 and doesn't hang.
@@ -103,6 +113,7 @@ class Session:
         self.nested = False
         """True if the running task has made calls of its own."""
         self.caller = Caller()
+        """Counts the stages and actor calls of the running code, so a rerun's can be recognized."""
         self.trace_failure: Callable[[str], None] = lambda error: None
         """A function that makes the job's trace list the running task as failed, although the task
         returns a result. A shell command with an exit status is such a task.
@@ -234,6 +245,8 @@ class Session:
             if kind is wire.Result:
                 stage.on_result(message.lo, message.hi, body, message.path, message.skip)
             elif kind is wire.Failure:
+                # If the grid itself has refused the call, `finish` reports that even if the script
+                # ignores the error.
                 refusals.note_failure(getattr(stage, "name", ""), message)
                 stage.on_failure(message, body)
             elif kind is wire.Cancelled:
@@ -332,6 +345,9 @@ class Session:
             stage.number = number = self.stages.count
             self.enlist(stage)
             self.stages.count += 1
+            # `place` tells the leader which stage this repeats if the task runs again. It is (the
+            # number of the actor call being served or -1, the number of this caller's earlier
+            # stages).
             place = (self.caller.call, self.caller.stages) if self.worker else None
             self.caller.stages += 1
         parent = self.begin_call()[:2]
@@ -415,5 +431,6 @@ class Session:
                 # `join` raises RuntimeError for a thread that is still starting.
                 with contextlib.suppress(RuntimeError):
                     thread.join(JOIN_S_MAX)
+        # These tables hold the script's functions, modules and settings, to send them to workers.
         for aspect in (DEFINITIONS, MODULES, PROTOTYPES, PROCESS, SETUPS):
             aspect.release()

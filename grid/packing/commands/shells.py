@@ -1,6 +1,7 @@
 """Finds the words of a command that a shell would run as code, as in `sh -c SCRIPT`.
 
-This prevents shell injection. In `sh -c 'wc {}'`, a file named `a; rm b` would become part of the
+This prevents shell injection. A batch job runs its command once for each item, such as a file, and
+puts the item in place of `{}`. In `sh -c 'wc {}'`, a file named `a; rm b` would become part of the
 script. `placeholders.py` refuses to put such a value into any word that this module finds.
 
 A shell may stand anywhere in a command, as after `env`, `timeout` or `busybox`, so each word that
@@ -22,11 +23,24 @@ from grid.packing.commands.programs import SHELL
 from grid.packing.terms import Words
 
 EXAMPLE: Final = """sh -c 'PROGRAM "$1"' _"""
-"""A command that safely passes one more word to PROGRAM."""
+"""The safe form that an error message suggests. The item follows as one more word, and becomes `$1`
+without being parsed. The `_` fills the place of `$0`.
+"""
 CSH_EXAMPLE: Final = "tcsh -c 'PROGRAM $2:q' _"
 FISH_EXAMPLE: Final = "fish -c 'PROGRAM $argv[2]' _"
 """In tcsh and fish, `_` is the first argument. It keeps the next word from being an option."""
 
+# These patterns say which options take a value, for each family of programs:
+#
+#   sh, bash, zsh   -o, -O, and long options such as --rcfile, --init-file and --emulate
+#   ksh             -o, -R, -T
+#   csh, tcsh       -c, whose value is the script
+#   fish            -c, -C, -d, -D, -f, -o, -p as a word's last letter, and long options
+#   flock           -w, -E, --timeout, --wait, --conflict-exit-code
+#
+# Long options can be abbreviated, so only their first letters are compared. With `=`, the value is
+# in the same word, and they don't match.
+#
 # Each match of these patterns in an option stands for one value among the following words. In
 # `bash -eo pipefail -c SCRIPT`, `SH_VALUES` matches the "o", so `pipefail` doesn't end the options.
 SH_VALUES: Final = re.compile(r"^-(rcfile|init-file)$|^--(rc|init|pro|emu)[^=]*$|[oO]")
@@ -76,10 +90,12 @@ def _options(words: Words, values: re.Pattern[str]) -> Words:
 
     `values` is a pattern such as `SH_VALUES`, which matches the options that take a value.
     """
+    # This counts the following words that are values of earlier options.
     pending_values = 0
     for index, word in enumerate(words):
         is_option = word.startswith(("-", "+"))
         if not pending_values and (word == "--" or not is_option):
+            # `is_option` is true here only for "--", which the result includes.
             return words[: index + is_option]
         pending_values = max(0, pending_values - 1)
         # Short options can be combined, as in `-eo`, so each letter may take a value. A long option
@@ -92,7 +108,8 @@ def _options(words: Words, values: re.Pattern[str]) -> Words:
 def _posix_script(name: str, words: Words) -> Words:
     """Return a POSIX shell's options and its first operand, if that operand is a script."""
     options = _options(words, KSH_VALUES if "ksh" in name else SH_VALUES)
-    # Even without `-c`, ksh93 runs an operand as code if no file has that name.
+    # Even without `-c`, ksh93 runs an operand as code if no file has that name. `ksh {}` is exempt,
+    # because there the user asks to run each item as a script.
     is_code = name.startswith(("ksh", "rksh")) and words[len(options) :][:1] != ["{}"]
     if is_code or any(map(SH_SCRIPT_OPTION.fullmatch, options)):
         return words[: len(options) + 1]
@@ -102,6 +119,7 @@ def _posix_script(name: str, words: Words) -> Words:
 def _wrapper_scripts(words: Words) -> Words:
     """Return the values of `-c` among the arguments of a program such as `su`."""
     return [
+        # The value is the rest of the word, as in `-cSCRIPT`, or else the next word.
         option[1] or following
         for word, following in itertools.pairwise([*words, ""])
         if (option := WRAPPER_OPTION.fullmatch(word))

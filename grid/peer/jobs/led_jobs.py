@@ -8,8 +8,19 @@ network. This module gives each run three things:
 - a `CopyManager`, which arranges for other peers to store copies of the job's files and results;
 - a way to publish the signed announcements from which other peers learn of the job.
 
-`hosted_jobs.py` decides when a submitted job gets a run here. `grid.peer.commands.attached` starts
-the runs of `grid.connect()`.
+A run begins in one of two ways:
+
+- A submitted job has a Raft log. When this peer becomes its leader, `hosted_jobs.py` calls
+  `new_run`, and starts the result.
+- A job of `grid.connect()` has no log and never gets another leader. `grid.peer.commands.attached`
+  builds its run, and passes it to `start_alone`.
+
+Either kind of run calls `connect` once it is ready to hand out tasks, and `announce` to publish its
+state.
+
+The machines of one grid may run different releases. A *feature* is a named capability, such as
+"actors", that older releases lack. Each peer lists the features that it has, and a job's *needs*
+are those that a peer must have to take part in it.
 """
 
 from __future__ import annotations
@@ -60,8 +71,8 @@ if TYPE_CHECKING:
     from grid.worker.workspace import Services, Workspace
 
 RECORDED: Final = features.ACTORS, features.FUTURES, features.OUTPUTS
-"""The protocol features that are added to a job's required ones when it first uses them, because
-other machines treat such a job differently.
+"""The features that are added to a job's needs when it first uses them. Other machines must learn
+of them, because they treat such a job differently.
 """
 
 
@@ -71,20 +82,32 @@ class LedJobs:
 
     identity: Identity
     profile: Profile
+    """This peer's description of itself, which includes its address."""
     services: Services
+    """The resources that all jobs on this peer share, such as the slots and the blob store."""
     jobs: JobRegistry
+    """All jobs that this peer knows. Its `board` has the latest announcement of each."""
     gossip: Gossip
     mesh: Mesh
+    """The connections to other peers."""
     outgoing: OutgoingQueue
     verification: Verification
+    """Knows which peers are barred from a job because `--verify` caught a wrong result."""
     copy_holder: CopyHolder
+    """Keeps this peer's own copies of jobs' blobs."""
     nursery: Nursery
     access: Access
+    """Decides which peers may run a job, by their policies and features."""
     readiness: Readiness
+    """Remembers for each job whether this machine can start its script."""
     candidates: Candidates
+    """A run uses these to search for another machine that can start its script."""
     await_turn: Callable[[ReplicatedRun], Awaitable[None]]
     """A function that waits until a run may start its script, for example in the queue."""
     helper: Helper
+    """The part of this peer that runs other leaders' tasks. It may still be running some for a job
+    of which this peer has just become the leader.
+    """
 
     def __post_init__(self) -> None:
         self.loopback = Loopback(self.identity.id, self.outgoing, self.mesh, self.nursery)
@@ -93,7 +116,9 @@ class LedJobs:
         """The scripts' processes that are still running from an earlier term of leadership."""
 
     def declare(self, wiring: Wiring) -> None:
-        """Tell the runs of connections, and of changes of the policy."""
+        """Subscribe to peers' connecting and disconnecting, and to changes of the policy that says
+        whose jobs this peer runs.
+        """
         wiring.on_up.append(self._up)
         wiring.on_lost.append(self.down)
         wiring.on_policy.append(self.policy_changed)
@@ -129,9 +154,11 @@ class LedJobs:
                 and self.access.refusal(run.spec)
             ):
                 run.abandon()
+                # Offer the leadership to those voters that may run the job.
                 run.replica.resign(self.access.runners(run.replica.voters, run.spec))
 
     def _new_copy_manager(self, run: JobRun, replicas: Sequence[PeerId]) -> CopyManager:
+        """Return a run's `CopyManager`. `replicas` are the peers that store the job's log."""
         wanted_copies = run.spec.options.replicas
         return CopyManager(
             run.job,
@@ -141,8 +168,11 @@ class LedJobs:
             self.mesh.connected(),
             replicas,
             self.mesh.read_blob,
+            # The number of copies of a blob that can't be computed again, and then that of a costly
+            # result.
             max(1, min(wanted_copies, len(replicas))),
             wanted_copies,
+            # The job's files are spread over the peers that may run it, except for its submitter.
             first_leader(run.spec),
             lambda peer: self.access.runs(peer, run.spec),
         )
@@ -162,6 +192,7 @@ class LedJobs:
         self.nursery.start_soon(self._run_alone, run, pins)
 
     async def _run_alone(self, run: JobRun, pins: str) -> None:
+        """Run a job without a log to its end, and then release its files."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(run.copies.run)
@@ -183,6 +214,7 @@ class LedJobs:
             is_barred=members.is_barred,
             lacks_feature=lambda peer: bool(self.access.missing(peer, run.spec)),
             on_completed=partial(self._warn_if_outdated, run),
+            # `request` is a process's `wire.Need`, and the function that posts the reply.
             need=lambda *request: nursery.start_soon(self._answer_feature_request, run, *request),
             on_blocked=run.report_blocked,
             name_of=lambda peer: members.names([peer]),
@@ -201,7 +233,11 @@ class LedJobs:
         )
 
     def _warn_if_outdated(self, run: JobRun, peer: PeerId) -> None:
-        """Warn if a helper's results come from a release that may have computed them wrongly."""
+        """Warn if a helper's results come from a release that may have computed them wrongly.
+
+        That is so if the script has changed an object of one of its modules in place, and the
+        helper lacks `MODULE_OBJECTS`, the feature that repeats such changes in its workers.
+        """
         helper_features = self.access.features_of(peer) if run.changes_modules else None
         if helper_features is not None and features.MODULE_OBJECTS not in helper_features:
             run.report_outdated(peer)
@@ -216,16 +252,19 @@ class LedJobs:
         feature = request.feature
         needs = self.jobs.board.needs
         error = ""
+        # `needs.own` has the features of this peer's release.
         if feature not in needs.own:
             leader = self.jobs.names([self.jobs.me])
             error = f"{leader} leads the job and lacks {in_words([feature])}: update peergrid there"
         elif feature == features.OUTPUTS and run.replica is None:
+            # `OUTPUTS` lets a task's large files stay on its machine, where they may get lost.
             error = "a job without a log can't compute a lost file again"
         elif feature == features.MODULE_OBJECTS:
             run.changes_modules = True
         elif feature == features.GPUS:
             await run.find_gpus()
         elif feature in RECORDED and feature not in run.needs and run.scheduler is not None:
+            # Tell the job's log, this peer's table, and the helpers that hold tasks of the job.
             run.record_need(feature)
             needs.add(run.spec, [feature])
             for peer in self.access.runners(run.scheduler.claims.peers(), run.spec):
@@ -237,6 +276,7 @@ class LedJobs:
     def announce(self, run: JobRun, signed: SignedSpec) -> None:
         """Announce the state of a run, unless this peer has lost the job's leadership."""
         if not run.abandoned:
+            # `run.place` is the job's workspace on this machine, which has its queue of tasks.
             work = run.place is not None and bool(run.place.runner.queue)
             self.announce_state(signed, run.epoch, run.output, run.replica, work=work)
 
@@ -254,6 +294,9 @@ class LedJobs:
         `work` is True if the job has queued tasks that other peers could take.
         """
         job = job_id(signed.payload)
+        # A failure that was decided without a majority of the job's replicas has a message type of
+        # its own. Older releases aren't sent that type, because they would end the job even where a
+        # majority still runs it.
         is_minority_failure = output.outcome is not None and output.outcome.alone_in is not None
         announcement = (LoneFailure if is_minority_failure else Announcement)(
             signed,
@@ -265,6 +308,9 @@ class LedJobs:
             work,
         )
         if replica is not None:
+            # Add the evidence that this peer was elected, and the job's earlier leaders. `branch`
+            # says in which of the job's histories it leads. There can be several after a network
+            # split.
             announcement = replace(
                 announcement,
                 branch=replica.standing_branch,

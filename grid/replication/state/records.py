@@ -5,14 +5,18 @@ A stage's `StageRecord` says which tasks exist, and which are done, failed or ca
 
 A stage can have millions of tasks, so it is stored as ranges of task numbers in tables of integers.
 `Segments` holds the arguments. One segment contains the pickled arguments of consecutive tasks.
-`Results` holds the results. Large data lives in blobs. The tables refer to blobs and peers by small
-numbers, which the job's `Names` assigns.
+`Results` holds the results. A row covers the tasks [lo, hi). Small data is stored in the row, as
+its *payload*, and large data lives in blobs. The type `Where` stands for either.
+
+The tables refer to blobs and peers by small numbers, which the job's `Names` assigns. `Piece` and
+`Done` are the decoded forms of the two tables' rows.
 
 After a change of leader, the job's script runs again, which is called a replay. The replayed script
 may use the same task numbers for different tasks, or group the tasks into different segments. An
 old segment becomes invalid as a whole when a new segment overlaps it. The old segment's tasks
 outside the overlap move to `left_segments` and `left_results`. The replay can still reuse their
-results from there, until new segments cover those task numbers too.
+results from there, until new segments cover those task numbers too. For example, if a new segment
+with the tasks [0, 60) replaces one with [0, 100), then the tasks [60, 100) move.
 
 In an unordered stage, the script receives results as they finish. A result's *turn* is its position
 in that order of delivery, and is recorded so that a replay delivers the results in the same order.
@@ -42,6 +46,7 @@ NUMBER_MAX: Final = 1 << 62
 
 
 _HALVES: Final = struct.Struct(">qq")
+"""Splits a segment's digest (its hash) into two integers, because columns hold only those."""
 assert _HALVES.size == DIGEST_BYTES, f"{DIGEST_BYTES} bytes of digest do not fill two columns"
 
 
@@ -51,7 +56,9 @@ class Done(NamedTuple):
     lo: int
     hi: int
     first: int
-    """The task that produced the first value in `result`. Its number can be less than `lo`."""
+    """The task that produced the first value in `result`, which holds a batch of values. It is less
+    than `lo` if this row covers only a later part of the batch.
+    """
     result: Where
     peer: bytes
     elapsed_us: int
@@ -152,7 +159,7 @@ class _NamedTable(RangeTable):
         return copied
 
     def _take(self, source: Self, row: Row) -> None:
-        """Add a row of a table that has other names."""
+        """Copy a row from `source`, renumbering its blob and peer for this table's `names`."""
         raise NotImplementedError
 
 
@@ -300,6 +307,7 @@ class StageRecord:
         self.name = opened.name
         self.ordered = opened.ordered
         self.parent = opened.parent
+        """The task that opened the stage, or None if the script did."""
         self.total: int | None = None
         """The number of tasks, or None while more may be added."""
         self.cancelled = False

@@ -1,20 +1,33 @@
-"""Packs the answered calls of the actors' table into a volume, which is one immutable blob.
+"""Moves old calls to actors out of a job's replicated state, into immutable blobs called *volumes*.
 
-The problem. A task that runs again must get its earlier answers. At the first call of every task,
-the leader must therefore find out whether that task has run before. It nearly never has, and the
-check must take neither a read from the disk nor memory for each finished task.
+A call to an actor must take effect once, even if its *caller* (the script, a task, or an actor's
+method) runs again after a failure. The job's `ActorTable` therefore records each call twice:
 
-The approach. A call's key is its caller's path (see `callers.py`) and its position. The table keeps
-only a few ranges of keys for each volume, its spans, and a key outside all spans is certainly new.
-A span ends wherever new callers can still appear, which is at the unfinished tasks of open stages.
-Suppose that a volume has tasks 0 to 99 and 500 to 599 of a running map, and a thousand finished
-maps before it. It then has three spans, and task 100 lies in none of them.
+- under its caller, by its *position* (0 for that caller's first call), so that a rerun gets the
+  recorded answer;
+- in its actor's *list* of the calls since the actor's last snapshot, from which a lost actor is
+  rebuilt.
 
-Calls are stored by caller, for reruns, and in each actor's *list* of the calls since its snapshot,
-from which a lost actor is rebuilt.
+The table is in memory and in each snapshot of the log, so it must stay small. `Draft` chooses the
+answered calls that move to the next volume. This module does no I/O.
 
-A span that is too wide costs a needless read, but never gives a wrong answer. This module does no
-I/O.
+The problem. At the first call of every task, the leader must find out whether that task has run
+before. It nearly never has, and the check must take neither a read of a volume nor memory for each
+finished task.
+
+The approach. A call's key is (its caller's path, its position). A *path* says where a task comes
+from: task 7 of the script's stage 2 has the path (2, 7), and task 5 of the first stage that this
+task opens has (2, 7, 0, 5). For each volume, the table keeps only a few ranges of keys, its
+*spans*. A key outside all spans is certainly new. A span ends wherever new callers can still
+appear, which is at the unfinished tasks that `OpenWork` knows. For example:
+
+    callers in the volume                      span
+    all tasks of the finished stages 0 to 999  from (0, 0) to the last task of stage 999
+    tasks 0 to 99 of the running stage 1000    from (1000, 0) to (1000, 99)
+    tasks 500 to 599 of that stage             from (1000, 500) to (1000, 599)
+
+Task (1000, 100) lies in no span, so its first call needs no read. A span that is too wide costs a
+needless read, but never gives a wrong answer.
 """
 
 from __future__ import annotations
@@ -50,13 +63,19 @@ table, and a rerun reads a volume whole.
 """
 ROWS_MAX: Final = 8_000
 LISTED_BYTES_MAX: Final = 384 << 10
-"""The limits on the callers that one event lists, so that it fits into an entry of the log."""
+"""An event in the job's log lists the callers that move to a volume. These limits on their number
+and on the list's size keep the event within one entry of the log.
+"""
 ROW_BYTES: Final = 36
 """The size of one caller's row in an event, at most. A span takes this and two paths."""
 RANGES_MAX: Final = 8
-"""Unanswered calls split a caller's answered ones into ranges. A volume takes this many."""
+"""The most ranges of answered calls that a volume takes from one unfinished caller. For example,
+if of the calls 0 to 9 only call 4 has no answer yet, the ranges are [0, 4) and [5, 10).
+"""
 HEADER: Final = -1
-"""The position under which a finished caller itself is found, with its number of calls."""
+"""A position before all real ones, at which the span of a finished caller begins. Looking up the
+key (path, `HEADER`) thus finds the volume that has the caller's record, with its number of calls.
+"""
 
 
 class Contents(msgspec.Struct, array_like=True, gc=False):
@@ -74,15 +93,19 @@ decoder: Final[msgpack.Decoder[Contents]] = msgpack.Decoder(Contents)
 class OpenWork:
     """The callers that are running or have yet to run, at one moment.
 
-    A path is a series of numbers of `TASK_BYTES` each, which name a stage and a task in turn. Task
-    7 of the script's stage 2 has the path (2, 7), and task 5 of the first stage that this task
-    opens has (2, 7, 0, 5). Without its last number, a task's path is thus its stage's path.
+    A path is stored as bytes, with `TASK_BYTES` for each number. Without its last number, a task's
+    path is its stage's path. A caller also has an *identity*, which is a short name derived from
+    its path (see `callers.py`). A task is *settled* once it is done, has failed or is cancelled.
     """
 
     def __init__(
         self, ledger: Ledger, actors: Mapping[int, bytes], links: Mapping[bytes, Sequence[Link]]
     ) -> None:
-        """`actors` has the actors by their stages, and `links` has each caller's processes."""
+        """Take the unfinished stages from `ledger`, the leader's account of the job's tasks.
+
+        `actors` has each actor's identity, by the index of the stage that runs the actor. `links`
+        has the processes that are running each caller, by the caller's identity.
+        """
         self._links = links
         self._stages: dict[bytes, StageState] = {}
         """The stages that are not complete, by path."""
@@ -92,7 +115,10 @@ class OpenWork:
                 self._stages[stage_origin(ledger, actors, stage).path] = stage
 
     def has(self, origin: Origin) -> bool:
-        """Return whether the caller has a process or is an unsettled task. The script always is."""
+        """Return whether a caller may still make calls.
+
+        That holds for the script, for a caller that a process is running, and for unsettled tasks.
+        """
         stage = self._stages.get(origin.path[:-TASK_BYTES])
         return (
             origin.identity == SCRIPT.identity
@@ -103,10 +129,11 @@ class OpenWork:
         )
 
     def spare(self, table: ActorTable) -> tuple[tuple[bytes, int, int], ...]:
-        """Return the answers that a job without a log doesn't need, as `ActorsTrimmed.calls`.
+        """Return the answers that can be dropped if the job has no log, as with `grid.connect`.
 
         Its script runs only once, and so needs no answer that it has read. The script's own tasks
-        need none once they have finished.
+        need none once they have finished. Each item is (a caller's identity, lo, hi), and stands
+        for the positions [lo, hi).
         """
         read_by_script = [
             (SCRIPT.identity, *link.spare) for link in self._links.get(SCRIPT.identity, ())
@@ -130,9 +157,11 @@ class OpenWork:
         # Outside open stages, callers are grouped by the actor at which their path starts, if any.
         # Such a path begins with `ACTOR_PATH` and the actor's identity, which is two numbers long.
         key = path[: len(ACTOR_PATH) + 2 * TASK_BYTES] if path.startswith(ACTOR_PATH) else b"", 0
+        # Try each prefix of the path as a stage's path. The last match is the innermost stage.
         for end in range(TASK_BYTES, len(path), TASK_BYTES):
             if (stage := self._stages.get(path[:end])) is not None:
                 task = int.from_bytes(path[end : end + TASK_BYTES])
+                # `gaps` has the ranges of unsettled tasks from `task` on.
                 gaps = stage.settled.gaps(task, limits.TASKS_MAX + 1)
                 next_unsettled = gaps[0][0] if gaps else task
                 key = path[:end], next_unsettled
@@ -141,6 +170,10 @@ class OpenWork:
 
 class Draft:
     """The calls that the next volume takes from `table`. The table may change afterwards.
+
+    A finished caller moves whole (`_finished_callers`). An unfinished one stays in the table, and
+    only ranges of its answered calls move (`_partial_calls`). `callers` has the data of both kinds.
+    A volume holds either callers or actors' `lists`, and never both.
 
     The constructor chooses the calls, and `encode` packs them. Once the blob is stored, `event`
     returns the event that removes them from the table. `encode` must come first, because it also
@@ -156,9 +189,10 @@ class Draft:
         self._partial_calls: list[tuple[bytes, int, int]] = []
         """The calls taken from unfinished callers, as (identity, lo, hi)."""
         self._first_turn: tuple[int, int] | None = None
+        """The lowest turn among the script's answers that move, and the position of that call."""
         self._spans: dict[object, tuple[VolumeKey, VolumeKey]] = {}
-        """The span of each group. A group is an actor's identity for its list, an unfinished
-        caller's origin, or the `OpenWork.group` of finished callers.
+        """The volume's spans. Each actor's list has one, under the actor's identity, and so has
+        each unfinished caller, under its origin. Finished callers share one per `OpenWork.group`.
         """
         self._event_bytes = 0
         """An estimate of the size of the event, not of the volume."""
@@ -174,6 +208,7 @@ class Draft:
 
     def _take_lists(self, table: ActorTable) -> None:
         """Take the actors' lists if they are long. Snapshots usually keep them short."""
+        # `actor.calls` begins with the call number `base`. Calls before `answered` have answers.
         lists = {
             identity: dict(enumerate(actor.calls[: actor.answered - actor.base], actor.base))
             for identity, actor in table.actors.items()
@@ -200,8 +235,9 @@ class Draft:
             self._finished_callers.append(taken)
             self._extend_span(work.group(origin.path), origin.path, HEADER, caller.end)
         elif answered or caller.runs:
-            # `runs` has the oldest calls, which are compressed and all answered. Take the first
-            # `RANGES_MAX` ranges between unanswered calls, and leave later calls in the table.
+            # `caller.runs` has the oldest calls in compressed batches, and they are all answered.
+            # `caller.calls` has the newer ones. Take the first `RANGES_MAX` ranges between
+            # unanswered calls, and leave later calls in the table.
             lo = caller.runs[0].lo if caller.runs else min(answered)
             unanswered = RangeSet(
                 (position, position + 1) for position in caller.calls if position not in answered
@@ -210,6 +246,7 @@ class Draft:
             _, hi = ranges[-1]
             taken.drop(hi, caller.end)
             self._partial_calls += [(origin.identity, *positions) for positions in ranges]
+            # Each range takes a row of the event. `_extend_span` counts one of them.
             self._event_bytes += ROW_BYTES * (len(ranges) - 1)
             self._extend_span(origin, origin.path, lo, hi)
         else:

@@ -5,6 +5,16 @@ The dispatcher runs on the job's leader. The script *declares* tasks by opening 
 each of which holds the pickled arguments of consecutive tasks. The dispatcher queues these tasks
 for this machine's workers, and other peers (the *helpers*) take some of them from that queue.
 
+For example, `grid.map(f, range(1000))` leads to these calls:
+
+    open_stage     The function `f` is registered.
+    add_page       For each page, its tasks are written to the job's log and queued.
+    close_stage    The stage has 1,000 tasks, and gets no more.
+    complete       For each batch of results, they are logged and passed to the script.
+    fail           A task has failed. It is queued again, or the script gets its error.
+
+Ranges of tasks are written [lo, hi). In a method's arguments, `index` is the number of a stage.
+
 - A task is *settled* when it is done, has failed for good, or is cancelled. The `Ledger` ensures
   that this happens only once, so the stage's *owner* (the process that opened it) gets exactly one
   outcome for each task.
@@ -93,7 +103,7 @@ class Function(NamedTuple):
     body: Payload
     name: str
     key: bytes = b""
-    """The value of `wire.Stage.key`."""
+    """Hashes that the log keeps with the stage, by which `--reuse` or a replay recognizes it."""
     code: int = 0
     """The value of `wire.Define.code`."""
 
@@ -181,7 +191,18 @@ class HelperHooks:
 
 
 class Dispatcher:
-    """The tasks of one job. The code that opens the job's workspace must set `runner`."""
+    """The tasks of one job. The code that opens the job's workspace must set `runner`.
+
+    The dispatcher keeps these parts in step:
+
+        ledger     which tasks exist, and which are settled
+        runner     this machine's queue and workers; its `store` has the functions and arguments
+        recorder   writes events to the job's log, and does nothing if the job has none
+        claims     which tasks each helper holds, according to its heartbeats
+        granted    which tasks each helper was given, and so may report on
+        reruns     the attempt numbers of tasks that run again because their machine was lost
+        tracer     the leader's part of the job's timeline
+    """
 
     runner: TaskRunner
 
@@ -206,6 +227,7 @@ class Dispatcher:
         self.me = me
         self.defaults = defaults
         self.spool = spool
+        """The folder for data that is too large to keep in memory."""
         self.ledger = Ledger(next_stage)
         self.tracer = LeaderTracer()
         self.claims = ClaimTable(me)
@@ -215,10 +237,13 @@ class Dispatcher:
         self.argument_bytes = 0
         """The size of the segments with unsettled tasks, whether in memory or on disk."""
         self.progress = trio.lowlevel.ParkingLot()
+        """Coroutines wait here for the job's counts to change (see `changed`)."""
         self._estimates: dict[int, Estimate] = {}
+        """Estimates the time left for each of the script's unfinished stages, by index."""
         self._report_until_s = 0.0
         """Until this time, each sweep wakes the watchers of `progress`, to update the time left."""
         self._argument_memory = 0
+        """The part of `argument_bytes` that is in memory."""
         self._owners: dict[int, StageOwner] = {}
         self._wake_helpers = worked
         """Called when there are queued tasks that helpers could take."""
@@ -340,6 +365,7 @@ class Dispatcher:
                 self._argument_memory += length
             self.argument_bytes += length
             digest = digests[number] if digests else b""
+            # Only a small segment gets its hash as its blob's name at this point.
             blob = digest if length <= limits.SEGMENT_INLINE_BYTES else b""
             self.runner.store.hold(
                 stage.index, Segment(next_task, count, length, refs), piece, blob, digest=digest
@@ -448,6 +474,8 @@ class Dispatcher:
         if not newly_settled:
             payloads.release(body)
             return 0
+        # Another run may have settled some of the tasks first, so `newly_settled` can have several
+        # ranges. Each needs a reference to the results' file, and we hold one already.
         if isinstance(body, FileSlice):
             body.file.owners += len(newly_settled) - 1
         # All results are recorded first, because delivery gives a file away to the owner's process.
@@ -535,11 +563,13 @@ class Dispatcher:
         if should_retry:
             attempt = self.ledger.attempt(index, failure.index)
             if self.runner.runs_commands:
-                # A command compares its attempt with its retries, which a worker's death spares.
+                # A shell command compares its attempt number with its limit of retries. A worker's
+                # death uses up no retry, so count only the command's own failures.
                 attempt = stage.attempts.get(failure.index, 0)
             self.runner.store.stages[index].attempts[failure.index] = attempt
             self.runner.push([TaskRange(index, failure.index, failure.index + 1)], head=True)
             return
+        # The estimate of the time left ignores failures that come this quickly.
         if failure.elapsed_us < limits.HEARTBEAT_S * 1e6:
             stage.failed_at_once += 1
         self.recorder.failed(index, failure, exception, peer)
@@ -567,6 +597,7 @@ class Dispatcher:
         `by` is the peer that ran the tasks, if any.
         """
         self.tracer.changed(stage)
+        # This machine may still have the tasks in its queue or in a worker.
         if by != self.me:
             self.runner.drop(stage.index, lo, hi)
         self.claims.settle(stage.index, lo, hi, by)
@@ -588,7 +619,8 @@ class Dispatcher:
     def sweep(self, now_s: float) -> list[TaskRange]:
         """Do the periodic housekeeping, and return the lost tasks that were queued again.
 
-        Call this once per heartbeat. If tasks must not run twice at once, `fence.py` queues them.
+        Call this once per heartbeat. In a job whose tasks must never run twice at once
+        (`is_exclusive`), nothing is queued here. `fence.py` queues lost tasks once that is safe.
         """
         self.reruns.sweep()
         self._update_estimates(now_s)

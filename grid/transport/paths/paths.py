@@ -2,11 +2,22 @@
 
 `Mesh`, which manages this peer's connections, has one `Paths` object. That object combines the
 parts of this package, and answers other peers' messages about routes, relays and direct
-connections. The package's docstring follows one connection through all the steps.
+connections.
 
 A *neighbour* is a member that has dialled this peer, or that this peer has dialled. A *circuit*
 connects two members through a common neighbour, the relay, and its two TCP connections are its
-*legs*. A `Meeting` waits for a connection that two peers have agreed to open.
+*legs*. A `Meeting` waits for a connection that two peers have agreed to open, and recognizes it by
+a random *ticket*. A *link* is a running, authenticated connection.
+
+Suppose that A can't dial B, and that both are neighbours of R:
+
+1. A calls `open_through`, which sends R an `OpenCircuit` and opens A's leg.
+2. R gets that request in `_answer`. Its `Relay` sends B an `IncomingCircuit`.
+3. B gets that in `_answer`, and opens its leg in `_serve_circuit`. R copies bytes between the legs.
+4. A and B shake hands through the circuit, and each calls `attach` with the new link. One of them
+   then proposes `GoDirect`, to replace the circuit with a direct connection.
+
+Apart from that, a peer can ask a neighbour to `dial_back`, to learn whether its own port is open.
 """
 
 from __future__ import annotations
@@ -85,6 +96,7 @@ class Paths:
         self._welcome = welcome
         self._counters = counters
         self._is_relay = False
+        """True if this peer offers to relay for others, as of the latest `attach`."""
         self._request_limit = Buckets(*REQUESTS)
         self._dial_back_limit = Buckets(*DIAL_BACKS)
 
@@ -115,6 +127,7 @@ class Paths:
         self._update_route(link)
 
     def _update_route(self, link: Link) -> None:
+        """Record the link's present path, which may have become direct, unless it was replaced."""
         if self.routes.links.get(link.channel.peer) is link:
             self.routes.add(link)
 
@@ -160,6 +173,7 @@ class Paths:
     def seen_hosts(self) -> list[str]:
         """Return the addresses from which most connected members see this machine."""
         channels = [link.channel for link in islice(self.routes.links.values(), OBSERVERS_MAX)]
+        # In its handshake (`hello`), each member has said from which address it sees us.
         seen_addresses = (parse_address(channel.hello.seen) for channel in channels)
         hosts = Counter(each[0] for each in seen_addresses if each and messages.is_endpoint(each))
         local_hosts = {channel.path.local_host for channel in channels}
@@ -172,7 +186,10 @@ class Paths:
     # ---- answering ----
 
     def _handle_note(self, link: Link, data: bytes) -> None:
-        """Handle a note. Raises ChannelClosed if it is malformed."""
+        """Handle a one-way message: a change in the sender's neighbours, or a datagram of the DHT.
+
+        Raises ChannelClosed if it is malformed.
+        """
         try:
             note: messages.Note = codec.decode(data, messages.Note)  # type: ignore[arg-type]
         except codec.CodecError as error:
@@ -224,6 +241,7 @@ class Paths:
                 await self._welcome(*await self._open_own_leg(link, meeting))
 
     async def _answer_dial_back(self, link: Link, port: int) -> messages.DialledBack:
+        """Dial the requester at `port`, hang up after the handshake, and report the outcome."""
         address = (link.channel.path.address[0], port)
         error = ""
         try:

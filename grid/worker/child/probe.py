@@ -8,6 +8,10 @@ such input that the task used.
 The probe is a profile function (`sys.setprofile`). It sees every call, including calls of C
 functions, without changing the task's behaviour. It makes Python code several times slower, which
 is why only disputed tasks are probed.
+
+Each kind of input is one bit: `CLOCK`, `MACHINE` (such as the host name or a process id), `CHANCE`
+(randomness, threads or the order of files), `LOCAL` (the machine's files and settings) and
+`NUMERIC` (rounding that depends on the processor).
 """
 
 from __future__ import annotations

@@ -1,24 +1,18 @@
 """Collects the results and failures of a worker's tasks, and sends them to the peer.
 
-A worker receives tasks in bundles (`wire.Run` messages). A message per task would be too slow. The
-results of consecutive tasks are therefore pickled together into a segment and sent in one
-`wire.Done`. Each failure has its own `wire.Failed`. Files that a task wrote and text that it
-printed are attached to its result. Large files stay on this machine, and are only named there.
+A worker receives tasks in *bundles* (`wire.Run` messages). A message per result would be too slow.
+The results of consecutive tasks are therefore pickled together into a *segment*, and sent in one
+`wire.Done`. Each failure has its own `wire.Failed`. We call either message a *report*. If task 2 of
+the bundle [0, 5) raises an exception, the peer typically gets:
 
-- Each task is reported exactly once, in order. The bundle's last message is marked `final`.
-- Results are sent when `FLUSH_NS` has passed or `FLUSH_BYTES` have accumulated.
-- A bundle's first failure is sent at once. Later failures of quick tasks are batched like results,
-  because sending costs more than such a task: it wakes the peer, and needs the check in
-  `_send_reports`.
-- The worker's background thread (the clock thread) sends them too, so that a long task does not
-  delay earlier results. All state is therefore guarded by a lock, with one exception for speed: the
-  main thread appends to `Reporter.scalars` without it.
+    Done(tasks 0 and 1)    Failed(task 2)    Done(tasks 3 and 4, final)
+
+A report also carries its tasks' *effects*: the files that they changed, the text that they printed,
+their warnings, and their *reads* (notes on the files that they read). Large files stay on this
+machine as blobs, and the report only names them.
 
 For each bundle, `tasks.py` calls `begin`, and then `next_tasks` until no task is left. Each task
 ends with `add_result`, `fail` or an append to `scalars`. A last `flush` sends what remains.
-
-A *report* is a `wire.Done` or a `wire.Failed`. A task's *effects* are all that travels beside its
-value, such as changed files, printed text, warnings and *reads* (notes on the files that it read).
 
 A result passes through up to three buffers. Each holds earlier tasks than the one before it:
 
@@ -27,6 +21,16 @@ A result passes through up to three buffers. Each holds earlier tasks than the o
    result's position gives its task's index, so `scalars` is moved here before any other result.
 3. `_unsent_reports` has finished reports, until `_send_reports` writes them to the socket.
    `_make_done` makes one from `_writer` and `_effects`. Its tasks count as *reported* from then on.
+
+The rules are:
+
+- Each task is reported exactly once, in order. The bundle's last report is marked `final`.
+- Results are sent when `FLUSH_NS` has passed or `FLUSH_BYTES` have accumulated.
+- A bundle's first failure is sent at once. Later failures of quick tasks are batched like results,
+  because sending a message and waking the peer costs more than such a task.
+- The worker's background thread (the *clock thread*) sends results too, so that a long task does
+  not delay earlier ones. All state is therefore guarded by a lock, with one exception for speed:
+  the main thread appends to `scalars` without it.
 """
 
 from __future__ import annotations
@@ -66,12 +70,12 @@ FLUSH_NS: Final = 150_000_000
 their bundle should take (see `grid.worker.pace`). A bundle's results thus normally share a message.
 """
 FLUSH_BYTES: Final = 48 << 10
-"""The size at which collected results are sent.
+"""The size at which collected results are sent. It is this low for two reasons:
 
-Peers can send up to 64 KiB of results inside a message. A segment of `FLUSH_BYTES` plus one more
-small result still fits. `FLUSH_BYTES` is also small enough that a result with a large buffer is
-sent at once, unless `ResultWriter.hold` copies that buffer. Pickle only refers to such a buffer, so
-a later task could otherwise modify it.
+- Peers can send up to 64 KiB of results inside a message. A segment of `FLUSH_BYTES` plus one more
+  small result still fits.
+- Pickle doesn't copy a large buffer, such as an array's data, so the next task could modify it.
+  Any result with such a buffer reaches this size, and so is sent or copied before that task runs.
 """
 INLINE_BYTES_MAX: Final = 128 << 10
 """The largest segment that is sent through the socket. A larger one is written to a file, and only
@@ -87,7 +91,9 @@ smaller result reaches the leader in a few milliseconds, and the caller then nee
 FILE_BYTES_MIN: Final = 1 << 20
 """A task's file of at least this size stays on this machine, and the result only names its blob."""
 OUTPUTS: Final = "outputs"
-"""The feature that a job needs for such files, as `grid.protocol.features` names it."""
+"""The name of the protocol feature that lets files stay here. Older releases lack it, so the worker
+asks the job's leader before it first uses the feature.
+"""
 COPY_BYTES_PER_NS: Final = 0.1
 """The assumed speed of copying a result, which is that of a gigabit network."""
 SCALARS_MAX: Final = 1 << 14
@@ -97,8 +103,9 @@ integers.
 FAILED_BYTES_MAX: Final = serialize.EXCEPTION_BYTES_MAX // 2
 """The size limit for a failed task's files, which are sent in one message with its exception."""
 HELD_MAX: Final = 32
-"""The most reports that wait to be sent together. Each failure comes with a `wire.Slow`, so this
-must stay below the number of those that the peer keeps (`grid.worker.tracing.ENDED_MAX`).
+"""The most reports that wait to be sent together. Before a failure is reported, the peer gets a
+record of its task for the job's trace (`wire.Slow`). This limit must stay below the number of such
+records that the peer keeps (`grid.worker.tracing.ENDED_MAX`).
 """
 QUICK_US: Final = 5_000
 """The failure of a task that has taken longer than this is sent at once."""
@@ -110,12 +117,21 @@ assert FLUSH_BYTES < INLINE_BYTES_MAX <= wire.INLINE_BYTES_MAX
 
 
 class Reporter:
-    """Reports the outcome of every task that this worker runs."""
+    """Reports the outcome of every task that this worker runs.
+
+    Three indexes divide the current bundle:
+
+        [_run.lo, _first_unreported)        These tasks are reported.
+        [_first_unreported, taken_until)    These are handed out. Finished ones wait in the buffers.
+        [taken_until, _bundle_end)          `next_tasks` has yet to hand these out.
+
+    `folder` is the worker's private copy of the job's files. Without one, no files are collected.
+    """
 
     scalar_types: frozenset[object] = SCALAR_TYPES
     batches_large_results = False
-    """True if the bundle's large results may share a segment. Those of submitted calls don't,
-    because a call that depends on one of them needs its whole segment.
+    """True if the bundle's large results may share a segment. Those of `grid.submit` don't, because
+    a call that takes one of them as its argument would have to fetch the whole segment.
     """
     stores_results = False
     """True if the bundle's large results are stored as blobs, and only their names are sent. See
@@ -140,6 +156,7 @@ class Reporter:
         self._stopwatch = stopwatch or Stopwatch(memoryview(b""))
         self._lock = threading.RLock()
         self._run = wire.Run(-1, -1, -1, 0, 0, 0)
+        """The current bundle. This value is a placeholder until the first `begin`."""
         self._first_unreported = 0
         """The index of the first task that has not been reported."""
         self._bundle_end = 0
@@ -147,13 +164,14 @@ class Reporter:
         self.taken_until = 0
         """The index after the last task that `next_tasks` has handed out and that will run here."""
         self._charged_until_ns = 0
-        """The start of the time that the next report charges to its tasks."""
+        """A report says how long its tasks took. The next one counts from this time."""
         self._writer = serialize.ResultWriter()
         self._unsent_reports: list[tuple[wire.Done | wire.Failed, list[wire.Buffer]]] = []
         """The reports that are complete, but not sent yet."""
         self._has_failed = False
         """True once a task of this bundle has failed."""
         self._usage = OwnUsage()
+        """Measures this process's use of resources, which each report includes."""
         self._folder = folder
         self._effects: dict[int, TaskEffects] = {}
         """The effects of the tasks that have not been reported, by index."""
@@ -161,7 +179,9 @@ class Reporter:
         self._sent_reads: set[Read] = set()
         """The reads that were sent for the tasks of this bundle."""
         self._temporary_files = None
-        """Finds the temporary files that tasks have left."""
+        """Finds the files that tasks have left in the temporary folder. The script may have made up
+        such a path with `tempfile` on another machine, and then expects the file's contents.
+        """
         if folder is not None:
             self._temporary_files = temporary.Entries(
                 session.setup, os.stat(folder.copy.base_snapshot).st_mtime_ns
@@ -190,6 +210,7 @@ class Reporter:
     def next_tasks(self, count: int) -> range:
         """Return the indexes of up to `count` more tasks."""
         with self._lock:
+            # The worker asks for more tasks only after it has collected the earlier ones' files.
             self._files_collected_until = self.taken_until
             indexes = range(self.taken_until, min(self.taken_until + count, self._bundle_end))
             self.taken_until = indexes.stop
@@ -220,6 +241,9 @@ class Reporter:
                 else:
                     self._writer.add(value)
             except BaseException as error:
+                # A task that returns a generator, or whose result runs out of memory here, is
+                # reported as having raised `error`. Any other error means that the value can't be
+                # pickled.
                 if isinstance(value, serialize.GENERATORS):
                     self.fail(index, error, None)
                     with contextlib.suppress(BaseException):
@@ -254,7 +278,8 @@ class Reporter:
             self._writer = large_writer
         else:
             self._writer = serialize.ResultWriter(IN_BLOB)
-            # The last item says whether computing the result again is faster than copying it.
+            # The segment's only value is (the blob's hash, its size, whether computing the result
+            # again is faster than copying it).
             self._writer.add((name, size, took_ns * COPY_BYTES_PER_NS < size))
         self.flush()
 
@@ -338,6 +363,9 @@ class Reporter:
             data = self._prints.take()
             if not data:
                 return False
+            # Text that mentions the worker's folder is decoded, so that the path can be replaced.
+            # Other text stays bytes, and a large amount is sent without being copied into the
+            # pickle.
             text = paths.relocatable_text(data)
             if len(data) >= OUT_OF_BAND_BYTES and text is data:
                 text = pickle.PickleBuffer(data)
@@ -352,8 +380,9 @@ class Reporter:
                     found
                 )
                 self._effects_bytes += found.size
-                # A message for each small file would cost more than the file does. A mapped file
-                # can't wait, because the next task may change it.
+                # A message for each small file would cost more than the file does, so effects
+                # wait. A file of `MAP_BYTES` or more is memory-mapped and not copied, so the next
+                # task could change its data. A flush is then due at once.
                 if self._effects_bytes >= changes.MAP_BYTES:
                     self.flush_at_ns = 0
 
@@ -378,25 +407,30 @@ class Reporter:
             self._send_reports()
 
     def _send_reports(self) -> None:
+        """Write all queued reports to the socket."""
         if not self._unsent_reports:
             return
-        # If a signal has interrupted a system call that the grid had paused, a task may have gone
-        # on without a file. The worker then exits before it sends anything, and the tasks rerun.
+        # The grid pauses some of a task's system calls, for example to download the file that is
+        # being opened. If a signal has interrupted such a call, the task may have gone on without
+        # the file. The worker then exits before it sends anything, and the tasks run again.
         interruptions.exit_if_interrupted(self._session)
         *earlier, (last, last_parts) = self._unsent_reports
         self._unsent_reports = []
+        # `defer` only buffers a message, so all reports leave with the final `send`.
         for report, parts in earlier:
             self._session.channel.defer(report, *parts)
         self._session.channel.send(last, *last_parts)
 
     def _report_results(self, printed: bool) -> int:
-        """Add the report of the collected results to the held ones, and return the time."""
+        """Queue a `wire.Done` for the collected results, if any. Return the present time in ns."""
         with self._lock:
             self._prints.flush()
             if self.scalars:
                 self._pickle_scalars()
             count = self._writer.count
             now_ns = self._stopwatch.ended(self._first_unreported + count)
+            # `cache` has the objects from `grid.put`. Exit if a task has modified one (see
+            # `flush`).
             if cache.needs_verifying and not cache.verify():
                 self._session.channel.send(wire.Tainted())
                 os._exit(0)
@@ -410,7 +444,8 @@ class Reporter:
             if not count:
                 return now_ns
             # C code may have written to stdout. We can't tell during which task, so attach that
-            # output to the first unreported task.
+            # output to the first unreported task. If Python has printed too (`noted`), all the text
+            # is collected anyway when the running task ends.
             if printed and not self._prints.noted:
                 self.take_prints(self._first_unreported)
             try:
@@ -421,6 +456,8 @@ class Reporter:
 
     def _make_done(self, count: int, now_ns: int) -> None:
         """Put the `count` pickled results and their tasks' effects into one `wire.Done`."""
+        # 1. Add the effects to the segment. New temporary files can't be traced to a task, so the
+        # first one gets them.
         if self._temporary_files is not None and (reports := self._temporary_files.new()):
             self._attach_temporaries(self._first_unreported, reports)
         lo = self._first_unreported
@@ -431,6 +468,7 @@ class Reporter:
             self._effects_bytes = 0
             for index, task_effects in self._pop_effects(self._first_unreported).items():
                 self._writer.attach(index - lo, effects.to_wire(task_effects))
+        # 2. Say which of the script's files the tasks have used. If none, a flag replaces the list.
         fingerprint = self._file_fingerprint()
         if fingerprint == b"":
             self._writer.flags |= file_use.UNTOUCHED
@@ -438,6 +476,7 @@ class Reporter:
         if fingerprint:
             parts = [*parts, fingerprint]
             size = size + len(fingerprint)
+        # 3. Put a large segment into a file (`spool`). If that fails, all of its tasks fail.
         path = ""
         if size > INLINE_BYTES_MAX:
             try:
@@ -463,10 +502,13 @@ class Reporter:
             self._send_reports()
 
     def _file_fingerprint(self) -> bytes | None:
-        """Return the trailer that says which files the tasks have used (see `touches.py`).
+        """Return the bytes that follow a segment, and say which of the script's files were used.
 
-        It is b"" if they have used none, and None if that is unknown. With `--verify` it is always
-        None, because it may differ between the machines whose results are compared.
+        If the script is restarted and writes other files, the result is reused only if these are
+        unchanged (see `grid.ipc.file_use`).
+
+        Return b"" if the tasks have used none, and None if that is unknown. With `--verify` it is
+        always None, because it may differ between the machines whose results are compared.
         """
         return None if self._session.setup.verify else touches.current.file_fingerprint()
 
@@ -567,8 +609,11 @@ class Reporter:
             "To get them, catch the exception in the task\n"
         )
         self._print_error(index, text.encode())
+        # With `--as-is`, the caller gets a notice of the loss too.
         if wire.AS_IS in self._session.setup.env:
             task_effects.notices.append(outside_writes.DROPPED)
+        # Files that are blobs take no room, and stay. Files outside the job's folder (`temporaries`
+        # and `leftovers`) are still named, but lose their data.
         task_effects.files = stored
         task_effects.temporaries = [Temporary(each.report) for each in task_effects.temporaries]
         task_effects.leftovers = [each._replace(data=b"") for each in task_effects.leftovers]

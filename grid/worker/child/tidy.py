@@ -8,6 +8,12 @@ are very short.
 Some changes could alter the next task's result, so they can't wait for the next periodic check. The
 functions that make such changes are patched to trigger a check right after the task. If a change
 can't be undone, such as closing a standard stream's descriptor, the worker exits.
+
+For example, a task calls `signal.alarm(60)` and returns. The patched function calls `touched`, so
+the worker tests `Tidy.due` after the task, and `Tidy.put_right` cancels the alarm.
+
+`PROCESS` is the table of all process-wide settings, which can read, compare and restore each one.
+`Prints` is the worker's replacement for the standard streams.
 """
 
 from __future__ import annotations
@@ -59,13 +65,14 @@ class Tidy:
     def __init__(self, prints: Prints, touched: Callable[[], None]) -> None:
         """Install hooks that call `touched` whenever a task may have changed the process."""
         self._prints = prints
-        # A `Setting` has a reader, a restorer, and the functions whose calls mark it as changed.
-        # These three are only restored here, and `_pack_nothing` keeps their values from being sent
-        # to other processes. `_refuse` raises instead of restoring, which ends the worker.
+        # Only workers track these three settings. A `Setting` takes a function that reads it, one
+        # that restores it, and the names of the functions whose calls mark it as changed. Other
+        # settings are sent along with a task's calls, which `_pack_nothing` prevents for these.
         PROCESS.add(
             "timers",
             Setting(_timers, _set_timers, ("signal.alarm", "signal.setitimer"), pack=_pack_nothing),
         )
+        # `sampled` means that the setting is read between tasks, and not at every `grid.submit`.
         PROCESS.add("tracing", Setting(_tracing, _set_tracing, pack=_pack_nothing, sampled=True))
         PROCESS.add(
             "descriptors",
@@ -98,6 +105,7 @@ def finish(alone: bool) -> None:
     writes there are collected when the task ends. A subprocess that is still running may write
     files too late for that, so a warning is printed.
     """
+    # Threads that a `grid.setup` function has started (`SETUPS`) are meant to outlast tasks.
     for thread in threading.enumerate():
         if (
             not thread.daemon
@@ -170,6 +178,7 @@ def _descriptors() -> list[tuple[int, int] | None]:
 
 
 def _refuse(_value: Any) -> None:
+    """Stand in for restoring the descriptors, which is impossible. The error ends the worker."""
     raise OSError("a task closed or replaced descriptor 0, 1 or 2")
 
 

@@ -1,11 +1,16 @@
 """Runs a command with the variables, output files and helper programs that Slurm would give it.
 
-`grid.packing.commands.slurm` decides all that is known at submission. This module adds what depends
-on the job's id or on the machine. `srun` emulates Slurm's program, and the folder `bin` has
-replacements for `module`.
+A submitted sbatch script becomes a *plan*, which is a list of commands (`plan.Call`): one for a
+plain script, or one for each index of a job array. A command's *position* is its index in the plan.
+Each command is one task, and the worker that gets it calls `execute`.
+
+`grid.packing.commands.slurm` decides all that is known at submission, and stores it in `Call.slurm`
+as the fields of a `Batch`. This module adds what depends on the job's id or on the machine.
+
+The subpackage `srun` emulates Slurm's program, and the folder `bin` has replacements for `module`.
 
 Slurm's job ids are numbers. A command's is derived from the grid job's id and the command's
-position, so it is the same for every attempt, on every machine and after a takeover.
+position, so it is the same for every attempt, on every machine and under a new leader.
 """
 
 from __future__ import annotations
@@ -56,15 +61,18 @@ class Batch(NamedTuple):
     input: str = ""
     appends: bool = False
     notice: Sequence[Any] = ()
-    """The fields of a `process.Notice`, if the script has `--signal` and a time limit."""
+    """If the script has `--signal` and a time limit, the fields of a `process.Notice`. They say
+    which signal to send, and how long before the limit.
+    """
 
 
 def execute(call: plan.Call, argv: list[str], stdin: str, timeout_s: float) -> process.Ended:
     """Run a command as `process.execute` does, and also write its output to Slurm's files."""
     batch = Batch(*call.slurm)
+    # `task` is (stage, index, attempt), and a task's index is its command's position.
     variables = _variables(call, current().task[1])
-    # Slurm limits only the memory that is in use, which the peer measures too. Java and threaded
-    # libraries reserve far more than their scripts ask for.
+    # Remove the kernel's limit on allocations, because Java and threaded libraries reserve far more
+    # than their scripts ask for. Like Slurm, the peer still limits the memory that is in use.
     processes.limit_allocations(0)
     with contextlib.ExitStack() as stack:
         run_folder = stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
@@ -76,6 +84,7 @@ def execute(call: plan.Call, argv: list[str], stdin: str, timeout_s: float) -> p
         err = stack.enter_context(_open(batch, batch.error, variables)) if batch.error else out
         stdin_path = _path(batch, batch.input, variables) if batch.input else stdin
         notice = process.Notice(*batch.notice) if batch.notice else None
+        # `steps` lists the process groups of the script's running sruns, so they can be signalled.
         steps = partial(step.groups, run_folder)
         logs = out, err
         ended = process.execute(
@@ -101,9 +110,11 @@ def install_tools(folder: str) -> Variables:
     for name, text in scripts.items():
         Path(path := f"{tools}/{name}").write_bytes(os.fsencode(text))
         os.chmod(path, 0o700)
-        # These exported functions outlast a login shell's profile, which replaces PATH. After a
-        # function's `srun ... &`, however, `$!` is a subshell that passes no signal on. So srun is
-        # a function only where it has to hide the real one.
+        # With `#!/bin/bash -l`, the login profile replaces PATH, and our tools would drop out of
+        # it. Each tool is therefore also exported as a bash function, which survives that.
+        # For srun, a function has a drawback: after `srun ... &`, `$!` is a subshell that passes no
+        # signal on. So srun is a function only if it must hide a real one on this machine.
+        # Otherwise, bash's handler for unknown commands starts it.
         if name != "srun" or shutil.which(name):
             env[f"BASH_FUNC_{name}%%"] = f'() {{ {shlex.quote(path)} "$@"; }}'
         else:
@@ -158,6 +169,7 @@ def _open(batch: Batch, pattern: str, variables: Variables) -> IO[bytes]:
     """Open an output file, and create its folder if that is missing."""
     path = _path(batch, pattern, variables)
     os.makedirs(os.path.dirname(path) or ".", exist_ok=True)
-    # In the grid's own modules, a plain `open` is not observed. The file would then be taken for
-    # the work of a program, which may have looked for an earlier version.
+    # The grid patches `builtins.open` to learn whether a task overwrites a file or appends to it,
+    # which decides how the file is merged with other tasks' versions. A plain `open` in the grid's
+    # own modules bypasses the patch, so the grid would have to guess.
     return builtins.open(path, "ab" if batch.appends else "wb")

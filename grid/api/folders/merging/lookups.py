@@ -1,13 +1,20 @@
-"""Tells a task's caller which files the task has read, missed and listed.
+"""Tells a task's caller which files the task has read, so that the caller can warn the user.
 
-A task *misses* a file if it looks for the file and doesn't find it.
+A task works in its own copy of the job's folder, and may see other files than it would in a plain
+loop. Only its *caller*, the script or task that has submitted it, can notice that:
 
-Only the caller can tell whether a task saw what it would have seen in a plain loop:
+- The caller knows which files other tasks have changed meanwhile (`siblings.py`).
+- After `grid.connect`, the caller works in the user's own folder, whose data files tasks don't get.
 
-- It knows which files other tasks have changed meanwhile (`siblings.py`).
-- After `grid.connect`, it works in the user's own folder, whose data files tasks don't get.
+A worker therefore attaches a list of `Read` records to each result:
 
-A worker therefore attaches these reads to its results (see `grid.api.folders.effects`).
+    the task ran                            the record
+    open("a.csv"), which succeeded          Read(READ, "a.csv")
+    open("b.csv"), which found no file      Read(MISSED, "b.csv")
+    os.listdir("out")                       Read(LISTED, "out/*")
+
+`in_vain` and `to_report` run in the worker, and build that list. `receive` and `check_own_folder`
+run in the caller, and check it.
 """
 
 from __future__ import annotations
@@ -29,35 +36,40 @@ from grid.platform import open_log
 READS_MAX: Final = 10_000
 """The maximum number of reads that are reported by name for one task."""
 TOLD_MAX: Final = 5
-"""The number of files about which a connected process warns."""
+"""The most warnings that `check_own_folder` gives. It gives one for each folder."""
 
 _warned_folders: set[str] = set()
 """The folders about which `check_own_folder` has warned."""
 
 
 def in_vain() -> Iterator[Read]:
-    """Yield `MISSED` with each path that `opens` has seen missing, and `LISTED` with each pattern.
+    """Yield the running task's look-ups: the files that it didn't find, and its folder listings.
 
-    Many programs look for a file only in order to create or remove it. Such a file therefore counts
-    only if there was an attempt to read it.
+    They come from `opens.seen`, in which hooks on Python's file functions record each use of a file
+    as (kind, absolute path). Successful reads are collected elsewhere, in `folder.py`.
     """
     for kind, path in list(opens.seen):
-        # SOUGHT is a failed look-up, and UNREAD a failed attempt to read.
         if kind == open_log.SOUGHT:
+            # A test such as `os.path.exists` has found nothing. Many programs test a path only in
+            # order to create or remove the file, and that doesn't count as a miss.
             if (open_log.REMOVED, path) not in opens.seen and not exists(path):
                 yield Read(Reading.MISSED, path)
         elif kind == open_log.UNREAD:
+            # An attempt to read has found nothing, which always counts.
             yield Read(Reading.MISSED, path)
         elif kind == open_log.LISTED:
             yield Read(Reading.LISTED, f"{glob.escape(path)}/*")
         elif kind == open_log.MATCHED:
+            # The task has listed the matches of a pattern, so `path` is a pattern already.
             yield Read(Reading.LISTED, path)
 
 
 def to_report(reads: Iterable[Read], sent: set[Read]) -> list[Read]:
-    """Return a task's reads that are not in `sent`, and add them to it.
+    """Return those of a task's reads that the worker hasn't reported yet, and add them to `sent`.
 
-    If there are too many, `READ_ANY` stands for the first ones, which are those of existing files.
+    Beyond `READS_MAX`, the first reads are replaced by one `READ_ANY`, which means "may have read
+    any existing file". Reads of existing files come first in `reads`, so the misses and listings
+    are the last to go. `sent` stops growing at about that size too, which only causes repeats.
     """
     new_reads = list(filterfalse(sent.__contains__, reads))
     if len(new_reads) > READS_MAX:
@@ -68,11 +80,13 @@ def to_report(reads: Iterable[Read], sent: set[Read]) -> list[Read]:
 
 
 def receive(reads: Iterable[Read], key: Key, arrivals: Arrivals) -> None:
-    """Check the reads of the task at position `key`. Call this before its changes are applied.
+    """Check the reads that came with a task's result. Call this before its files are applied.
 
-    `arrivals` merges tasks' files into the caller's folder. Paths outside that folder are ignored.
+    `key` identifies the task, as (number of its map or submit, index of the task). `arrivals` is
+    the object that merges tasks' files into the caller's folder. Paths outside it are ignored.
     """
     for kind, text in reads:
+        # The caller's folder may correspond to a subfolder of the task's, whose name is `below`.
         name = text.removeprefix(arrivals.below)
         is_inside = text.startswith(arrivals.below) and ".." not in name.split("/")
         is_pattern = kind == Reading.LISTED
@@ -80,22 +94,29 @@ def receive(reads: Iterable[Read], key: Key, arrivals: Arrivals) -> None:
             if kind == Reading.READ_ANY:
                 arrivals.siblings.read(siblings.ANY_FILE, key)
             elif kind == Reading.LOGGED:
+                # This record is no read. It is a note about a log file, for `log_files.py`.
                 continue
             elif is_inside and name and not name.startswith("/") and "\0" not in name:
                 record_use = arrivals.siblings.listed if is_pattern else arrivals.siblings.read
                 record_use(name, key)
                 if kind != Reading.READ:
+                    # After `grid.connect`, this calls `check_own_folder`.
                     arrivals.check_miss(name, is_pattern, key)
 
 
 def check_own_folder(arrivals: Arrivals, name: str, is_pattern: bool, key: Key) -> None:
-    """Warn if the user's folder has a file that a task of `grid.connect` has failed to find."""
+    """Warn if the user's folder has a file that a task of `grid.connect` has failed to find.
+
+    `name` is the path that the task has missed, or the pattern that it has listed. `key` is unused,
+    and is only part of the signature of `Arrivals.check_miss`.
+    """
     if len(_warned_folders) >= TOLD_MAX:
         return
     pattern = name if is_pattern else glob.escape(name)
     matches = glob.iglob(pattern, root_dir=arrivals.root, recursive=True)
     # The user's modules are the only files that such a job gets.
     missed = next((each for each in matches if not each.endswith((".py", "__pycache__"))), None)
+    # This is the part of the pattern before its first wildcard.
     folder = patterns.split(pattern)[0]
     if missed is not None and folder not in _warned_folders:
         _warned_folders.add(folder)

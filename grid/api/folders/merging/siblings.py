@@ -29,9 +29,11 @@ from grid.api.folders.changes import Key
 
 BUCKETS: Final = 1 << 16
 BUCKET_NAMES_MAX: Final = 64
-"""The size of a table of uses. Its first bucket overflows at over 2 million files and folders."""
+"""The number of buckets in a `_Uses` table, and of places in each. No bucket is likely to overflow
+before the table has over 2 million places.
+"""
 USES_MAX: Final = 4
-"""The number of recent readers, and of recent writers, that are remembered for each of them."""
+"""The number of recent readers, and of recent writers, that are remembered for each place."""
 TOLD_MAX: Final = 3
 """The number of files that get a warning."""
 
@@ -41,7 +43,9 @@ ANY_FILE: Final = ""
 calls = itertools.count()
 """The counter that numbers this process's calls. Tasks' changes are merged in this order."""
 are_unreported = False
-"""True if results don't say what their tasks have read, and the user has yet to be told so."""
+"""Set from outside if results don't list their tasks' reads, as with `--verify`. Nothing can be
+checked then. The first changed file causes a warning about that, and clears this flag.
+"""
 
 
 class _Use(NamedTuple):
@@ -62,7 +66,9 @@ class _Uses:
     def __init__(self) -> None:
         self._buckets: dict[int, bytearray] = {}
         self.complete_from = 0
-        """The number of the first call that no forgotten use can have overlapped with."""
+        """A full bucket forgets uses. Only calls with at least this number began after the last
+        such loss, and so can be checked completely.
+        """
 
     def get(self, place: str) -> Iterable[_Use]:
         return map(_Use._make, self._bucket(place).get(place, ()))
@@ -96,7 +102,9 @@ class Siblings:
         """The places that have had their warning."""
         self._is_incomplete = False
         self.is_log: Callable[[str, Key], bool] = lambda name, key: False
-        """A function that returns True if the grid itself has written a file for a task."""
+        """A function that returns True if the grid itself has written a file for a task, such as a
+        command's log. Such a file causes a warning only if a task reads it by name.
+        """
 
     def read(self, name: str, key: Key) -> None:
         """Record that a task has read a file, or has looked for it in vain."""
@@ -115,6 +123,7 @@ class Siblings:
                 "with --verify, the grid can't warn of a task that reads what other tasks of its "
                 f"map write, such as {self._shown(name)!r}: read such files only in a later call"
             )
+        # Taking a number from `calls` gives one above all calls so far, and below all later ones.
         writer = _Use(key, name, next(calls))
         # A new file concerns the tasks that listed its folder. A change to an existing file
         # concerns those that may have read any file.
