@@ -1,17 +1,27 @@
 """Says in one sentence where a job's time went, if its trace shows a cause. Nothing here does I/O.
 
-An example is "one task took 40s of 45s: task 0:17, render(17), on laptop". The trace has a *lane*
-(a timeline) for each machine, which consists of *spans* (periods of one activity). A *helper* is a
-machine that runs tasks for the job's leader.
+An example is "one task took 40s of 45s: task 0:17, render(17), on laptop".
 
-Each possible cause is charged with the time for which the job waited for it: the script with the
-time in which it ran alone, a task with the time in which no other task ran, and a transfer with the
-time in which it left a machine's workers idle. The cause with the most time is named, provided that
-this time is long both in seconds and as a share of the job's. Otherwise the job is healthy and gets
-no advice. Time for which nothing is recorded, such as a wait behind another job, is charged to
-nothing, and so only makes advice less likely.
+The input is a trace (`grid.protocol.reports.trace`), which consists of these parts:
 
-Two causes can't be told from waiting, and have their own files. `growth.py` finds growing memory,
+- Each machine has a *lane*, its timeline. A *helper* is a machine that runs tasks for the leader.
+- A lane consists of *spans*, periods of one kind of activity, such as a download. To bound a lane's
+  size, short neighbours are *merged*: one span then stands for `count` activities, which took
+  `busy_us` in all, and covers the pauses between them too.
+- A *row* (`TaskRun`) is one run of one task. Only slow, failed and running tasks have rows.
+
+Each `_charge_*` function *charges* one possible cause with the time for which the job waited for
+it: the script with the time in which it ran alone, a task with the time in which no other task ran,
+and a transfer with the time in which it left a machine's workers idle. `_Job` measures such
+overlaps. The cause with the most time is named, provided that this time is long both in seconds and
+as a share of the job's. Otherwise the job is healthy and gets no advice.
+
+Suppose that a job takes 45 s. Its script runs alone for 3 s, all tasks run for 2 s, and task 0:17
+goes on alone for 40 s. The threshold is 40 % of 45 s, or 18 s, and only that task exceeds it. Time
+for which nothing is recorded, such as a wait behind another job, is charged to nothing, and so only
+makes advice less likely.
+
+Two causes don't show up as waiting, and have their own files. `growth.py` finds growing memory,
 which is named first because it can end the job. `speeds.py` finds a slow machine, which is named
 last because the other machines take over its tasks.
 
@@ -88,7 +98,7 @@ def advice(trace: JobTrace) -> Advice | None:
 
 
 def notable_tasks(trace: JobTrace) -> NotableTasks:
-    """Return the tasks of a trace that a user would ask about."""
+    """Return the running, lost and failed tasks, and say which are slow or on several machines."""
     # An actor's task is endless, and not slow.
     rows = [row for row in trace.tasks() if not row.function.startswith(ACTOR_PREFIX)]
     rows.sort(key=lambda row: -row.seconds)
@@ -142,10 +152,7 @@ class _Job:
         """The job's time without the gaps in which it had neither a leader nor a running task."""
 
     def profile(self, spans: _Spans) -> list[float]:
-        """Return the profile of spans. A merged span's activity is spread evenly over it.
-
-        A merged span stands for `count` short activities, which took `busy_us` in all.
-        """
+        """Return the profile of spans. A merged span's activity is spread evenly over it."""
         return self.profile_of(
             (*lane.period(span), span.busy_us / (span.end_us - span.start_us))
             for lane, span in spans
@@ -170,7 +177,10 @@ class _Job:
         return self._slice_s * sum(min(a, 1) * max(0, 1 - b) for a, b in pairs)
 
     def matters(self, seconds: float, repeated_s: float = 0.0) -> bool:
-        """Return True if a time is worth naming. `repeated_s` is left out of the job's time."""
+        """Return True if a wait of `seconds` is long enough to be named as the cause.
+
+        `repeated_s` is time that takeovers have added, and is left out of the job's time.
+        """
         return seconds >= max(WAIT_MIN_S, SHARE_MIN * (self.counted_s - repeated_s))
 
     def share(self, seconds: float) -> str:
@@ -181,6 +191,7 @@ class _Job:
     def call(self, peer: str, task: TaskKey, function: str) -> str:
         """Describe a task, as in "task 0:17, render(17), on laptop"."""
         texts = (row.arguments for row in self.tasks if row.key == task)
+        # Some of the task's rows may lack the arguments. `max` prefers any text to an empty one.
         arguments = max(texts, default="")
         call = fit(function + arguments, CALL_WIDTH_MAX)
         return f"task {task[0]}:{task[1]}, {call}, on {self.name(peer)}"
@@ -190,6 +201,7 @@ def _charge_script(job: _Job) -> _Charges:
     """Charge the script with the time in which it ran alone and was not downloading anything."""
     seconds_by_leader: dict[str, float] = defaultdict(float)
     for lane in job.trace.lanes:
+        # Keep the spans whose average step is longer than the ordinary cost of making a call.
         steps = [
             (lane, span)
             for _, span in lane.spans(kinds.SCRIPT)
@@ -265,7 +277,8 @@ def _has_finished_comparable(job: _Job, row: TaskRun) -> bool:
     In a stage of several tasks, another task of that stage must have finished. A task that is alone
     in its stage is compared with the tasks of any function.
     """
-    # Used as 0 or 1, this keeps the task itself out of the counts of finished tasks.
+    # The counts of finished tasks include this task if it is done. Comparing a count with `is_done`
+    # (0 or 1) therefore asks whether any other task has finished.
     is_done = row.state == kinds.DONE
     stage = next((each for each in job.trace.job.stages if each.index == row.stage), None)
     function_totals = [function for lane in job.trace.lanes for function in lane.lane.functions]
@@ -294,6 +307,7 @@ def _charge_transfers(job: _Job) -> _Charges:
     # never fetched. It is therefore used only where the leader has no record.
     uploads = {peer: spans for peer, spans in uploads.items() if peer not in results}
     for by_peer in results, uploads, downloads:
+        # `peers` are the helpers that the advice will name, normally those that waited long.
         waits = {peer: _idle_s(job, peer, spans) for peer, spans in by_peer.items()}
         peers = [peer for peer, wait_s in waits.items() if job.matters(wait_s)]
         if not peers:
@@ -311,6 +325,7 @@ def _long_transfers(trace: JobTrace, kind: str) -> dict[str, _Transfers]:
     The key is "" if the trace does not say which machine sent a result.
     """
     by_helper: dict[str, _Transfers] = defaultdict(list)
+    # An upload's `wait_us` is the longest time for which one batch of results was under way.
     wait_min_us = BACKLOG_MIN_S * 1e6 if kind == kinds.UPLOAD else 0
     spans = ((lane, span) for lane, span in trace.spans(kind) if span.wait_us >= wait_min_us)
     for series in _long_series(spans, TRANSFER_MIN_S):
@@ -323,7 +338,7 @@ def _long_series(transfers: _Spans, least_s: float) -> Iterator[_Transfers]:
     """Yield the series of transfers that go on for `least_s` without a pause.
 
     A transfer continues a series if it is between the same machines, and starts exactly when the
-    previous one ends.
+    previous one ends. A transfer's `track` identifies the machine at the other end.
     """
     all_series: list[_Transfers] = []
     previous_end = None
@@ -334,8 +349,9 @@ def _long_series(transfers: _Spans, least_s: float) -> Iterator[_Transfers]:
         previous_end = lane.peer, span.track, span.end_us
     for series in all_series:
         busy_us = sum(span.busy_us for _, span in series)
-        # A merged span may consist of short transfers with pauses in between. A dense series must
-        # last `least_s` as a whole. In any other, the average transfer must last that long.
+        # A merged span may hide pauses. 100 transfers of 10 ms are one long transfer if they fill
+        # a second (a dense series), but not if they are spread over a minute. A dense series must
+        # therefore last `least_s` as a whole. In any other, the average transfer must.
         (_, first_span), (_, last_span) = series[0], series[-1]
         is_dense = busy_us >= DENSE_SHARE * (last_span.end_us - first_span.start_us)
         if busy_us >= (1 if is_dense else sum(span.count for _, span in series)) * least_s * 1e6:
@@ -353,7 +369,8 @@ def _sender(lane: PlacedLane, span: Span) -> str:
 def _idle_s(job: _Job, peer: str, transfers: _Transfers) -> float:
     """Return the time for which a machine's workers were idle during these transfers.
 
-    If the machine has no lane, the time counts only while no task ran anywhere.
+    A transfer of 10 s during which 3 of 4 workers had no task counts as 7.5 s. If the machine has
+    no lane, the time counts only while no task ran anywhere.
     """
     # A transfer from a dead leader hangs until the takeover, which is not the link's fault.
     transfer_profile = [*map(min, job.profile(transfers), job.led)]
@@ -363,7 +380,8 @@ def _idle_s(job: _Job, peer: str, transfers: _Transfers) -> float:
     task_spans = [each for lane in lanes for each in lane.spans(*kinds.ROW_KINDS)]
     # The `track` of a task's span identifies the worker that ran it.
     worker_count = len({span.track for _, span in task_spans}) or 1
-    # Workers whose results only queue up behind earlier ones are as good as idle.
+    # A backlog is a long, unbroken series of several transfers of results. The link is then the
+    # bottleneck, and workers whose results only join that queue are as good as idle.
     backlog_profile = job.profile(
         (lane, span)
         for series in _long_series(transfers, QUEUE_MIN_S)
@@ -392,6 +410,7 @@ def _link_advice(job: _Job, peers: list[str], spans: _Transfers) -> Advice:
         key=seconds_by_leader.__getitem__,
         default=None,
     )
+    # All of `spans` have the same kind. Downloads go to the helpers, and results to the leader.
     _, first_span = spans[0]
     is_download = first_span.kind == kinds.DOWNLOAD
     leaders = [leader] if leader else []
@@ -403,8 +422,9 @@ def _link_advice(job: _Job, peers: list[str], spans: _Transfers) -> Advice:
     for word, machines in ("from", senders), ("to", receivers):
         text += f" {word} {listed([*map(job.name, machines)])}" if machines else ""
     text += f" took {job.share(job.total(transfer_profile))}"
-    # The size of a transfer is known only once it has succeeded. The rate is that of these
-    # transfers, which may have shared the link with others. Another leader had another link.
+    # The rate counts only finished transfers, because only they have a size. Results that another
+    # leader fetched are left out, because they crossed another link. Other traffic may have shared
+    # the link, so the text says what it carried "of them".
     complete_spans = [
         (lane, span)
         for lane, span in spans
@@ -446,6 +466,7 @@ def _memory_advice(job: _Job) -> Advice | None:
         growth_text += f", and {stop_reason}" if growth.task in out_of_memory else ""
         call = job.call(growth.peer, growth.task, growth.function)
         return Advice("memory", f"one task {growth_text}: {call}", growth.peer, growth.task)
+    # Name only the first such task.
     for task, row in out_of_memory.items():
         peak = f", at {format_size(row.peak_bytes)}" if row.peak_bytes else ""
         call = job.call(row.peer, task, row.function)

@@ -24,16 +24,17 @@ Three rules follow:
 
 - Besides the user's state, a checkpoint holds everything else that a replay would have rebuilt. It
   holds the files in the working folder and the state of the global random generators. It also holds
-  the number of stages so far, because the seeds of tasks depend on that number.
+  the number of stages (numbered groups of calls) so far, because tasks' seeds depend on it.
 - Later calls must be grouped into the same stages, whether the script saved the checkpoint or
   resumed from it. `checkpoint` and `resume` therefore both wait for all submitted calls and close
   the stages of those calls.
 - If we can see that a resumed script would behave differently, we warn and save nothing. An example
   is a loop that changes a variable which is not part of the state.
 
-A checkpoint also lets the grid delete the blobs of old `Ref` and `File` objects. The script
-therefore sends two lists with each checkpoint. One names the blobs that the checkpoint needs. The
-other names the blobs that the running script can still reach.
+A checkpoint also lets the grid delete the blobs of old `Ref` and `File` objects, which are handles
+of stored data. The script therefore sends two lists with each checkpoint. The *needed* blobs are
+those that a script would use after resuming from it. The *live* blobs are those that the running
+script can still reach. A stored object may contain further handles, so both lists follow those.
 
 A task may call the same two functions, under the same rules (see `session/attempts.py`).
 """
@@ -157,10 +158,11 @@ class Loop:
         """The `grid.setup` functions from before the loop. The loop must not add any."""
         session.loop = self
         if session.in_process is not None:
+            # The script runs without a grid, so there is nothing to resume from.
             return
         self._finish_calls()
-        # `caller.calls` counts only calls to actors. Each checkpoint names the range of those that
-        # the loop has made, and a resumed script goes on counting from its end.
+        # Calls to actors are numbered separately, by the counter `caller.calls`. Each checkpoint
+        # names the range of those that the loop has made, and a resumed script counts on from it.
         self._first_actor_call = session.caller.loop_start = session.caller.calls
         # `_inner_refs` maps a blob's hash to the Refs and Files that the stored object contains.
         # Blobs from before the loop are never deleted, and neither are the blobs that they refer
@@ -217,9 +219,9 @@ class Loop:
                 "combine them, or call grid.discard on those that it no longer needs"
             )
             return
-        # 3. Drop our notes about what the checkpoint deletes, and send it. `spent` lists stored
-        # results that are waiting to be discarded, and previews are results that a replay has
-        # prefetched from the log.
+        # 3. Send the checkpoint. It deletes the loop's earlier results, so first forget two lists
+        # of those: `spent` has the ones that wait to be discarded, and `previews` the ones that a
+        # replay has fetched ahead from the log.
         spent.forget()
         session.stages.previews.clear()
         call_range = self._first_actor_call, calls
@@ -233,6 +235,7 @@ class Loop:
         """Return the buffers that `_restore` loads, their size, and the blobs that they name."""
         stages = self._session.stages.count
         items = state, files, generator_states(TASK_GENERATORS), stages, calls
+        # The table collects the script's own classes that the state uses, which are saved with it.
         table = ClassTable(DEFINITIONS.capture())
         pickled = values.pickle_value(items, table)
         writer = serialize.SegmentWriter(table=table)
@@ -247,6 +250,7 @@ class Loop:
         # Cached objects that the script has dropped may hold Refs, which would seem to be in use.
         unload_unused()
         live_refs = self._reachable(_alive())
+        # Evict the cache entries of blobs that are out of reach.
         self._inner_refs = {
             name: inner_refs for name, inner_refs in self._inner_refs.items() if name in live_refs
         }
@@ -289,6 +293,7 @@ class Loop:
                 stage.finish()
             return bool(submitted)
 
+        # Finishing a call may run callbacks that submit more, so repeat until none is left.
         session.until_quiet(finish_some)
         session.open_functions = None
         task_output.show_all()
@@ -298,7 +303,10 @@ class Loop:
                 stream.flush()  # type: ignore[union-attr]
 
     def _may_save(self, state: object) -> bool:
-        """Return True if a script that resumed with `state` would behave alike, or else warn."""
+        """Return True if a script that resumed with `state` would behave alike, or else warn.
+
+        A variable is *forgotten* if the loop depends on it, but `resume` would not restore it.
+        """
         forgotten = self.variables.forgotten(state) if self.variables is not None else []
         reasons = list(filter(None, [*map(_advice, forgotten), self._obstacle()]))
         for why in reasons:
@@ -365,6 +373,7 @@ class _LoopInTask(Loop):
     """A loop of a task, whose checkpoints `attempt` keeps. `frame` is calling `grid.resume`."""
 
     def __init__(self, attempt: Attempt, frame: FrameType, state: Any) -> None:
+        # `Loop.__init__` is skipped, because it asks for the script's checkpoint.
         self.variables = self._caller = self._files = None
         self._session = current()
         self._attempt = attempt

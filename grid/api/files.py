@@ -10,7 +10,12 @@ content may be in a blob, and is then fetched on demand. There are two classes:
   or a file in `grid://`, the grid's shared filesystem.
 
 Inputs smaller than `PACK_BYTES` are packed together into shared blobs, so they are opened by their
-name in the manifest. A larger input has a blob to itself, and can be read by byte ranges.
+name in the manifest. A larger input has a blob to itself, and can be read by byte ranges. An
+*extent* is such a range, and the content of a `StoredFile` is a sequence of extents.
+
+For example, the script passes `grid.files("data/*.csv")[0]` to a task. The pickle holds only the
+path "data/a.csv", the size and the blob's hash. When the task hands it to `open`, `__fspath__`
+returns that path if the worker's folder has the file, and otherwise the path of a fetched copy.
 
 Patterns are relative to the script's folder. The resulting paths are relative to the working
 folder, both with `python job.py` and with `grid submit`. A file that was named by an absolute path
@@ -85,6 +90,8 @@ class File(pathlib.PosixPath):
     size: int
     """The size of the file in bytes."""
 
+    # Python 3.12 changed how pathlib builds paths. Both branches do the same: they accept our extra
+    # arguments, and make every derived path an ordinary one.
     if sys.version_info >= (3, 12):
 
         def __init__(self, path: str = "", size: int = 0, blob: str = "", name: str = "") -> None:
@@ -115,9 +122,10 @@ class File(pathlib.PosixPath):
         # `_blob` is the hash of the file's blob, or "" if the file is copied with the script. The
         # blob is fetched before the start of any task that receives the file.
         self._blob = blob
-        # If the file has a blob, `_name` is the file's name in the manifest. Otherwise `_name` is
-        # the file's location on this machine. In both cases, `_name` may be left empty if it would
-        # equal the path.
+        # `_name` says where to find the content, and may be "" if the path says that already:
+        # - With a blob, it is the file's name in the manifest.
+        # - Without one, it is the file's absolute path on this machine (see `files`).
+        # - In a `StoredFile`, it is the name or URL under which the file was stored.
         self._name = name
 
     @staticmethod
@@ -163,6 +171,8 @@ class File(pathlib.PosixPath):
     @property
     def extents(self) -> tuple[Extent, ...]:
         """The byte ranges of blobs or input files that make up the content, in order."""
+        # A blob serves as the source only if it holds this file alone. Any other file is read by
+        # its path, so the source is the `File` itself.
         return (
             Extent(
                 self._blob if self._blob and self.size >= PACK_BYTES else self,
@@ -182,6 +192,7 @@ class File(pathlib.PosixPath):
         # Scripts that pass it there must keep working.
         if args and not isinstance(args[0], int):
             args = (-1, *args)
+        # Avoid fetching the whole of a large input that this process's folder lacks.
         if (
             self._blob
             and self.size >= PACK_BYTES
@@ -219,6 +230,7 @@ class File(pathlib.PosixPath):
                     current().requests.ask(lambda number: wire.OpenInput(number, name)).path
                 )
             return large_files.readable(local_path)
+        # Replace the prefix "{stdlib}" with this machine's folder of the standard library.
         return (
             library_folder() + text[len(STDLIB) :]
             if text.startswith(STDLIB) and not self._blob
@@ -226,6 +238,7 @@ class File(pathlib.PosixPath):
         )
 
     def __reduce__(self) -> Reduced:
+        # The arguments are (path, size, blob, name), without the empty ones at the end.
         if not self._blob:
             return File, (str(self), self.size, *(("", self._name) if self._name else ()))
         # Record the blob with the pickle, so that it is fetched before the task starts.
@@ -291,6 +304,8 @@ class StoredFile(_ByContent, File):
         return f"<grid.File {self._name}, {self.size} bytes>"
 
     def __reduce__(self) -> Reduced:
+        # Record which blobs the task will read and who has them, so that it can run near its data.
+        # A source that is a string is a blob's hash.
         for source, size, _, length, holders in self._extents:
             if isinstance(source, str):
                 note_read(
@@ -386,6 +401,7 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
     files_by_path = (
         {} if is_submitted and is_stdlib else {str(file): file for file in _local(folder, text)}
     )
+    # A submitted job also has the inputs in its manifest, which this machine may not have fetched.
     if session is not None and is_submitted:
         for file in _listed(session, folder, text):
             # If a file is both in the local folder and in the manifest, the local `File` is
@@ -424,6 +440,8 @@ def _machines_holding(blob: str, holders: Holders) -> Holders:
 
 def _grid_url_matches(pattern: str) -> list[File]:
     """Return the files in `grid://` that match `pattern`. Raises FileNotFoundError if none does."""
+    # `split` separates a pattern's fixed start from the part with wildcards. Names that begin with
+    # a dot are skipped only in the latter.
     prefix_length = len(split(fs.normal(pattern))[0])
     matches = [
         info
@@ -440,7 +458,8 @@ def _grid_url_matches(pattern: str) -> list[File]:
 
 def _is_copy(session: Session, file: File) -> bool:
     """Return whether the file at an input's path is an unchanged copy of the fetched input."""
-    # Without a snapshot of its own, a process would compare the file with itself.
+    # The base snapshot has the submitted files, from which each process's folder is copied. Without
+    # one, a process would compare the file with itself.
     if not os.path.isabs(session.setup.base_snapshot):
         return False
     name = os.path.relpath(str(file), session.setup.code or ".")
@@ -498,8 +517,8 @@ def _manifest(session: Session) -> Inputs:
     path = session.requests.ask(wire.ListInputs).path
     with open(path or os.devnull, "rb") as manifest:
         rows = json.loads(manifest.read() or b"[]")
-    # A large `File` is read as a whole blob, but a large file from an earlier job may be only a
-    # part of its blob. A row's optional seventh field, the blob's size, reveals that. Such a file
+    # A large `File` must be the whole of its blob, but a large file from an earlier job may be only
+    # a part. `extra_fields[3:]` is empty or holds the blob's size, which reveals that. Such a file
     # is left out here, and found in the job's folder instead.
     return [
         (plain_name(name), size, blob)

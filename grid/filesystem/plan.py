@@ -104,6 +104,7 @@ class PlacementPlan:
         if len(live_holders) == len(content.holders) == COPIES:
             return
         if len(live_holders) >= COPIES:
+            # Keep the copies on the preferred holders, and drop any beyond `COPIES`.
             for peer in (
                 sorted(live_holders, key=self._preference)[COPIES:]
                 if len(live_holders) > COPIES
@@ -116,7 +117,8 @@ class PlacementPlan:
                 if peer in self._statuses and not self._statuses[peer].quota_bytes:
                     self.drop[peer].append(content.blob)
         elif len(live_holders) < len(self._used):
-            # Holders that are expected back count, but a last copy always gets a second one.
+            # There are too few copies, and some peer has none. Holders that are expected back count
+            # as copies. But if at most one copy is reachable, at least one more is made.
             missing_copies = (
                 COPIES - len(live_holders) - sum(peer in expected for peer in content.holders)
             )

@@ -1,41 +1,43 @@
 """Handles the file system calls of a job's processes that a seccomp filter has paused.
 
-This code runs in the event loop of the job's fork server, and `grid.platform.open_filter` installs
-the filter. It serves mainly to record appends, and to download input files on first use. Until
-then, such a file is a stub: a sparse placeholder, which the peer fills with the content.
+The problem. C code and other programs open files without Python's knowledge. Yet the grid must know
+whether a task has appended to a file or overwritten it, in order to merge the tasks' versions. It
+also downloads an input only on first use. Until then the file is a *stub*, a sparse placeholder
+that would read as zeros. The peer *fills* a stub by giving it its content.
 
-- A call that says how a file in the job's folder is used is written to its process's log (see
-  `grid.platform.open_log`), and continues.
-- A call that opens a stub waits until the peer has filled the file. If the monitor can't find out
-  which file a call means, the call fails, so a stub is never read as zeros.
-- A task that reads more inputs than it may copy gets the machine's shared, read-only files in place
-  of its stubs. The workers of a machine then need no copies of a large input. If the process then
-  writes to the file, those descriptors are redirected to its own copy.
-- A rename or a link in an overlay mount is made possible (see `grid.platform.overlays`).
-- A call that reads one of those shared files gets a descriptor that was opened and checked here.
-  The peer turns such files back into stubs when it needs room. If the call merely continued, that
-  could happen between the check and the kernel's own lookup of the path.
-- The kernel numbers the calls of each filter, and withdraws a call that a signal interrupts. A gap
-  in the numbers is the only trace of that. A process learns of it when it asks, with a call of its
-  own, which also reveals a gap at the end (see `open_filter.was_interrupted`).
+The approach. Each process installs a seccomp filter (`grid.platform.open_filter`), which makes the
+kernel pause such calls. The process sends the filter's *listener*, the descriptor from which paused
+calls are read, to the fork server that has started it. This module runs in that server's event
+loop. `OpenMonitor` receives the calls, and a `_Process` for each listener decides how they end.
 
-Each filter has a *listener*, the descriptor from which its paused calls are read. A worker starts
-with the *narrow* filter, which mainly pauses writes that keep a file's content. With its first stub
-it gets the *wide* one, which pauses reads too. An input file can lie in three places:
-
-- `watched.root` is the process's own, writable copy of the job's folder.
-- `watched.inputs` has the read-only files that all of the job's processes here share.
-- `overlays.snapshot` has the job's initial files. If `root` is an overlay mount, this is its
-  *lower* layer. To *adopt* a file is to copy it up into the process's own layer, and register the
-  copy.
+A worker starts with the *narrow* filter, which mainly pauses opens that write without truncating.
+Each is written to the process's log (`grid.platform.open_log`), and continues. With its first stub,
+the worker changes to the *wide* filter, which pauses reads too.
 
 For example, a task opens the stub data.csv. `handle` receives the call, and `_Process.answer`
 returns the stub's path instead of answering. `_answer_or_ask_peer` puts the call into `_waiting`
 and asks the peer. When the peer is done, `filled` examines the call afresh, finds a normal file,
 and resumes it.
 
-The fork server serves all of a job's processes on this machine, so nothing here may wait for the
-peer or for the job's code.
+Two features save disk space, and account for most of `_Process`:
+
+- Sharing. `watched.root` is the process's own, writable copy of the job's folder, and
+  `watched.inputs` has one read-only copy of the inputs for all processes on the machine. Once a
+  task has read more than a limit, its opens return those *shared* files, and its own stubs stay
+  empty. If it then writes to such a file, its stub is filled and its descriptors are redirected.
+- Overlays. `watched.root` may be an overlay mount, whose *lower* layer is `overlays.snapshot`, the
+  job's initial files. Before a lower file is written, we *adopt* it: we copy it up into the
+  process's own layer, and register the copy. Renames and links need help too (see
+  `grid.platform.overlays`).
+
+These rules hold:
+
+- A stub is never read as zeros. If we can't find out which file an `open` means, the call fails.
+- An interrupted call is noticed. A signal can withdraw a paused call, which then fails with an
+  EINTR that no program expects. The kernel numbers each filter's calls, so the withdrawn one leaves
+  a gap. The process asks about that later (see `_on_call`), so that its task can run again.
+- Nothing here waits for the peer or for the job's code, because the fork server serves all of the
+  job's processes on this machine.
 """
 
 from __future__ import annotations
@@ -72,7 +74,8 @@ _WRITING: Final = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
 class OpenMonitor:
     """Handles the paused calls of the fork server's children, whose ids are in `children`.
 
-    `ask` sends the peer a number, a stub's path, and True if the file must keep its inode.
+    `ask(number, path, keeps_inode)` asks the peer to fill the stub at `path`. When the peer has
+    answered, the fork server calls `filled(number)`.
     """
 
     def __init__(
@@ -82,7 +85,7 @@ class OpenMonitor:
         self._children = children
         self._ask = ask
         self._listeners: dict[int, _Process] = {}
-        """The listeners, each of which stays open until all users of its filter have ended."""
+        """The process of each listener. A listener stays open while any program has its filter."""
         self._waiting: dict[int, tuple[PausedCall, _Process, int]] = {}
         """The calls that wait for the peer, at most one for each thread of the job.
 
@@ -141,7 +144,8 @@ class OpenMonitor:
         """Answer a call that has just been received, and note any gap in the calls' numbers.
 
         An `open` with `CHECK_FLAGS` is the query of `open_filter.was_interrupted`. Its answer is
-        ECANCELED for yes and ENOENT for no.
+        ECANCELED for yes and ENOENT for no. The query has a number too, so it also reveals whether
+        the very last call before it was withdrawn.
         """
         process.was_interrupted |= process.next_id not in (None, call.id)
         process.next_id = call.id + 1
@@ -205,7 +209,11 @@ class OpenMonitor:
 
 
 class _Process:
-    """Answers the calls of one worker or driver, and of the programs that it starts."""
+    """Answers the calls of one worker or of the script's process, and of the programs that it runs.
+
+    `_logged`, `_read_bytes` and `_shared_inputs` describe the current log, which in a worker means
+    the current task. `_log_once` resets them together.
+    """
 
     def __init__(self, watched: Watched, is_wide: bool) -> None:
         self.watched = watched
@@ -214,10 +222,11 @@ class _Process:
         self._overlays = stubs.Table(watched.stubs).overlays if watched.is_overlay else None
         self._log = open_log.path_for(watched.root)
         self._logged: set[Entry] = set()
+        """The entries that the log already has, so that they are not written again."""
         self._read_bytes = 0
         """The total size of the files that the log names as read."""
         self._shared_inputs: set[str] = set()
-        """The inputs of which readers have got the shared version since the log was begun."""
+        """The paths of the shared files that readers have got in place of their own stubs."""
         self.next_id: int | None = None
         """The number that the next call will have unless one is interrupted."""
         self.was_interrupted = False
@@ -227,7 +236,8 @@ class _Process:
     def noting_interruption(self) -> Iterator[None]:
         """Handle the OSError of a call that was received, but has been cancelled since.
 
-        On newer kernels, its caller must have been killed, and so can't go on with a wrong result.
+        Before Linux 5.19, a signal may have cancelled it, which counts as an interruption. On newer
+        kernels, its caller must have been killed, and so can't go on with a wrong result.
         """
         try:
             yield
@@ -235,7 +245,7 @@ class _Process:
             self.was_interrupted |= not open_filter.WAITS_KILLABLY
 
     def answer(self, call: PausedCall) -> str:
-        """Answer a call, unless it needs a stub's content. Then return that file's path."""
+        """Answer a call and return "", or leave it paused and return the path of a stub to fill."""
         is_overlay_move = self.watched.is_overlay and call.purpose in (LINK, RENAME)
         needs_content = self._table is not None and call.purpose in (OPEN, USE)
         try:
@@ -276,6 +286,8 @@ class _Process:
         is_link = call.purpose == LINK
         source, target = paths = [*call.both_paths()]
         overlay_paths = [path for path in paths if path.startswith(f"{root}/")]
+        # inotify reports a write under only one of a file's names, so after a link the worker must
+        # scan its whole folder for changes.
         if is_link and source in overlay_paths:
             open_log.ask_for_scan(root)
         if source in overlay_paths and self._overlays.is_lower(source):
@@ -299,7 +311,11 @@ class _Process:
             call.resume()
 
     def _log_call(self, call: PausedCall, file: int, path: str, missing: str) -> None:
-        """Log what a call says about the file at `path`, or about a missing one in that folder."""
+        """Log how a call uses a file in the process's folder, and adopt a lower file for a write.
+
+        `file` is a descriptor of `path`. If the call's file doesn't exist, they belong to the
+        deepest folder that does, and `missing` is the rest of the path.
+        """
         name = os.path.normpath(os.path.join(self._name(path), missing))
         size = open_log.ABSENT if missing else os.fstat(file).st_size
         if call.purpose == LINK:
@@ -308,6 +324,7 @@ class _Process:
             self._log_once(Entry(open_log.REMOVED, name))
         elif _only_reads(call) and not missing and self._log_once(Entry(open_log.READ, name)):
             self._read_bytes += size
+        # These entries say whether a write appends to the file or keeps its content.
         for kind in open_log.kinds_of_open(call.flags, size):
             self._log_once(Entry(kind, name, size))
         is_write = call.flags & _WRITING and os.path.isfile(path)
@@ -341,7 +358,8 @@ class _Process:
         Apart from calls that the kernel will refuse anyway, there are four cases:
 
         1. The file is not a stub, and the caller gets it.
-        2. It is a stub in the snapshot. The caller reads a filled stand-in.
+        2. It is a stub in the snapshot, which must not change. A copy of the stub is filled, and
+           the caller reads that.
         3. It is the process's own stub, and `_should_share` holds. The caller reads the shared
            file.
         4. Otherwise the process's own stub is filled, or just emptied if the call truncates it.
@@ -360,25 +378,29 @@ class _Process:
             # stub would copy it up and so set the folder's change time, so the entries are copied
             # now.
             self._overlays.copy_entries_up(path)
-        if content is None:  # The file is not a stub.
+        if content is None:  # Case 1: the file is not a stub.
             if is_shared and _only_reads(call):
+                # The peer turns shared files back into stubs when it needs room. If the call just
+                # continued, that could happen between our check and the kernel's own lookup of the
+                # path. The caller therefore gets the very file that we checked.
                 _answer_with_file(call, fd_path)
             else:
-                # An earlier pass over this call sets `outdates` below, while the file is a stub.
+                # A write to a stub passes through this method twice. The first pass may have set
+                # `outdates` (below) to a shared file that the process is still reading.
                 if call.outdates:
                     self._redirect_readers(call, path)
                 call.resume()
             return ""
         if path.startswith(self._table.overlays.snapshot):
-            # The lower layer of the overlays must never change, so a second stub is filled.
+            # Case 2: the stub belongs to the lower layer of the overlays.
             stand_in = f"{self._table.overlays.work}.stub-{os.fstat(file).st_ino}"
             with contextlib.suppress(FileExistsError):
                 self._table.copy(path, stand_in)
             if not _only_reads(call):
                 raise OSError(errno.EROFS, os.strerror(errno.EROFS))
             return self._answer_with_shared(call, fd_path, stand_in)
-        # The stub is in the process's own folder. Either the machine's shared copy is read in its
-        # place, or the stub itself must be filled.
+        # Cases 3 and 4: the stub is in the process's own folder. Either the machine's shared copy
+        # is read in its place, or the stub itself must be filled.
         name = os.path.relpath(path, self.watched.script_folder)
         shared_path = f"{inputs}/{name}"
         # `origin` is a checksum of the stub's original name. If the stub was renamed, it doesn't
@@ -398,7 +420,7 @@ class _Process:
         return path
 
     def _should_share(self, call: PausedCall, file: int) -> bool:
-        """Return True if a call should get the shared version of an input, and not fill its own.
+        """Return True if a call should get the shared copy of an input, and leave its stub empty.
 
         Sharing begins once the task has read more than a limit. It can break programs that inspect
         the descriptor. For example, gzip refuses a file with several links. Two rules protect them:

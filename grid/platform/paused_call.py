@@ -1,5 +1,10 @@
 """Receives and answers a system call that a seccomp filter has paused (see seccomp_unotify(2)).
 
+One process, the *caller*, makes a call such as `open`. The kernel pauses it, and notifies another
+process, the *receiver*, through a descriptor called the *listener*. The receiver (see
+`open_monitor.py`) examines the call's file, and ends the call with `resume`, `fail` or `succeed`.
+It may first download the file, if that is only a placeholder (a *stub*).
+
 The receiver must find the very file that the caller would reach. Opening the caller's path is not
 enough for that. A relative path starts in the caller's working folder, and `/proc/self` means
 another process to each of them, also in the target of a symbolic link such as `/dev/stdin`.
@@ -33,13 +38,13 @@ truncate, creat), to remove it, to give it a second name, and to rename it.
 class Call(NamedTuple):
     """The purpose of a system call, and the position of its path among the arguments.
 
-    The path follows a folder's descriptor unless it comes first. The flags of `open` come next.
+    `path_at` is 0 for `open(path, flags)`, and 1 for `openat(folder, path, flags)`.
     """
 
     purpose: str
     path_at: int = 0
     has_options: bool = False
-    """True if two paths are followed by flags."""
+    """True for linkat and renameat2, whose arguments are (folder, path, folder, path, flags)."""
 
 
 class Abi(NamedTuple):
@@ -72,7 +77,7 @@ ABI: Final = {
 # These are the requests of `ioctl` on a listener.
 _RECEIVE, _SEND, _ADD_DESCRIPTOR, _SET_FLAGS = 0xC0502100, 0xC0182101, 0x40182103, 0x40082104
 _IS_VALID: Final = 0x40082102
-# These are flags for `_SEND`, `_SET_FLAGS` and `_ADD_DESCRIPTOR` respectively. The last request
+# These are flags for `_SEND`, `_SET_FLAGS` and `_ADD_DESCRIPTOR` respectively. `_ADD_DESCRIPTOR`
 # takes the call's id, its flags, our descriptor, the number for the caller's copy, and O_CLOEXEC.
 _CONTINUE, _WAKE_ON_SAME_CORE, _SET_NUMBER = 1, 1, 1
 _NOTIFICATION: Final = struct.Struct("=QIIiIQ6Q")

@@ -4,27 +4,36 @@ The problem. A task that runs for hours saves its state with `grid.checkpoint`. 
 run on another machine and under another leader, while an earlier attempt is still running
 somewhere. It must find a state of this very task, and not an older one than necessary.
 
-The approach. The task's machine stores a checkpoint as a blob, and offers it here
-(`grid.worker.checkpoints`). The leader has the blob copied to a second machine, writes its name to
-the job's log, and only then deletes the checkpoint before it.
+The approach. The task's machine (`grid.worker.checkpoints`) sends two kinds of request, and the
+leader answers both with `TaskSaved`:
+
+- `TaskResume` asks for the task's latest checkpoint, when the task calls `grid.resume`.
+- `TaskCheckpoint` *offers* a new one, which that machine has stored as a blob. The leader has the
+  blob copied to a second machine, writes its name to the job's log, and only then deletes the
+  checkpoint before it.
 
 The invariants.
 
-- A checkpoint's key holds the task's number, its function and its arguments. Under `--verify` it
-  also holds the owner of the machine, so that no two owners share an unchecked state.
+- A checkpoint's `Key` holds the task's number, its function and its arguments. With `--verify`,
+  machines of different owners check each other's results. The key then also holds the machine's
+  owner, so that one owner's state never goes into another's result.
 - One machine at a time, the *writer*, may save under a key. Another machine replaces the writer
-  only when the writer has stopped holding the task.
+  only when the task is neither queued nor running on the writer.
 - Checkpoints are counted across attempts, and only a higher count replaces a lower one. A
   speculative copy of the task that lags behind therefore can't undo progress, even after it has
   become the writer.
-- A task that runs again makes its calls anew, so they get new numbers. Such a call inherits the
-  checkpoint of the cancelled call with the same `Lineage`.
 
-An example. A saves checkpoint 40, and B starts a copy from it. B's checkpoint 41 is refused, while
-A goes on to 45 and dies. B becomes the writer, and its checkpoints count from 46 on.
+For example, A saves checkpoint 40, and B starts a speculative copy from it. B's checkpoint 41 is
+refused, while A goes on to 45 and dies. B becomes the writer, but its offers are taken only from 46
+on.
 
-The log has one note (`Noted`) for each key. The names of the notes are numbered slots, which are
-reused, so the job's state grows only with the number of tasks that run at once.
+Tasks may make calls of their own, which complicates the keys. If task 0:3 calls `train(x)`, that
+call may be task 5:0. If 0:3 is lost and runs again, 5:0 is cancelled, and the same call may become
+9:0. Both have the same `Lineage`, their path from 0:3, so 9:0 inherits the checkpoint of 5:0.
+
+The job's log has a table of *notes*, which maps names to bytes, and a new leader starts from it.
+Each key with a checkpoint has one note. The notes' names are numbered slots, which are reused, so
+the table grows only with the number of tasks that run at once.
 """
 
 from __future__ import annotations
@@ -66,6 +75,7 @@ SPARE_COPY_S: Final = 0.5
 """If a copy takes longer than this, a third machine is asked too. The second may be frozen."""
 
 Post = Callable[[TaskSaved], object]
+"""A function that sends the answer to a request."""
 
 
 class Key(NamedTuple):
@@ -109,9 +119,11 @@ class _Entry:
     note: str = ""
     """The name of the log's note, or "" before the first checkpoint."""
     has_new_run: bool = False
-    """True if a run has begun since the last checkpoint."""
+    """True if an attempt has asked to resume since the last checkpoint was saved."""
     runner_up: tuple[int, bytes] = (0, b"")
-    """The highest count that another machine has offered, and that machine."""
+    """The highest count that a machine other than the writer has offered, and that machine. It is
+    the first choice as the next writer.
+    """
     copying: tuple[bytes, trio.CancelScope] | None = None
     """The blob that the writer has offered, and that is not in the log yet, with the scope that
     cancels its copying.
@@ -124,7 +136,12 @@ class _Entry:
 
 
 class TaskCheckpoints(Extension):
-    """The checkpoints of one job's tasks. `copies` is None if the job has no other machines."""
+    """The checkpoints of one job's tasks.
+
+    `data` has the job's blobs on this machine, and `copies` has them copied to other machines. It
+    is None if the job has no other machines. The scheduler runs the coroutines in `tasks`, and
+    passes other machines' requests to the handlers in `messages`.
+    """
 
     def __init__(
         self,
@@ -144,10 +161,12 @@ class TaskCheckpoints(Extension):
         self._entries: dict[Key, _Entry] = {}
         self._has_had_entry = trio.Event()
         """Set by the first entry. Until then `_run` sleeps, so other jobs pay nothing for it."""
+        # The courier carries the requests of this machine's own workers, which need no network.
         courier = scheduler.runner.checkpoints
         courier.connect(
             data, lambda request: self._on_request(scheduler.me, request, courier.answer)
         )
+        # An empty note is a free slot.
         for name, note in notes.items():
             with contextlib.suppress(codec.CodecError):
                 if name.startswith(NOTE) and note:
@@ -160,6 +179,7 @@ class TaskCheckpoints(Extension):
         """Handle a request. If it can't be answered yet, it is ignored, and will come again."""
         stage = request.stage
         task = request.index
+        # A machine may ask only about a task that it was given.
         if not self._scheduler.granted.allows(peer, stage, task, task + 1):
             return
         if isinstance(request, TaskResume):
@@ -175,7 +195,8 @@ class TaskCheckpoints(Extension):
         stage = request.stage
         stored_stage = scheduler.runner.store.stages.get(stage)
         if stored_stage is None or stored_stage.segments.at(request.index) is None:
-            # Either the task is settled, or a replayed script has not made this call again yet.
+            # The leader lacks the task's arguments. Either the task has its final result, or the
+            # script, which a new leader runs again, has not got as far as this call yet.
             return
         answer = TaskSaved(request.job, request.id, self._call_digest(request))
         key = self._key(peer, request, answer.call)
@@ -196,9 +217,12 @@ class TaskCheckpoints(Extension):
         """Return a digest of the task's function and arguments, for `Key.call`.
 
         After a change of leader, the script runs again (a *replay*), and may make another call
-        under the same number. The digest must differ in that case, but should not if the call is
-        merely in another *segment* (the pickled arguments of consecutive tasks). It therefore
-        covers the task's own arguments if they can be isolated, and otherwise the whole segment.
+        under the same number. If task 7 was `f(1)` and is now `f(2)`, the digest must differ.
+
+        Arguments are pickled in *segments*, which are batches of consecutive tasks. The replay may
+        batch the same calls differently, and that should not cost a task its checkpoint. The digest
+        therefore covers only the task's own arguments if they can be isolated, and otherwise the
+        whole segment.
         """
         stage = self._scheduler.ledger.stage(request.stage)
         function = stage.function
@@ -207,20 +231,24 @@ class TaskCheckpoints(Extension):
         assert segment is not None, f"task {request.stage}:{request.index} has no segment"
         segment_data = stored_stage.held[segment.first]
         assert segment_data.body is not None, f"the leader lacks the arguments of {segment}"
-        # Only a replay or the rerun of a parent can put other arguments into a task's place.
+        # Other arguments can take a task's number in only two ways: by a replay, which needs a log
+        # (`recorder.keeps`), or when the task that made this call runs again. Otherwise the
+        # function is enough, which saves hashing the arguments.
         may_differ = self._scheduler.recorder.keeps or stage.parent is not None
         if not segment_data.digest and may_differ:
             segment_data.digest = payloads.hash_of(segment_data.body)
+        # Begin with the identity of the whole segment, and narrow it to the one call further down.
         arguments = segment_name(segment.first, segment_data.digest)
         if segment_data.digest and request.runs not in (b"", function + arguments):
             # The sender got the task from an earlier leader, perhaps with other arguments.
-            # `runs` names the function and segment that it has, and gives it a separate key.
+            # `request.runs` identifies the function and segment that the sender is running. They
+            # are not ours, so its checkpoints get a key of their own.
             return blake3(request.runs).digest()
         if segment.count == 1:
             arguments = segment_data.digest[:DIGEST_BYTES]
         elif segment.size <= limits.SEGMENT_INLINE_BYTES:
-            # `split` gives each submitted call the hash of a segment with only that call, as in the
-            # branch above. A map's segment can't be split, and keeps the name of the whole.
+            # The first of a call's keys is the hash of a segment with only that call, as in the
+            # branch above. A map's segment can't be split, and keeps the identity of the whole.
             with contextlib.suppress(items.NotItemsError, IndexError):
                 keys_by_call = items.split(payloads.read(segment_data.body))
                 arguments = keys_by_call[request.index - segment.first][0]
@@ -231,6 +259,8 @@ class TaskCheckpoints(Extension):
         ledger = self._scheduler.ledger
         path = []
         index, task = key.stage, key.task
+        # Climb from the call to the script's own task. The ledger lists the open stages. A stage's
+        # `place` is its position among its parent's stages, which is the same in every attempt.
         while index in ledger and (stage := ledger.stage(index)).parent is not None:
             path.append((stage.place, task))
             index, task = stage.parent
@@ -259,10 +289,10 @@ class TaskCheckpoints(Extension):
         return Key(request.stage, request.index, call, self._scheduler.gate.owner_of(peer))
 
     def _entry_with_writer(self, peer: PeerId, key: Key) -> _Entry | None:
-        """Return the entry of a key, or None if there is no room for it.
+        """Return the entry of a key, which is created if needed, or None if there is no room.
 
-        If the writer has stopped holding the task, the copy that is furthest ahead replaces it, or
-        else `peer`.
+        A new entry's writer is `peer`. If an old entry's writer has lost the task, the runner-up
+        replaces it. If the runner-up doesn't have the task either, `peer` does.
         """
         entry = self._entries.get(key)
         if entry is None:
@@ -322,8 +352,10 @@ class TaskCheckpoints(Extension):
             self._nursery.start_soon(self._save, entry, saved, offer, post)
 
     def _is_in_use(self, peer: PeerId, blob: bytes) -> bool:
+        """Return True if the job already keeps the blob that `peer` offers as a new checkpoint."""
         if self._copies is not None and blob in self._copies:
             return True
+        # A checkpoint from this machine is already in the store, so its pin proves nothing.
         return peer != self._scheduler.me and blob in self._data.store.pinned_by(self._data.owner)
 
     async def _save(self, entry: _Entry, saved: Saved, offer: TaskCheckpoint, post: Post) -> None:
@@ -336,6 +368,7 @@ class TaskCheckpoints(Extension):
         _, scope = entry.copying
         with scope:
             warning = await self._copy(saved, offer.refs)
+        # Assume failure, in which case the new checkpoint is the one to delete.
         obsolete: Saved | None = saved
         answer = TaskSaved(offer.job, offer.id, warning=warning)
         if not scope.cancel_called and not warning:
@@ -350,6 +383,7 @@ class TaskCheckpoints(Extension):
             self._scheduler.recorder.note(entry.note, codec.encode(saved))
             answer = TaskSaved(offer.job, offer.id, blob=saved.blob)
         with contextlib.suppress(NotLeadingError):
+            # The old checkpoint may be deleted only once the log has committed the new one.
             await self._scheduler.recorder.flushed()
             if obsolete is not None:
                 self._delete(obsolete)
@@ -371,6 +405,7 @@ class TaskCheckpoints(Extension):
         with trio.move_on_after(SPARE_COPY_S):
             await self._copies.copied(blobs, sender)
             return ""
+        # The second machine is slow and may be frozen, so ask a third. Either one's copy will do.
         self._request_copies(saved, copies=3)
         with trio.move_on_after(COPY_S + saved.size / COPY_BYTES_PER_S):
             await self._copies.copied(blobs, sender)
@@ -390,8 +425,10 @@ class TaskCheckpoints(Extension):
     # ---- deleting ----
 
     def _is_obsolete(self, key: Key) -> bool:
-        """Return True if no run can need the checkpoint. That of a cancelled nested call stays
-        until its root task is over, because a rerun of the parent may inherit it.
+        """Return True if no attempt can need the key's checkpoint.
+
+        The checkpoint of a cancelled nested call stays until its root task is over, because the
+        same call may be made again and inherit it.
         """
         saved = self._entries[key].saved
         is_over = self._scheduler.is_over
@@ -400,7 +437,7 @@ class TaskCheckpoints(Extension):
         return is_over(key.stage, key.task)
 
     async def _run(self) -> None:
-        """Drop the checkpoints of the tasks that are settled, until cancelled."""
+        """Drop the checkpoints of the tasks that are over, until cancelled."""
         await self._has_had_entry.wait()
         while True:
             await trio.sleep(limits.HEARTBEAT_S)

@@ -5,6 +5,9 @@ A *stored* blob is one that the job's own code has saved, for example with `grid
 Two tasks that store the same bytes share one blob. The blob is freed when it has been discarded as
 often as it was stored. Once `BLOBS_MAX` blobs are being counted, further blobs are neither counted
 nor freed. The module does no I/O.
+
+The tasks that stored a blob are remembered too. If a blob is lost, its task runs again to compute
+it, and a blob that was freed on purpose must not look lost.
 """
 
 from __future__ import annotations
@@ -38,6 +41,8 @@ blob was freed. Blobs that were freed long ago can therefore be forgotten.
 
 @dataclass(slots=True)
 class _Count:
+    """A blob's stores minus its discards, and the tasks that have stored it."""
+
     times: int = 0
     tasks: list[Task] = field(default_factory=list)
 
@@ -47,6 +52,7 @@ class StoredBlobs:
 
     def __init__(self) -> None:
         self.freed = BoundedTable[bytes, None](FREED_MAX)
+        """The set of recently freed blobs. A blob leaves it when it is stored again."""
         self._counts: dict[bytes, _Count] = {}
         self._overflowed = False
 
@@ -64,8 +70,10 @@ class StoredBlobs:
                 count.tasks.append(task)
 
     def hold(self, blob: bytes) -> bool:
-        """Keep a blob until the next checkpoint, even if it is discarded. Return False if it has
-        been freed already.
+        """Keep a blob even if the job discards it. Return False if it has been freed already.
+
+        This adds a reference that the job's own discards don't balance. The blob then stays until
+        `expire` overrides the count, or a checkpoint deletes it (see `trim`).
         """
         if blob in self._counts:
             self.add(blob, None)

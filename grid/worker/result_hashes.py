@@ -66,6 +66,7 @@ def plain(body: Payload) -> list[bytes]:
         return []
     pickles = []
     for length, values, buffers in CHUNK.iter_unpack(body[HEAD.size : offset]):
+        # `values` is 0 for a single pickled value, and otherwise counts a chunk's scalars.
         if values or buffers or length > PLAIN_BYTES_MAX or offset + length > len(body):
             return []
         pickles.append(body[offset : offset + length])

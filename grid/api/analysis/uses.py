@@ -1,20 +1,27 @@
 """Finds what a function can reach in the user's script: functions, variables and attributes.
 
-A task is a call in a worker process. `lost_updates.py` uses this module to learn which of the
-script's data a task could modify. `lost_updates.py` runs the search both in the script's process
-and in the worker, and identifies variables by their keys in `Uses.variables`.
+The problem. A task runs in a worker process, on copies of the script's variables. If it appends to
+a global list, the script never sees the change. `lost_updates.py` reports such mistakes, and for
+that it must know which of the script's data a task could modify. It runs this search both in the
+script's process and in the worker, and identifies variables by their keys in `Uses.variables`.
 
-The search starts at the function and follows its globals, its closure variables and the methods
-that its code mentions. It enters only the user's own code, never a library. Names are matched
-without running any code, so the result may include things that no call really uses.
+The approach. The search starts at the function and follows its globals, its closure variables and
+the methods that its code mentions. It enters only the user's own code, never a library. Names are
+matched without running any code, so the result may include things that no call really uses.
 
     def work(x):
         results.append(model.predict(x))
 
-If `model` is an instance of the script's class and has the attribute `weights`, then `codes` has
-the code of `work` and `predict`, and `variables` has the keys "results" and ".weights". A variable
-is recorded as a *getter*, a function that returns its present value, so that a later check also
-sees an assignment.
+Suppose that `model` is an instance of a class in the script, and has the attribute `weights`.
+
+1. The code of `work` mentions the globals `results` and `model`.
+2. `results` is a plain list, and is recorded under the key "results".
+3. `model` is the user's own object, so its attributes are recorded instead, here as ".weights". The
+   object becomes an *owner*, whose class is searched for each name that the code mentions.
+4. One of those names is `predict`, so that method is searched next, as `work` was.
+
+A variable is recorded as a *getter*, a function that returns its present value, so that a later
+check also sees an assignment.
 """
 
 from __future__ import annotations
@@ -70,9 +77,14 @@ class Uses(NamedTuple):
     own instances, the object of a bound method, defaults, and the arguments of a partial.
     """
     scalars: set[str]
-    """The keys of `values` that stand for defaults or a partial's arguments, if all are scalars."""
+    """The keys of the entries in `values` that can't be modified, because they are defaults or a
+    partial's arguments that consist only of scalars.
+    """
     module_ids: set[int]
-    """The ids of the values that the calls reach through the user's imported modules."""
+    """The `id()` of each value that the calls reach through one of the user's imported modules.
+
+    A worker keeps such a module between tasks, so one task's change to the value can reach another.
+    """
     is_complete: bool = True
     """False if an object could not be inspected, so that the calls may use anything."""
 
@@ -102,7 +114,10 @@ def uses_of(function: Any, loaded: Container[str] = sys.modules) -> Uses:
 
 
 def texts_in(uses: Uses) -> list[str]:
-    """Return the strings and paths in the functions' code, and directly in their variables."""
+    """Return the strings and paths in the functions' code, and directly in their variables.
+
+    The items of tuples and frozensets count too. Strings that contain a NUL are left out.
+    """
     values = [
         constant for code in uses.codes for part in nested(code) for constant in part.co_consts
     ]
@@ -116,7 +131,14 @@ def texts_in(uses: Uses) -> list[str]:
 
 
 class _Search:
-    """The state of `uses_of`. `Uses` describes the attributes that hold the findings."""
+    """The state of `uses_of`, a worklist search. `Uses` describes the attributes with the findings.
+
+    Each value that is found goes into `pending`. `visit` skips all but the user's functions, and
+    records the variables of those, whose values go into `pending` in turn.
+
+    Types are tested with `issubclass(type(x), ...)` in many places, because `isinstance` may read
+    `x.__class__`, and so run the code of a proxy object.
+    """
 
     def __init__(self, function: Any, loaded: Container[str]) -> None:
         self._loaded = loaded
@@ -132,7 +154,9 @@ class _Search:
         self.pending = [function]
         """The values that may be the user's functions, and have yet to be visited."""
         self._modules: list[types.ModuleType] = []
+        """The user's own modules that were found as values, as after `import config`."""
         self._seen: set[int] = set()
+        """The ids of `owners`, which include every visited function."""
 
     def unwrapped(self, function: Any) -> Any:
         """Return the function behind a partial or a method, and record what is bound to it."""
@@ -140,7 +164,8 @@ class _Search:
             self._add_arguments(function.args, function.keywords)
             self.pending += function.args
             function = function.func
-        # An executor with an initializer wraps the user's function.
+        # The grid's executor wraps the user's function if it has an initializer, whose arguments
+        # are in `_initargs`.
         if type(function).__module__ == "grid.api.executor":
             _add_unique(self.others, ARGUMENT, function._initargs)
             return self.unwrapped(function.func)
@@ -148,9 +173,12 @@ class _Search:
             return function
         if isinstance(function, types.MethodType):
             _add_unique(self.others, OBJECT, function.__self__)
+            # `self` has no name in the script, so this records only its attributes and methods.
             self._add_variable((), partial(getattr, function, "__self__"))
             return function.__func__
-        # The functions of Boost.Python claim this class, but have no `__self__`.
+        # For a built-in method such as `results.append`, record the list. A built-in function has a
+        # module or None there. `isinstance` would admit the functions of Boost.Python too, which
+        # claim this class but have no `__self__`.
         if issubclass(type(function), types.BuiltinFunctionType) and not isinstance(
             function.__self__, types.ModuleType | None
         ):
@@ -158,7 +186,10 @@ class _Search:
         return function
 
     def visit(self, function: Any) -> None:
-        """Record what `function` names, if it is a function of the user's that is new here."""
+        """Record the variables that `function` mentions, and queue the functions that it may call.
+
+        Do nothing unless it is one of the user's functions, and has not been visited yet.
+        """
         if (
             not isinstance(function, types.FunctionType)
             or id(function) in self._seen
@@ -167,6 +198,8 @@ class _Search:
             return
         self._add_owner(function)
         self.codes.append(function.__code__)
+        # 1. Record the defaults and the closure variables. The defaults of an imported function
+        # live in its module, as globals do.
         if function.__defaults__ or function.__kwdefaults__:
             self._add_arguments(function.__defaults__, function.__kwdefaults__)
             if function.__module__ != "__main__":
@@ -178,9 +211,11 @@ class _Search:
             self._add_variable((name,), partial(cloudpickle._get_cell_contents, cell))
         # `LazyImport` is None before Python 3.15, which introduced lazy imports.
         read: Callable[..., Any] = self._peek_global if LazyImport else dict.get
+        # `nested` yields the function's code, and that of its inner functions and lambdas.
         for code in nested(function.__code__):
-            # A name may also be an attribute of a user module. `_add_variable` can extend
-            # `_modules` during this loop, and the new modules are searched too.
+            # 2. Record the globals. `co_names` mixes the names of globals and of attributes, so for
+            # `config.OPTIONS` each name is also looked up in the user's modules. `_add_variable`
+            # can extend `_modules` during this loop, and the new modules are searched too.
             for namespace in itertools.chain([function.__globals__], map(vars, self._modules)):
                 for name in code.co_names:
                     if name not in namespace:
@@ -190,24 +225,28 @@ class _Search:
                         self._add_variable((name,), get)
                     else:
                         self._add_variable((name, f".{name}"), get)
-                        # After `from config import OPTIONS`, the script's global has that name too.
+                        # The match may be chance. After `from config import OPTIONS`, the name in
+                        # the script's code means the script's global. The module's value counts
+                        # only if this function belongs to the module, or looks the name up in one.
                         if namespace is function.__globals__ or name in operands(code, *_LOOKUPS):
                             self.module_ids.add(id(get()))
-            # Any name may be that of a method of one of the user's objects found so far.
+            # 3. Any name may be that of a method of one of the user's objects found so far.
             self.pending += [
                 _class_member(owner, name) for name in code.co_names for owner in self.owners
             ]
-            # Record the assignments to globals, attributes and `nonlocal` variables.
+            # 4. Record the assignments to globals, attributes and `nonlocal` variables.
             self.bound.update(operands(code, "STORE_GLOBAL", "STORE_ATTR"))
             if code.co_freevars:
                 self.bound.update(set(operands(code, "STORE_DEREF")) & set(code.co_freevars))
 
     def _peek_global(self, values: Any, name: str) -> Any:
+        """Return a global from the namespace `values`, without triggering a lazy import."""
         return peek(values.get(name), self._loaded)
 
     def _add_arguments(self, args: Args | None, keywords: Kwargs | None) -> None:
         """Record a function's defaults, or a partial's arguments, as one entry of `others`."""
         if SCALARS.issuperset(map(type, [*(args or ()), *(keywords or {}).values()])):
+            # This is the key under which the next statement adds the entry.
             self.scalars.add(_unique(ARGUMENT, self.others))
         _add_unique(self.others, ARGUMENT, (args, keywords))
 
@@ -224,6 +263,7 @@ class _Search:
             and value not in self._modules
         ):
             self._modules.append(value)
+        # A function, or a value of a built-in or a library's type, is recorded as a whole.
         if type(value) is types.FunctionType or not is_own(
             value if issubclass(type(value), type) else type(value)
         ):

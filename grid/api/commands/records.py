@@ -22,7 +22,7 @@ import os
 from collections import deque
 from contextlib import suppress
 from io import BufferedWriter, FileIO
-from os import replace, unlink  # The patches would take longer than a small program does.
+from os import replace, unlink  # These names bypass the grid's slow patches of `os`.
 from typing import Final
 
 from grid import msgpack
@@ -40,8 +40,9 @@ long as the job's log has it.
 _DECODER: Final[msgpack.Decoder[process.Ended]] = msgpack.Decoder(process.Ended)
 
 finished: deque[tuple[str, str, process.Ended]] = deque()
-"""The path, the description and the result of each command that waits for `write`. They are those
-of one message of results.
+"""The commands that have ended but are not recorded yet, as (file's path, description, result).
+
+Before the worker sends results, it flushes the commands' own files to the disk, and calls `write`.
 """
 
 
@@ -53,6 +54,7 @@ def run(settings: plan.Settings, is_serial: bool, line: str) -> task.Result:
     session = current()
     folder = session.setup.workdir
     marker = patterns.marker_name(session.setup.job)
+    # `session.task` is (stage, index), and the index is the command's position in the job.
     path = os.path.join(folder, marker, patterns.RECORDS, str(session.task[1]))
     description = f"the item {plan.read_call(line).item!r}" if settings.has_items else "the command"
     is_in_doubt = False
@@ -66,6 +68,7 @@ def run(settings: plan.Settings, is_serial: bool, line: str) -> task.Result:
             return task.Result(ended)
         is_in_doubt = True
     if is_serial:
+        # Refresh the NFS caches, so that the previous command's files are visible.
         nfs.refresh(folder, patterns.MARKER_PREFIX)
     try:
         result = task.run(settings, line)
@@ -94,6 +97,7 @@ def write(count: int) -> None:
         path, description, ended = finished.popleft()
         if len(ended.out) + len(ended.err) > OUTPUT_BYTES_MAX:
             continue
+        # A recorded result is read only if the original was lost, so the note speaks of the past.
         if outside_writes.current.has_left_files:
             loss_note = (
                 "but any files that it left in /tmp or ~ were lost with its machine: "
@@ -102,7 +106,7 @@ def write(count: int) -> None:
             ended = _with_notice(ended, f"{description} had finished before, {loss_note}")
         # Without its result, a command is merely in doubt.
         with suppress(OSError):
-            # The file may belong to the user of another machine.
+            # The file may belong to the user of another machine, so it is replaced and not written.
             _create(
                 temporary_path := f"{path}.{os.urandom(4).hex()}", msgpack.Encoder().encode(ended)
             )

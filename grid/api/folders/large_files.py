@@ -1,24 +1,31 @@
 """Puts large files into a process's copy of the job's folder without copying them.
 
-Every process of a job has its own copy of the folder, and a machine may run dozens of them. They
-can't each have a copy of a large input, or of the large files that their caller has made. Such a
-file must still look like any other, so it is never a symbolic link. There are three ways:
+The problem. Every process of a job has its own copy of the job's folder, and a machine may run
+dozens of them. Each copy is made from the *base snapshot*, the machine's one folder of the
+submitted files. The processes can't each have a copy of a large input, or of a large file that the
+script has made. Such a file must still look like any other, so it is never a symbolic link.
 
-- A worker's folder may be an overlay mount on the base snapshot, which holds the submitted files
-  (see `grid.platform.overlays`).
-- Where the machine can fetch a file at the moment when it is opened, the file is a *stub*, a sparse
-  placeholder. A seccomp filter pauses each `open` of it until the peer has filled in the contents
-  (see `grid.platform.stubs`).
-- Any other machine fetches the file first. Each process copies as many files as it has room for,
-  and gets hard links to the rest. Those are called *shared* files.
+The approach. A process gets such a file in one of three ways, depending on what its machine can do:
 
-A worker whose system calls must not be intercepted also uses this last method (see
-`grid.api.session.interruptions`).
+- A worker's folder may be an overlay mount on the base snapshot (see `grid.platform.overlays`). The
+  kernel then copies a file only when the worker changes it.
+- The file may be a *stub*, a sparse placeholder of the right size. A seccomp filter pauses each
+  `open` of it until the peer has filled in the contents (see `grid.platform.stubs`).
+- Otherwise the machine fetches the file first. Each process copies as many files as it has room
+  for, and gets hard links to the rest. Those are called *shared* files.
 
-A write to a shared file would reach all processes. Before Python opens one for writing, the process
-therefore gets a copy of its own (`make_private`). The opens of C code and other programs can't be
-intercepted here. Their writes are noticed afterwards (`is_damaged`), and fail each task that has
-used the file.
+For example, 32 workers on a machine without stubs read the 10 GB input data.bin. The machine stores
+it once, and each worker's folder has a hard link to it. If a task opens it with mode "r+", that
+worker's link is first replaced with a real copy (`make_private`), so the other 31 see no change.
+The opens of C code and other programs can't be intercepted here. Their writes to a shared file are
+noticed afterwards (`is_damaged`), and fail each task that has used the file.
+
+One kind of worker needs care: an *unpaused* one, which has no seccomp filter although its machine
+uses stubs. A job's new workers are like that once a signal has interrupted a paused call (see
+`grid.api.session.interruptions`). They would read zeros from a stub, so they use the third way.
+
+The module's variables describe this process. `opens.py`, `local_copy.py` and `folder.py` set them.
+A parameter named `root` is the path of this process's copy of the job's folder.
 """
 
 from __future__ import annotations
@@ -55,10 +62,10 @@ Blob: TypeAlias = tuple[str, int]
 
 
 class _Shared(NamedTuple):
-    """A shared file, with the mode and the time that it must have."""
+    """A shared file. If its mode or mtime differs from the one here, something has changed it."""
 
     path: str
-    """The machine's own name of the file, outside any process's folder."""
+    """The path of the machine's single copy, which lies outside any process's folder."""
     placed: str
     """The path of the hard link in this process's folder."""
     mode: int
@@ -66,7 +73,7 @@ class _Shared(NamedTuple):
 
 
 table: Table | None = None
-"""The job's stubs, or None if this machine can't have any."""
+"""The record of which files are stubs, and for which content. None if the machine has no stubs."""
 overlays: Overlays | None = None
 """This is set only in a worker whose folder is an overlay mount."""
 is_unpaused = False
@@ -75,13 +82,17 @@ is_unpaused = False
 Nothing would fill a stub that this worker opens, so it would read zeros.
 """
 can_fetch = False
-"""True once a worker with `is_unpaused` can ask the peer for blobs, and so replace its stubs."""
+"""True once an unpaused worker can ask the peer for blobs. Until then it puts stubs into its folder
+like any other process. `fetch_first` in `folder.py` then sets this, and replaces those stubs.
+"""
 on_private: Callable[[str, int], None] = lambda path, inode: None  # noqa: E731
-"""A function that learns of each path that `make_private` has replaced, with the shared inode."""
+"""A callback that gets each path that `make_private` has replaced, and the path's former inode."""
 warn: Callable[[str], None] = lambda text: None  # noqa: E731
 """A function that makes the script print a warning."""
 unwatched_root = ""
-"""This process's copy of the job's folder if inotify doesn't watch it, and otherwise ""."""
+"""`root` if inotify doesn't watch this process's folder, and otherwise "". Without inotify, an edit
+of a shared file that restores the mtime must be found by a digest (see `reveal_edits`).
+"""
 _shared: dict[int, _Shared] = {}
 """The shared files that this process has linked, by inode."""
 
@@ -112,6 +123,7 @@ def readable(path: str) -> str:
     """
     if not is_unpaused:
         return path
+    # The copy goes into the spool, the folder through which the process and the peer pass files.
     spool = os.path.dirname(requests.current().spool_path())
     key = hashlib.sha256(os.fsencode(path)).hexdigest()
     folder = f"{spool}/input-{key}"
@@ -141,7 +153,8 @@ def forget(path: str) -> None:
 def has_content(path: str, root: str, content: Content) -> bool:
     """Return True if the file at `path`, a former stub, still holds the bytes of `content`.
 
-    It is compared with a temporary stub beside the folder `root`, which is filled when it is read.
+    To get those bytes, we create a temporary stub for `content` beside `root`. Opening it makes the
+    peer fill it.
     """
     assert table is not None
     table.create(copy_path := f"{root}.compared", content, os.stat(path).st_size, 0o600)
@@ -171,10 +184,10 @@ def upper_names(folder: str) -> set[str]:
 
 
 def copy_submitted(source: str, root: str, name: str, shares: bool) -> None:
-    """Give this process the file `source` of the base snapshot, as the unused `name` below `root`.
+    """Create the file `name` below `root` from the file `source` of the base snapshot.
 
-    In the snapshot, an input is a stub or a symbolic link. With `shares`, an input is shared and
-    not copied. Raises GridError or OSError.
+    `name` must not exist yet. In the snapshot, a large input is a stub or a symbolic link. With
+    `shares`, the process gets a hard link instead of a copy. Raises GridError or OSError.
     """
     path = os.path.join(root, name)
     if table is not None and content_of(source) is not None and not can_fetch:
@@ -184,6 +197,7 @@ def copy_submitted(source: str, root: str, name: str, shares: bool) -> None:
         # The symbolic link points to the machine's single copy of the input.
         _link(os.readlink(source), path, os.lstat(source).st_mtime_ns)
     elif shares:
+        # There is no single copy to link to, as when an unpaused worker meets a stub. Make one.
         share_blob(source, root, name, os.stat(source).st_mode, 0)
     else:
         _copy(source, path)
@@ -215,11 +229,13 @@ def _copy(source: str, path: str) -> None:
 
 
 def share_blob(source: str, root: str, name: str, mode: int, time_ns: int) -> None:
-    """Make the unused `name` below `root` a shared file with the content of the blob at `source`.
+    """Create `name` below `root` as a shared file with the content of the file at `source`.
 
+    The first process to ask copies `source` into the folder `SHARED`, and all link to that copy.
     With a `time_ns` of 0, the file has the time at which this machine got the blob. Raises OSError.
     """
     time_ns = time_ns or os.stat(source).st_mtime_ns
+    # Hard links have one mode and one mtime, so files that differ in those can't share a copy.
     key = hashlib.sha256(repr((source, name, mode, time_ns)).encode()).hexdigest()
     with locked(root) as folder:
         if not exists(shared := f"{folder}/{key}"):
@@ -235,6 +251,7 @@ def drop_unused(root: str) -> None:
     if _shared:
         with locked(root) as folder, os.scandir(folder) as entries:
             for entry in entries:
+                # The only name that is left is the one in `SHARED`.
                 if entry.stat().st_nlink == 1:
                     _shared.pop(entry.inode(), None)
                     os.unlink(entry.path)
@@ -242,7 +259,7 @@ def drop_unused(root: str) -> None:
 
 @contextlib.contextmanager
 def locked(root: str) -> Iterator[str]:
-    """Yield the folder of the shared blobs, while no other process of the job uses it."""
+    """Lock the folder `SHARED` beside `root` against other processes, and yield its path."""
     os.makedirs(folder := os.path.join(os.path.dirname(root), SHARED), exist_ok=True)
     descriptor = os.open(folder, os.O_RDONLY)
     try:
@@ -253,6 +270,7 @@ def locked(root: str) -> Iterator[str]:
 
 
 def _link(shared: str, path: str, time_ns: int) -> None:
+    """Hard-link `path` to the machine's copy `shared`, whose unedited mtime is `time_ns`."""
     try:
         os.link(shared, path)
     except OSError:
@@ -275,6 +293,7 @@ def reveal_edits() -> None:
 
 
 def _reveal_edit(file: _Shared) -> None:
+    """Without inotify, set a file's mtime to now if its content has changed but its mtime not."""
     looks_unchanged = bool(unwatched_root) and os.stat(file.path).st_mtime_ns == file.time_ns
     if looks_unchanged and not digests.is_intact(unwatched_root, file.path):
         os.utime(file.path)
@@ -307,6 +326,7 @@ def make_private(path: str, root: str, keeps_content: bool) -> None:
     copy_path = f"{os.path.dirname(root)}/.copy-{os.path.basename(root)}"
     _copy(_shared[status.st_ino].path if keeps_content else os.devnull, copy_path)
     os.chmod(copy_path, stat.S_IMODE(status.st_mode))
+    # A descriptor that is already open stays with the shared file, and will miss the write.
     if any(inode == status.st_ino for _, inode, _ in open_files(path)):
         warn_of_stale_reader(path)
     os.rename(copy_path, path)
@@ -336,8 +356,9 @@ def warn_of_stale_reader(path: str) -> None:
 def is_damaged(inode: int, is_written: bool) -> bool:
     """Return True if this is a shared file that has been changed in place, by whichever process.
 
-    `is_written` means that this process has seen a write. The program may have restored the file's
-    time, so the time is changed again for the other processes to see. A changed mode is undone.
+    The evidence is an mtime other than the recorded one, because every process can see that.
+    `is_written` means that inotify has reported a write to this process. The writer may have
+    restored the mtime, so the mtime is then set to now. A changed mode is no damage, and is undone.
     """
     if not is_shared(inode):
         return False

@@ -1,28 +1,33 @@
 """Records which paths in the job's folder a worker has accessed since it started.
 
-After a script restarts, a recorded result stays valid if the files that its task accessed are
-unchanged (see `grid.ipc.file_use`). To *mark* a path is to add its checksum to the set of accessed
-paths, which is sent with the results. The set covers the worker's whole life, because a task may
-cache what it has read for later tasks. A needless mark can only make a task run again, so every
-doubt leads to more marks:
+The problem. When a job's leader fails, the script runs again, and results from the job's log are
+reused. But the new run may write other files, and a task that has read one of those must run again.
+The leader therefore needs to know which files each result may depend on (see `grid.ipc.file_use`).
 
-- Python's own opens, existence tests and listings are seen through `observer.py`.
+The approach. The worker *marks* each path that it accesses, by adding the path's checksum to a set.
+Its results carry a *file fingerprint*: these marks, and a digest of the versions of the script's
+files that they cover. The set covers the worker's whole life, because a task may cache what it has
+read for later tasks.
+
+For example, the script writes `config.json` and `run.log`. A task reads `config.json` and the
+submitted `data.csv`, and lists `out`. The worker marks "config.json" and "out/". Submitted files
+(`LocalCopy.first`) are the same in every run, so `data.csv` needs no mark. If the restarted script
+writes a different `run.log`, the fingerprint still matches, and the result is reused.
+
+A needless mark can only make a task run again, so every doubt leads to more marks:
+
+- Python's own opens, existence tests and listings are seen through the patches of `observer.py`.
 - inotify reports the opens and listings of C code, but not its existence tests or failed opens. Any
-  package may contain C code, so a worker that has imported one marks `file_use.EXISTENCE`.
+  package may contain C code, so a worker that has imported one marks `file_use.EXISTENCE`. Its
+  results then depend on which files exist, but not on their contents.
 - The whole folder is marked after a subprocess has run, a task has made nested calls or has resumed
   from another worker's checkpoint, or inotify has missed events.
 
+Imports are the exception. They list the folders of `sys.path`, and marking those would make nearly
+every result depend on the whole folder. `_before_listing` and `add_events` leave such listings out.
+
 A *name* is a path relative to the job's folder. A *caller* is the process that submitted a task,
-and its *layers* are the changes to files that it sends with its calls (see `layers.py`).
-
-Files that were submitted with the job (`LocalCopy.first`) are the same in every run, so Python's
-accesses to them need no mark. Suppose that the script writes `config.json` and `run.log`. A task
-reads `config.json` and the submitted `data.csv`, and lists `out`. The worker marks "config.json"
-and "out/". Its results then carry a *file fingerprint*: these marks, and a digest of the versions
-of the script's files that they cover. A different `run.log` leaves that fingerprint valid.
-
-Imports list the folders of `sys.path` too. Marking those would make nearly every result depend on
-the whole folder, so `_before_listing` and `add_events` leave the import system's listings out.
+usually the script. With its calls it sends its changes to files, as *layers* (see `layers.py`).
 """
 
 from __future__ import annotations
@@ -88,10 +93,16 @@ def _cached_listing(path: str) -> object:
 
 
 class Touches:
-    """The set of paths that one worker has accessed."""
+    """The set of paths that one worker has accessed.
+
+    The worker calls `begin` once, `enter` for the function that runs next, and `file_fingerprint`
+    for each batch of results. Marks come from the `_before_*` hooks, which see Python's calls, from
+    `add_events`, which sees those of C code, and from `add_arguments`.
+    """
 
     def __init__(self) -> None:
         self.marks: set[int] = set()
+        """The checksums of the marked names, or only `file_use.EVERYTHING`."""
         self.changes = 0
         """The number of times that a caller has changed a file which tasks may have read.
 
@@ -100,8 +111,11 @@ class Touches:
         self.logs: tuple[str, ...] = ()
         """The names of the files to which the current caller's logging handlers write."""
         self._copy: LocalCopy | None = None
+        """The worker's copy of the job's folder. While it is None, no access is recorded."""
         self._function_hash = b""
-        """The running function's hash without the script's files (see `grid.ipc.file_use`)."""
+        """The hash by which a new leader recognizes the running function even if the script's files
+        differ. It is b"" if the script has written none (see `grid.ipc.file_use`).
+        """
         self._script_files: tuple[OwnFile, ...] = ()
         """The names and versions of the files that the script had written for that function."""
         self._cached_fingerprint: tuple[int, bytes] = -1, b""
@@ -109,7 +123,7 @@ class Touches:
         self._module_count = 0
         """The size of `sys.modules` at the latest fingerprint."""
         self._import_listings: dict[str, object] = {}
-        """The listing that the import system had of each folder at `refresh_finders`."""
+        """The import system's cached listing of each folder, as `refresh_finders` last saw it."""
 
     def begin(self, copy: LocalCopy) -> None:
         """Start to record the use of a worker's copy of the folder."""
@@ -118,25 +132,27 @@ class Touches:
             observer.subscribe(action, before=self._before_access)
         observer.subscribe(Action.LIST, before=self._before_listing)
         observer.subscribe(Action.MATCH, before=self._before_matching)
+        # Starting a program normally marks the whole folder. `excuse_probe` exempts the programs
+        # with which libraries merely ask about the machine.
         observer.subscribe(Action.START, before=observer.excuse_probe)
 
     def enter(self, state: Any) -> None:
         """Prepare for the function that runs next.
 
-        `state` is its entry `file_use.STATE`: None, or the values of `_function_hash`,
-        `_script_files` and `logs`.
+        `state` was sent with the function, under the key `file_use.STATE`. It is None, or the
+        values of `_function_hash`, `_script_files` and `logs`.
         """
         self._function_hash, self._script_files, self.logs = state or (b"", (), ())
         self._cached_fingerprint = -1, b""
         if self._script_files and self._copy is not None:
-            # A file that C code maps into memory causes no other event.
+            # Have inotify report opens too. Mapping a file into memory causes no other event.
             self._copy.watch.follow_opens()
 
     def add(self, name: str) -> None:
-        """Mark a name, or with a final "/" all that a folder holds.
+        """Mark a name. A name that ends in "/" stands for everything in that folder.
 
-        "/" alone is the whole job folder. Its mark replaces all others, as it does when there are
-        too many.
+        "/" alone is the whole job folder, so its mark replaces all others. The marks also collapse
+        into that one when there are too many.
         """
         if len(self.marks) >= file_use.MARKS_MAX or name == "/":
             self.marks, self._cached_fingerprint = {file_use.EVERYTHING}, (-1, b"")
@@ -148,7 +164,7 @@ class Touches:
         self.add("/")
 
     def add_arguments(self, segment: Buffer) -> None:
-        """Mark the script's files that a segment of arguments names."""
+        """Mark the script's files whose names occur in a batch of tasks' pickled arguments."""
         if self._script_files and file_use.EVERYTHING not in self.marks:
             text = file_use.pickles_of(segment)
             # Arguments that can't be searched may name any file.
@@ -156,10 +172,15 @@ class Touches:
                 self.add(name)
 
     def add_events(self, events: Events, layered: Iterable[str]) -> None:
-        """Mark what inotify has reported. `layered` has the names that callers have changed."""
+        """Mark the files and folders that inotify has seen being used.
+
+        `layered` has the names that callers have written. Only those files need a mark here,
+        because only they can differ in another run of the script.
+        """
         if self._copy is None:
             return
         watch = self._copy.watch
+        # This key means that inotify may have missed events.
         if watcher.RESCAN_ALL in events:
             self.give_up()
         # `closed_by_readers` and `opened_names` add the files that were merely opened. A path
@@ -170,16 +191,19 @@ class Touches:
         watch.opened_names.clear()
         for name in watch.listings.found:
             path = self._copy.path(name).rstrip("/")
-            # inotify doesn't say whether an import made this listing. An import would have cached
-            # its result, however. If the cache is still the object that `refresh_finders` saw,
-            # other code has listed the folder.
+            # A listing needs a mark unless an import has made it, but inotify doesn't say who did.
+            # An import would have replaced its cached listing, however. If the cache is still the
+            # object that `refresh_finders` saw, other code has listed the folder.
             if not self._is_import_folder(path) or self._import_listings.get(
                 path, ()
             ) is _cached_listing(path):
                 self.add(f"{name}/")
 
     def refresh_finders(self) -> None:
-        """Make the import system list `sys.path` now, so that tasks' imports need not."""
+        """Make the import system list `sys.path` now, so that tasks' imports need not.
+
+        `add_events` can then attribute a later listing to the task's own code.
+        """
         if self._copy is not None:
             # Drain the events first. If a batch has both a listing and a read of a .py file,
             # `listings.py` also ignores that folder in the next batch, which would be the task's.
@@ -189,7 +213,7 @@ class Touches:
             self._import_listings = {path: _cached_listing(path) for path in sys.path}
 
     def note_changed(self, names: Iterable[str]) -> None:
-        """Record that a caller's layers have changed these names."""
+        """Count one of `changes` if tasks may have read any of `names`, which a caller changed."""
         if self._copy is None:
             return
         # Reading a submitted file leaves no mark, so assume that each one has been read.
@@ -201,13 +225,15 @@ class Touches:
     def file_fingerprint(self) -> bytes | None:
         """Return the encoded file fingerprint for the results so far.
 
-        Return b"" if the flag `file_use.UNTOUCHED` is enough, and None if the results should get
-        neither a fingerprint nor that flag.
+        Return b"" if the fingerprint would be empty. The results then get only the header flag
+        `file_use.UNTOUCHED`. Return None if they get neither, which means that they can be reused
+        only if all of the script's files are the same.
         """
         if self._copy is None:
             return None
         if observer.has_run_programs() or not self._copy.watch.active:
             self.give_up()
+        # Search for packages only if something has been imported since the last search.
         if self._module_count != len(sys.modules):
             self._module_count = len(sys.modules)
             if _has_imported_package():
@@ -228,7 +254,10 @@ class Touches:
         return self._cached_fingerprint[1]
 
     def _name(self, event: Event, path: str) -> str | None:
-        """Return the name of a path that the job's code or a library has used in the folder."""
+        """Return the name of an accessed path, or None if the access needs no mark.
+
+        It needs none if the path is outside the folder, or the caller is in `_UNTRACKED_MODULES`.
+        """
         assert self._copy is not None
         root = self._copy.root
         if not f"{path}/".startswith(f"{root}/") or event.module.startswith(_UNTRACKED_MODULES):
@@ -239,11 +268,11 @@ class Touches:
         """Mark a path that is opened, tested or removed, unless it is a submitted file."""
         assert self._copy is not None
         if not event.path and not isinstance(event.given, int) and "dir_fd" in event.call.kwargs:
-            # The path is relative to a descriptor, so we can't tell which file it means.
+            # The call was `given` a path relative to `dir_fd`, so we can't tell which file it is.
             is_ours = event.module.startswith(_UNTRACKED_MODULES)
             if event.call.kwargs["dir_fd"] is not None and not is_ours:
                 self.give_up()
-        # A file that is written from its start can't tell a task anything.
+        # An open that truncates the file reads nothing of its old content, so it needs no mark.
         elif not event.flags & os.O_TRUNC:
             name = self._name(event, event.path)
             if name and name not in self._copy.first:

@@ -73,6 +73,8 @@ def _job() -> Session | None:
     commands don't have to load it.
     """
     current: Any = sys.modules.get("grid.api.session.current")
+    # `current` is None if the module is not loaded, and lacks `is_forked` while it is loading. A
+    # forked child must not use its parent's socket.
     session: Session | None = (
         current.attached() if hasattr(current, "is_forked") and not current.is_forked() else None
     )

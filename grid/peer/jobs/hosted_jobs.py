@@ -2,21 +2,31 @@
 
 Every submitted job has a Raft log that records its calls, results, output and outcome.
 `grid.replication` maintains the replicas of that log, and calls the methods of `HostedJobs` when a
-local replica changes. This module reacts in three ways:
+local replica changes. A job with a replica here is *hosted*. It goes through these steps:
 
-1. When an event is committed, this module writes the event's output to the job's files, or records
-   the job's outcome. It also pins the blobs that the event refers to, so that they are not evicted.
-2. When this peer is elected as the log's leader, it starts a *run*, which executes the job's script
-   and schedules its tasks. When the leadership is lost, it abandons the run.
-3. When this peer has missed a part of the output, it fetches that part from other replicas.
+1. `found` creates the log on the submitting peer, and each replica's peer calls `enlisted`. While
+   the job waits, it may be *dormant*: its replica is closed until it is needed (`slept`, `wake`).
+2. When this peer is elected, `took_over` starts a *run*, which executes the job's script and
+   schedules its tasks. `stepped_down` abandons the run.
+3. `applied` gets each committed event. It writes output to the job's files, and pins the blobs that
+   the event refers to, so that they are not evicted. A replica that has fallen behind gets a
+   snapshot instead (`restored`), which has only the start of the output. The rest is a *gap*, which
+   `_fill` fetches from other replicas.
+4. `_ended` records the outcome. When the replica is removed, `gone` moves the job to the archive.
 
-If a majority of the replicas is lost, the survivors continue in a *branch*, which is a separate
-history of the job. A parameter named `history` holds the name of a branch. The output files always
-belong to one branch, and are truncated when the replica switches to another.
+Any peer, with or without a replica, also gets each job's *announcement*, a gossiped message with
+its leader and state (`heard`). It may keep copies of blobs for that leader (`keep`, `release`).
 
-A waiting job may be *dormant*: its replica is closed until it is needed. `jobs.board` holds each
-job's latest *announcement*, a gossiped message with its leader and state. `helper` runs tasks for
-other leaders, and `copy_holder` stores the copies of blobs that leaders ask this peer to keep.
+Unlike plain Raft, a job survives the loss of a majority of its replicas. The survivors continue in
+a *branch*, which is a separate history of the job. The original history is the branch named "", and
+a variable named `history` holds a branch's name. A new branch may yet be discarded, so its output
+is withheld from the user until the branch is *confirmed*. The output files always belong to one
+branch, and are truncated when the replica switches to another.
+
+An outcome can therefore be overruled. Suppose that A is cut off from B and C, continues in a branch
+of its own, and fails there. This is a *minority failure*, and `Outcome.alone_in` names its branch.
+When the network heals, A hears that the job has gone on with B and C. `_compare_outcome` then
+discards A's failure, or replaces it with their outcome if they have finished.
 
 These rules hold:
 
@@ -24,10 +34,6 @@ These rules hold:
   The leader only proposes them.
 - A job has at most one run on this peer. A new run waits until the previous run has cleaned up.
 - A run that has lost its leadership takes no further action and sends no further messages.
-
-An outcome can be overruled. In particular, a job may fail in a minority partition while it goes on
-elsewhere. Such a *minority failure* has `Outcome.alone_in` set, and is discarded when this peer
-learns that the job has continued (see `_compare_outcome`).
 """
 
 from __future__ import annotations
@@ -137,11 +143,18 @@ class HostedJobs:
     """Connects this peer's replicas of job logs to the jobs' files, blobs and runs."""
 
     jobs: JobRegistry
+    """The peer's tables by job id: `hosted` has the jobs with a replica here, `led` the runs,
+    `archived` the ended jobs, and `board` each job's highest-ranking announcement.
+    """
     led: LedJobs
+    """The factory of runs, which also sends their messages. The runs are listed in `jobs.led`."""
     queries: JobQueries
+    """The means to ask other peers about a job, for example for its output."""
     helper: Helper
+    """The part of this peer that runs tasks for jobs that other peers lead."""
     store: BlobStore
     copy_holder: CopyHolder
+    """The part of this peer that keeps copies of blobs at the request of jobs' leaders."""
     nursery: Nursery
     new_manager: InitVar[Callable[[HostedJobs], ReplicaManager]]
     """A function that creates `replicas`, the manager that calls this object's hooks."""
@@ -168,7 +181,7 @@ class HostedJobs:
         self.replicas = new_manager(self)
 
     def declare(self, wiring: Wiring) -> None:
-        """Keep and release copies of blobs for the jobs' leaders, and follow the policy."""
+        """Register for leaders' requests about copies, changes of policy, and archived jobs."""
         wiring.message(Keep, self.keep)
         wiring.message(Release, self.release)
         wiring.on_policy.append(self._reconsider_helping)
@@ -176,6 +189,7 @@ class HostedJobs:
         self.jobs.on_archived.append(self._start_comparing_outcome)
 
     def _reconsider_helping(self) -> None:
+        """Let the helper judge each job again, after a change of whose jobs this peer runs."""
         for job, entry in self.jobs.board.entries():
             self.helper.heard(job, entry)
 
@@ -221,10 +235,11 @@ class HostedJobs:
         return job
 
     def _marker(self, job: JobId, spec: JobSpec) -> Marker | None:
-        """Return the marker of a job with `--in-place`, a hidden subfolder of the job's folder.
+        """Return the marker of a job with `--in-place`, or None for any other job.
 
-        A peer normally accesses it only within a folder of `grid set --share`. The submitting peer
-        is exempt from that rule if the job also has a replica on another machine.
+        Such a job works directly in the user's folder, and the marker is the grid's hidden
+        subfolder there. A peer normally accesses it only within a folder of `grid set --share`. The
+        submitting peer is exempt from that rule if the job also has a replica on another machine.
         """
         if spec.in_place and first_leader(spec) == self.jobs.me and len(spec.replicas) > 1:
             return Marker(job, spec.in_place, [Share(f"{spec.in_place.path}:rw")])
@@ -288,10 +303,13 @@ class HostedJobs:
         hosted = self.jobs.hosted.get(replica.job)
         if hosted is None or hosted.history != replica.branch.name:
             return
-        # Update the job's phase. A note may change it, and any event may show that the job began.
+        # `follow` updates the job's phase, such as queued or running. A note (a key-value record in
+        # the log) may change it, and any event may show that the job has begun.
         if type(event) is Noted or hosted.life.phase not in BEGUN:
             hosted.follow()
         match event:
+            # The results or arguments of some tasks are in the event itself, or `Stored` in a blob.
+            # `blobs` lists the further blobs that finished tasks have stored.
             case RangeDone(result=where) | SegmentsCut(arguments=where):
                 if isinstance(where, Stored):
                     self._pin_if_stored(replica.job, where.blob)
@@ -309,6 +327,7 @@ class HostedJobs:
                         replica.spec.name,
                         error,
                     )
+                    # Record the unwritten bytes as a gap, to be filled when the disk works again.
                     hosted.output.log(fd).expect(at + len(data))
                     self.begin_filling(hosted.job, hosted.output, hosted.history)
                     if run := self.jobs.led.get(replica.job):
@@ -316,6 +335,7 @@ class HostedJobs:
             case Checkpointed(blobs=named):
                 for blob, _ in named:
                     self._pin_if_stored(replica.job, blob)
+            # A volume is a blob into which finished work was compacted out of the job's state.
             case _ if isinstance(event, NEW_VOLUME):
                 self._pin_if_stored(replica.job, event.blob)
             case Confirmed():
@@ -328,9 +348,10 @@ class HostedJobs:
     def _write_output(self, output: JobOutput, fd: int, at: int, data: bytes) -> None:
         """Write this replica's copy of some output. Raises OSError.
 
-        Large output must not fill the disk, or this machine could take no further job. It may use
-        most of the reserve, however. A leader stops its script only when it reaches the reserve,
-        and must still store the output that it has logged by then.
+        Large output must not fill the disk, or this machine could take no further job. A leader
+        stops its script when only `FREE_BYTES_MIN` is left, but must still store the output that it
+        has logged by then. Writes are therefore refused only at a quarter of that amount. The first
+        `OUTPUT_KEPT_BYTES` of a stream are exempt.
         """
         reserve = FREE_BYTES_MIN // 4
         if at + len(data) > OUTPUT_KEPT_BYTES and self.store.leave_free(reserve) < reserve:
@@ -342,6 +363,7 @@ class HostedJobs:
         if (size := self.store.size(BlobId(blob))) is not None:
             self.store.pin(owner_of(job), BlobId(blob))
             if is_file:
+                # A job's files don't count against the store's quota.
                 self.store.exempt(BlobId(blob), size)
 
     def compacting(self, replica: Replica) -> None:
@@ -438,6 +460,7 @@ class HostedJobs:
                 replica = self.replicas.get(job)
                 if replica is not None and replica.branch.name == history:
                     logged_output = replica.job_state.output
+                # `continue` means that a gap has shrunk. Anything else reaches the pause.
                 for fd in (1, 2):
                     for gap_start, _ in output.log(fd).missing()[:1]:
                         # The disk may be full for a while, so a failed write is repeated too.
@@ -465,8 +488,9 @@ class HostedJobs:
         first: Sequence[PeerId],
     ) -> bool:
         """Fetch the output at offset `at` from any replica that has it. Return True on success."""
-        # A position of -1 asks for nothing of that stream. "held" includes the output that is still
-        # withheld from the user because its branch is unconfirmed.
+        # "poll" is the request with which a user follows a job. Each number is a position to read
+        # from, and -1 asks for nothing. The last entry overrides the one for the wanted stream.
+        # "held" includes the output that is withheld because its branch is unconfirmed.
         params = {
             "stdout": -1,
             "stderr": -1,
@@ -513,6 +537,7 @@ class HostedJobs:
             )
         for file in outcome.files:
             self.store.pin(pins_of(replica.job), file.blob.id)  # type: ignore[arg-type]
+        # `held_files` pins this peer's part of the large output files, which are spread over peers.
         self.held_files.ended(replica.job, outcome, replica.needs.of(replica.spec))
         output.finish(outcome)
         # After a minority failure, the job may still be running elsewhere.
@@ -608,10 +633,13 @@ class HostedJobs:
     def _defer_or_decline(self, peer: PeerId, message: Keep) -> None:
         """Handle a request for copies from a peer that is not known to lead the job.
 
-        The request may have overtaken the announcement, which travels from peer to peer, so it
-        waits. But no announcement comes from a branch that ranks below a history which has died
-        since. That branch's leader needs an answer, because it waits for its copies before it ends
-        the job.
+        The request may have overtaken the leader's announcement, which travels by gossip. It
+        therefore waits in `_early_keeps`, until `_greet_leader` takes it up.
+
+        The announcement may also never arrive. Peers keep only a job's highest-ranking one, and
+        that may stem from another branch, whose machines have died since. The sender still needs an
+        answer, because it waits for its copies before it ends the job. After `EARLY_KEEP_S`, its
+        requests are therefore declined with a `Have` that lists all blobs as refused.
         """
         now_s = trio.current_time()
         if any(
@@ -639,6 +667,7 @@ class HostedJobs:
             [stored.blob for stored in replica.job_state.blobs()] if replica is not None else []
         )
         self.copy_holder.trim(job, Needed(referenced_blobs, message.needed))
+        # If this peer runs tasks for the job, their scheduler must learn of the release too.
         if helped_job is not None and helped_job.remote is not None and helped_job.ready.is_set():
             helped_job.remote.handle(peer, message)
 
@@ -651,7 +680,7 @@ class HostedJobs:
     def heard(self, job: JobId, entry: Entry) -> None:
         """Pass a job's verified announcement to the parts of this peer that depend on it.
 
-        An announcement is a message, passed from peer to peer, with the job's leader and state.
+        `entry.live` is True unless the job is known to have ended.
         """
         announcement = entry.announcement
         if (hosted := self.jobs.hosted.get(job)) and hosted.replica is not None:
@@ -664,7 +693,7 @@ class HostedJobs:
             self.jobs.keep_end(job)
         self._start_comparing_outcome(job)
         if entry.live and not self.is_final(job):
-            # The job may have seemed to end with a minority failure.
+            # Accept copies again, in case the job had seemed to end with a minority failure.
             self.copy_holder.reopen(job)
         if not entry.live and job not in self.jobs.hosted:
             # Without a replica, only the announcement tells us of the end. `heard_end` must pin the

@@ -8,6 +8,11 @@ that sender's previous request. A reservation lasts for as long as any peer list
 survives the job's move to another leader. Each peer that has asked gets this machine's `Offer` (its
 free resources and its reservations) again when that changes: at once if the change matters to its
 jobs, and otherwise with the next heartbeat.
+
+For example, peer A has queued job J, which needs 4 slots, and sends `Reserve` for J. The offer that
+comes back lists J as pending. When `Slots` has set 4 slots aside, A at once gets an offer that
+lists J as granted, and can start J. The reservation is removed when A's next request leaves J out,
+when A disconnects, or when A stops repeating its request (`LEASE_S`).
 """
 
 from __future__ import annotations
@@ -61,8 +66,10 @@ class Reserving:
     """The requests that peers have made to this machine."""
 
     services: Services
+    """This machine's means to run jobs. Its `slots` hold the reservations themselves."""
     profile: Profile
     open_spec: Callable[[SignedSpec], tuple[JobId, JobSpec]]
+    """A function that verifies a job's signed description, and returns it with the job's id."""
     send: Callable[[PeerId, Offer], None]
     """A function that sends an offer to a peer, which may be this one."""
     _requests: dict[PeerId, _Request] = field(default_factory=dict, init=False)
@@ -86,6 +93,8 @@ class Reserving:
         for job, spec in [self.open_spec(signed) for signed in message.specs]:
             is_refused = self.services.refusal(spec) or job in self.profile.jobs.archived
             if not is_refused and job not in reservations and len(reservations) < RESERVATIONS_MAX:
+                # `Party` identifies the job and its owner, among whom the slots are shared. The
+                # rank orders one owner's jobs, by priority and then by age.
                 needs = queueing.needs_of(spec).within(slots.total)
                 reservations[job] = Reservation(Party.of(job, spec), needs, queueing.rank_of(spec))
         # This peer's own scripts keep their reservations even if the peer stalls.
@@ -105,6 +114,7 @@ class Reserving:
         for job in list(slots.reservations.by_job):
             if job not in wanted:
                 slots.reservations.remove(job)
+        # This hands the free slots to waiting tasks and reservations.
         slots.fill()
         self._report()
 
@@ -120,6 +130,7 @@ class Reserving:
             self._report(to_all=True)
 
     def _report_grants(self) -> None:
+        """Send the offer if any reservation has changed its state since the last report."""
         reservations = self.services.slots.reservations.by_job
         if reservations and self._reported_states != [each.state for each in reservations.values()]:
             self._report()
@@ -153,6 +164,8 @@ class Reserving:
             free_gpus=float(room.gpus),
             shares=tuple(share.text for share in self.services.shares),
             pending=jobs_in(State.PENDING),
+            # A yielding reservation is about to pass its resources to the job's first task here.
+            # Once that task has started, the reservation is used.
             granted=jobs_in(State.GRANTED) + jobs_in(State.YIELDING),
             used=jobs_in(State.USED),
         )

@@ -16,12 +16,19 @@ The filter is in one of three states. Only `skip_to` goes back to an earlier one
 
 1. Comparing bytes (`_old_position < _old_length`). Equal bytes are dropped at once. A difference
    leads to state 2, and the end of the earlier output to state 3.
-2. Comparing lines (`_lines` is set). Bytes wait in `pending` until their line is complete. This
-   lasts until the script has evidently got further than the earlier run (`_lines.is_over`).
+2. Comparing lines (`_lines` is set). Bytes wait in `pending` until their line is complete. The line
+   is then looked up in `_lines`, a sliding window over the earlier output. This lasts until the
+   script has evidently got further than the earlier run (`_lines.is_over`).
 3. Passing all output through.
 
-The earlier output may end in the middle of a line, such as "step 1". If the first line to be shown
-is "step 12", only "2" is added. A line that begins differently is preceded by a newline.
+The earlier output may end in the middle of a line, and new output must not be glued to that line by
+mistake. Suppose that it ends in "step 1" (`_unfinished_old_line`). `_show` handles three cases:
+
+- The script has repeated every byte, and goes on with "2". That is appended as it is
+  (`_continues_shown_line`).
+- The output has differed, and the first line to be shown is "step 12". It completes the old line,
+  so only "2" is added.
+- The output has differed, and the first line to be shown is "done". A newline is put before it.
 
 Memory and the time of each call are bounded, whatever the amount of earlier output. This module
 does no I/O.
@@ -47,9 +54,10 @@ class ReplayedOutput:
     ) -> None:
         """Prepare to skip the `length` bytes that were already shown.
 
-        `released(at, size)` reads those bytes. Some of them may be the grid's own notices, and
-        `notes` gives the byte ranges of those notices. The script did not write the notices and
-        will not repeat them. Bytes that can't be read count as different.
+        `released(at, size)` reads those bytes. Bytes that can't be read count as different.
+
+        Some of them may be the grid's own notices, and `notes` gives the byte ranges of those. The
+        script will not repeat the notices, so positions in this class leave them out.
         """
         self._notice_ranges = sorted(notes)
         self._old_length = length - sum(hi - lo for lo, hi in self._notice_ranges)
@@ -68,7 +76,9 @@ class ReplayedOutput:
         `_old_length` while the output is compared by lines, and when the comparison has ended.
         """
         self._dropped_line_start = b""
-        """The start of the current line, which was dropped because it has been the same so far."""
+        """The start of the current line, which was dropped because it has been the same so far. If
+        the rest of the line differs, these bytes are put back, so that the line is treated whole.
+        """
         self._lines: ShownLines | None = None
         """The earlier lines, while the output is compared by lines."""
         self._continues_shown_line = False
@@ -84,7 +94,9 @@ class ReplayedOutput:
         )
         """The unfinished line at the end of the earlier output, if it is known."""
         self.is_mid_line = self._old_length > 0 and self._read(self._old_length - 1, 1) != b"\n"
-        """True if the last line that the user sees is unfinished, or may be."""
+        """True if the last line that the user sees is unfinished, or may be. Unless
+        `_continues_shown_line` is set too, the script's next bytes don't belong to that line.
+        """
 
     @property
     def is_repeating(self) -> bool:
@@ -107,10 +119,12 @@ class ReplayedOutput:
         `readings` has the spellings of the current time (`shown_lines.clock_readings`), by which
         a line that differs only in its timestamp is recognised.
         """
-        if self.pending and self._lines is None:  # These bytes arrived just before `skip_to`.
+        # Bytes can be pending outside state 2 only if `skip_to` has just ended that state.
+        if self.pending and self._lines is None:
             data = bytes(self.pending) + data
             self.pending = bytearray()
         self.is_busy = False
+        # State 1: compare the part of `data` that overlaps the earlier output.
         if self.is_repeating:
             old = data[: self._old_length - self._old_position]
             if self._read(self._old_position, len(old)) == old:
@@ -122,6 +136,7 @@ class ReplayedOutput:
                 self._old_length,
                 self._dropped_line_start + data,
             )
+        # State 3 passes everything through, and state 2 follows below.
         if self._lines is None:
             return self._show(data)
         self.pending += data
@@ -138,13 +153,18 @@ class ReplayedOutput:
 
     def end(self) -> bytes:
         """Return what should still be shown when the stream has ended."""
-        # A last line without a newline is no repetition of a longer line: 12 is not 123.
+        # If the script ends with "12" where the earlier run printed "123", the "12" was dropped as
+        # the start of a repetition. It turns out to be a different line, so it is shown after all.
         if self.is_repeating and self._read(self._old_position, 1) != b"\n":
             self.pending += self._dropped_line_start
         return self.flush()
 
     def skip_to(self, length: int) -> None:
-        """Continue from a checkpoint at which the stream had `length` bytes, including notices."""
+        """Continue from a checkpoint at which the stream had `length` bytes, including notices.
+
+        A script that resumes from a checkpoint skips the code that printed those bytes. The
+        comparison therefore starts afresh, by bytes, at that position.
+        """
         self._old_position = length - sum(hi - lo for lo, hi in self._notice_ranges if hi <= length)
         self._dropped_line_start = b""
         self._lines = None
@@ -162,8 +182,8 @@ class ReplayedOutput:
         ]
         if self.is_repeating:
             return b""
-        # The earlier output may end in the middle of a line. If other lines have been shown since,
-        # that line has to begin again.
+        # All earlier output has now been repeated, and `new` normally follows it directly. But
+        # lines may have been shown before a `skip_to`. An unfinished line must then begin again.
         self._continues_shown_line = not self._has_shown_new
         return self._show(new if self._continues_shown_line else self._dropped_line_start + new)
 
@@ -172,6 +192,7 @@ class ReplayedOutput:
         shown = []
         self.is_busy = True
         for _ in range(STEP_LINES_MAX):
+            # `size` is the length of the next complete line, or 0 if there is none.
             size = self.pending.find(b"\n") + 1
             if lines.is_over:
                 self._lines = None
@@ -191,6 +212,7 @@ class ReplayedOutput:
                 break
             line = bytes(self.pending[:size])
             del self.pending[:size]
+            # `take` returns True for a repetition. A line that is partly shown is never dropped.
             if not self._continues_shown_line and lines.take(line, readings):
                 self.repetitions += 1
             else:

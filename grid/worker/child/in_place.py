@@ -1,6 +1,7 @@
 """Makes the processes of a job with `--in-place` see each other's files in their shared folder.
 
-NFS clients delay writes and cache names. If a task on one machine writes out.csv and returns, the
+Such a job works directly in the user's folder, which the machines usually share over NFS. NFS
+clients delay writes and cache names. If a task on one machine writes out.csv and returns, the
 script on another machine might not find that file yet. Likewise, a task might miss a file that its
 caller has written. Calls and results all pass through the process's channel to the peer, so the
 channel enforces two rules:
@@ -41,14 +42,18 @@ class InPlaceChannel(Channel):
     """The channel of a process that works in place. It takes over the connection of `plain`."""
 
     def __init__(self, plain: Channel, setup: wire.Setup) -> None:
+        # Take over the socket and the buffers of `plain`, in place of `Channel.__init__`.
         vars(self).update(vars(plain))
         self._folder = setup.workdir
         self._is_nfs = nfs.is_mounted_at(setup.workdir)
         self._runs_commands = setup.kind is wire.JobKind.COMMANDS
+        """True in a batch job, whose tasks are shell commands and whose script is the grid's."""
+        # The "driver" is the process that runs the script.
         self._may_warn_of_slow_walk = setup.role == "driver"
         self._received: deque[tuple[Any, bytearray]] = deque()
-        """The messages that had arrived when the last walk began."""
+        """The messages that wait for `receive`. The last walk began after they had all arrived."""
         self._walked_segments: deque[object] = deque(maxlen=SEGMENTS_MAX)
+        """The segments for which a walk has been done. None stands for all of a job's commands."""
         if setup.role == "driver" and not self._runs_commands:
             self._refresh()
 
@@ -80,6 +85,7 @@ class InPlaceChannel(Channel):
                 while super().ready():
                     message, body = super().receive()
                     self._received.append((message, body))
+                    # The result is not needed, but the call remembers the message's segment.
                     self._needs_walk(message)
                 self._refresh()
         return self._received.popleft()
@@ -92,8 +98,9 @@ class InPlaceChannel(Channel):
         if not isinstance(message, wire.Run):
             # The script of a batch job touches none of the user's files.
             return not (self._runs_commands or isinstance(message, NOTICES))
-        # All tasks of a segment were called at the same time, and so were all commands, unless they
-        # run one after the other (see `records.run`).
+        # `wire.Run` hands tasks to a worker. All tasks of a segment were called at the same time,
+        # so one walk serves them all. The same holds for all commands of a job. If those run one
+        # after the other, `records.run` does a walk before each.
         segment = None if self._runs_commands else (message.stage, message.first, message.attempt)
         if is_new := segment not in self._walked_segments:
             self._walked_segments.append(segment)

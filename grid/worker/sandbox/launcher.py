@@ -119,6 +119,8 @@ def start_helper(parent: int, pid_max: int, plan: list[str]) -> list[str]:
 
     Return the bubblewrap options that make the sandbox wait for the helper.
     """
+    # Each pair is (read end, write end). The helper keeps `info` and `hold`, and bubblewrap gets
+    # `info_writer` and `wait`.
     (info, info_writer), (wait, hold) = os.pipe(), os.pipe()
     bwrap = os.getpid()  # This process keeps its id when it executes bubblewrap.
     if os.fork() == 0:

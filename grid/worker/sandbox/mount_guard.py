@@ -13,6 +13,13 @@ watches the machine's mounts, and copies each new one into the sandbox with the 
 that it lies in. A copy is read-only before the job can reach it. It needs Linux 5.3. On older
 kernels, a sandbox keeps the mounts that it had at its start.
 
+`launcher.py` drives a `MountGuard` through these steps:
+
+1. `take_capabilities` gains the right to change the sandbox's mounts.
+2. `is_setting_up` is polled until bubblewrap has made them all.
+3. `stop_propagation` cuts the sandbox off from later mounts, and corrects those that slipped in.
+4. `follow` copies new mounts for as long as the job runs, if the sandbox has shares.
+
 The process switches between two mount namespaces with `setns`. *Inside* is the sandbox's.
 *Outside* is one of its own, which receives the machine's mounts but passes none back. A new mount
 is cloned and given its flags outside (`_copy`), and only then attached inside (`_attach`).
@@ -21,8 +28,10 @@ The copy must be quick. When a job's access wakes the automounter, the mount app
 machine at first. The kernel repeats the job's lookup up to 40 times, asking the automounter each
 time, and then fails with ELOOP. The copy arrives before that.
 
-A share whose file server doesn't answer is copied in the same way, once it does. Until then, a FUSE
-file system that nobody serves stands in for it, so that an access waits as it would outside.
+A share is *unanswered* if its file server, such as an NFS server, was silent when the sandbox
+started. Bubblewrap would hang on it, and so leaves it out. It is copied in the same way once the
+server answers. Until then, a FUSE file system that nobody serves stands in for it, so that an
+access waits as it would outside (`_mount_placeholder`).
 
 This module runs in the helper process of `launcher.py`, and imports only the standard library. Its
 functions can import nothing, not even a codec (see `launcher.forbid_imports`).
@@ -34,6 +43,7 @@ import select
 import struct
 from errno import EACCES, EINVAL, ENOENT, ESTALE
 
+# These are Linux's constants. OPEN_TREE, MOVE_MOUNT and PIDFD_OPEN are numbers of system calls.
 CLONE_NEWNS, CLONE_NEWUSER, NS_GET_USERNS = 0x20000, 0x10000000, 0xB701
 MS_RDONLY, MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_REMOUNT = 1, 2, 4, 8, 32
 MS_BIND, MS_REC, MS_PRIVATE, MS_SLAVE = 1 << 12, 1 << 14, 1 << 18, 1 << 19
@@ -42,9 +52,10 @@ OPEN_TREE_CLONE, MOVE_MOUNT_F_EMPTY_PATH, AT_FDCWD = 1, 4, -100
 AT_EMPTY_PATH, AT_RECURSIVE = 0x1000, 0x8000
 PR_SET_PDEATHSIG, SIGKILL, FUSE_INIT = 1, 9, 26
 READ_ONLY, WRITABLE, OTHER = "r", "w", "o"
-"""A *plan* lists the sandbox's mounts, each as a letter and a path, such as "r/usr". `READ_ONLY`
-and `WRITABLE` show the machine's own file or folder at that path. `OTHER` is anything else, such as
-a hidden folder, and no later mount is copied into it.
+"""The *kinds* of mount. A *plan* lists the mounts that bubblewrap is told to make, each as the
+letter of its kind and a path, such as "r/usr". `READ_ONLY` and `WRITABLE` show the machine's own
+file or folder at that path. `OTHER` is anything else, such as a hidden folder, and no later mount
+is copied into it.
 """
 SHARE, UNANSWERED = "s", "u"
 """Further letters in a plan. `SHARE` marks each share. `UNANSWERED` marks a mount that bubblewrap
@@ -99,13 +110,13 @@ class MountGuard:
         self.has_shares = any(word[0] == SHARE for word in plan)
         self._kinds = {"/": OTHER}
         self._kinds |= {word[1:]: word[0] for word in plan if word[0] not in (SHARE, UNANSWERED)}
-        """The letter of each planned mount, by path."""
+        """The kind of each planned mount, by path. `_kind_at` ends at the entry for "/"."""
         self._unanswered = [word[1:] for word in plan if word[0] == UNANSWERED]
         self._copied_paths: set[str] = set()
         """The paths at which `_copy_new_mounts` has attached a copy."""
         self._init = init
         self._inside_ns = self._inside_mountinfo = self._outside_ns = self._outside_mountinfo = -1
-        """The descriptors of the sandbox's and of our own mount namespace, and of their tables."""
+        """The descriptors of the two mount namespaces, and of the mountinfo file of each."""
 
     def take_capabilities(self) -> None:
         """Enter the user namespace that owns the sandbox, in which its creator may do anything."""
@@ -114,7 +125,11 @@ class MountGuard:
         self._enter_own_namespace()
 
     def _enter_own_namespace(self) -> None:
-        """Create a namespace that follows the machine's. Only its owner can copy a mount."""
+        """Create and enter the outside namespace, which receives the machine's new mounts.
+
+        The machine's own namespace won't do, because cloning a mount needs capabilities over the
+        namespace that has it.
+        """
         checked(libc.unshare(CLONE_NEWNS))
         checked(mount("/", MS_REC | MS_SLAVE))
         self._outside_ns = os.open("/proc/self/ns/mnt", os.O_RDONLY)
@@ -133,6 +148,7 @@ class MountGuard:
         for path, row in read_table(self._inside_mountinfo).items():
             # Two kinds of mount may be wrongly writable: one that propagated into a read-only
             # folder during the setup, and one in an unanswered share, which bubblewrap left alone.
+            # `row[5]` holds the mount's options.
             is_in_unanswered_share = any(is_within(path, share) for share in self._unanswered)
             if row[5].startswith(b"rw") and (
                 is_in_unanswered_share or self._kind_at(path) == READ_ONLY
@@ -162,6 +178,7 @@ class MountGuard:
         return self._kinds[path]
 
     def _planned_below(self, path: str) -> list[str]:
+        """Return the paths of the planned mounts strictly below `path`, outer ones first."""
         return sorted(each for each in self._kinds if each != path and is_within(each, path))
 
     def _copy_new_mounts(self) -> None:
@@ -169,12 +186,14 @@ class MountGuard:
         outside = read_table(self._outside_mountinfo)
         inside = read_table(self._inside_mountinfo)
         checked(libc.setns(self._inside_ns, CLONE_NEWNS))
+        # 1. Unmount the copies whose originals are gone, inner ones first.
         for path in sorted(self._copied_paths - outside.keys(), reverse=True):
             # A copy keeps its disk in use. The call fails if the job is using it too.
             if libc.umount2(os.fsencode(path), 0) == 0:
                 self._copied_paths.remove(path)
+        # 2. Copy each mount that the sandbox lacks, if it lies in a folder that the job may see.
         for path, row in outside.items():
-            # Another device at a known mount point is a new mount too.
+            # Another device (field 2) at a known mount point is a new mount too.
             is_new = path not in inside or inside[path][2] != row[2]
             if not is_new or self._kind_at(path) == OTHER:
                 continue
@@ -191,7 +210,8 @@ class MountGuard:
     def _copy(self, path: str) -> int:
         """Return a detached copy of the mounts at and below `path`, with the flags of its place.
 
-        The copy includes the sandbox's own mounts below `path`, so that they all appear at once.
+        The result is a descriptor for `_attach`. It includes the planned mounts below `path`, such
+        as a hidden subfolder, so that the job never sees the copy without them.
 
         mount(2) can change only mounts that are attached somewhere, so there are three steps:
 
@@ -224,15 +244,17 @@ class MountGuard:
         _move(copy, path)
 
     def _mount_placeholder(self, share: str) -> None:
-        """Make accesses to a share wait, and start a process that copies it once it answers.
+        """Make accesses to an unanswered share wait, and fork a process that copies it later.
 
         Without FUSE, an access fails until then, because bubblewrap's folder has no permissions.
         The job is then warned (see `shares.job_warnings`).
         """
+        # The FUSE device is opened outside, and mounted inside.
         checked(libc.setns(self._outside_ns, CLONE_NEWNS))
         fuse = libc.open(b"/dev/fuse", os.O_RDWR)
         checked(libc.setns(self._inside_ns, CLONE_NEWNS))
-        # Inside another share, the job reaches the silent server through that one.
+        # A share within another share needs no placeholder. The job reaches the silent server
+        # through the outer share, and so waits anyway.
         if self._kind_at(os.path.dirname(share)) == OTHER:
             options = f"fd={fuse},rootmode=40000,user_id={os.getuid()},group_id={os.getgid()}"
             # With `default_permissions`, an access waits in the permission check, before it locks
@@ -256,6 +278,7 @@ class MountGuard:
 
 
 def _clone(folder: int, name: bytes) -> int:
+    """Return a descriptor of a detached copy of a tree of mounts (see open_tree(2))."""
     flags = OPEN_TREE_CLONE | AT_EMPTY_PATH | AT_RECURSIVE
     return checked(libc.syscall(OPEN_TREE, folder, name, flags))
 
@@ -270,7 +293,11 @@ def _move(clone: int, path: str) -> None:
 
 
 def _mount_inner(path: str, kind: str) -> None:
-    """Hide a folder, or make it a mount with flags of its own. A missing one is left alone."""
+    """Repeat a planned mount within a staged copy, unless its path is missing there.
+
+    A mount of the kind `OTHER` hides the folder under an empty tmpfs. Any other binds the folder
+    onto itself, so that `_restrict` can give it flags of its own.
+    """
     result = (
         mount(path, MS_RDONLY, "tmpfs") if kind == OTHER else mount(path, MS_BIND | MS_REC, path)
     )
@@ -286,13 +313,17 @@ def _restrict(path: str, row: list[bytes], kind: str) -> None:
     flags = MS_REMOUNT | MS_BIND | MS_NOSUID | MS_NODEV
     flags |= MS_RDONLY if kind == READ_ONLY or row[5].startswith(b"ro") else 0
     flags |= MS_NOEXEC if b"noexec" in row[5] else 0
-    # A job can't reach a mount that this process can't, or that another mount covers.
+    # These errors mean that this process can't reach the mount, or that another mount covers it.
+    # They are harmless, because the job can't reach it either.
     if mount(path, flags) < 0 and ctypes.get_errno() not in (ENOENT, EACCES, EINVAL):
         checked(-1)
 
 
 def _send_back(fuse: int) -> None:
-    """Answer each request with ESTALE, after which the kernel looks its path up once more."""
+    """Serve a placeholder that the real share now covers, by failing each request with ESTALE.
+
+    The kernel then looks the request's path up once more, and finds the share.
+    """
     while request := os.read(fuse, 1 << 17):
         # A request begins with its length, opcode and id. An answer has a 16-byte header with its
         # length, a negated errno and that id.

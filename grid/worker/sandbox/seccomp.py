@@ -9,6 +9,16 @@ Namespaces provide most of a job's isolation. The filter blocks three more kinds
 
 A refused call returns an error, so that libraries can fall back to another method. Only a call that
 uses another architecture's ABI kills the process.
+
+`_rules` lists what is refused, and `program` compiles that list. For example, the rule
+`("fcntl", EINVAL, [_If(1, _EQUAL, _SET_LEASE)])` refuses `fcntl` if its argument 1, counted from 0,
+is F_SETLEASE. Classic BPF has one register, which holds the call's number between rules:
+
+    if the register is not fcntl's number, skip 4
+    load argument 1
+    if the register is not F_SETLEASE, skip 1
+    return EINVAL
+    load the call's number again
 """
 
 from __future__ import annotations
@@ -57,15 +67,16 @@ NUMBERS: Final[dict[str, tuple[int, int | None]]] = {
 }
 # fmt: on
 
+# These are BPF's opcodes, and then the verdicts that a filter can return.
 _LOAD, _EQUAL, _ABOVE, _ANY_BIT, _RETURN = 0x20, 0x15, 0x25, 0x45, 0x06
 _KILL, _ERRNO, _ALLOW = 0x80000000, 0x00050000, 0x7FFF0000
 # These are offsets in the kernel's struct seccomp_data.
 _NUMBER_AT, _ARCHITECTURE_AT, _ARGUMENTS_AT = 0, 4, 16
 
-_NEW_NAMESPACES: Final = 0x7E020000
+_NEW_NAMESPACES: Final = 0x7E020000  # the CLONE_NEW* flags of clone(2)
 _TERMINAL_INPUT: Final = 0x5412, 0x541C  # TIOCSTI, TIOCLINUX
 _PREALLOCATE: Final = 0x40305828, 0x4030582A, 0x40305839  # FS_IOC_RESVSP, RESVSP64, ZERO_RANGE
-_UNIX, _INET, _INET6, _NETLINK = 1, 2, 10, 16
+_UNIX, _INET, _INET6, _NETLINK = 1, 2, 10, 16  # the allowed address families, AF_*
 _PROTOCOLS: Final = 0, 1, 6, 17, 58  # the default, ICMP, TCP, UDP, ICMPv6
 _SET_DUMPABLE: Final = 4
 _SET_LEASE: Final = 1024
@@ -83,9 +94,12 @@ class _If(NamedTuple):
     """
 
     argument: int
+    """The argument's position, counted from 0."""
     test: int
+    """The opcode that compares the argument with `value`: `_EQUAL` or `_ANY_BIT`."""
     value: int
     holds: bool = True
+    """False negates the test."""
 
 
 def _none_of(argument: int, *values: int) -> list[_If]:
@@ -101,8 +115,10 @@ def _rules(refuses_setgid: bool) -> Iterator[tuple[str, int, list[_If]]]:
     # in a folder that other users can read, they could run it with the peer's rights. A filter
     # can't tell a folder from a file, so a group's folders can't get their setgid bit either.
     bits = _SETUID | (_SETGID if refuses_setgid else 0)
+    # Each number is the position of the call's flags, which the mode follows.
     for name, flags in (("openat", 2), ("open", 1)):
         yield name, errno.EPERM, [_If(flags, _ANY_BIT, _CREATES), _If(flags + 1, _ANY_BIT, bits)]
+    # Each number is the position of the call's mode.
     for name, mode in {
         "chmod": 1,
         "fchmod": 1,
@@ -137,6 +153,8 @@ def _rules(refuses_setgid: bool) -> Iterator[tuple[str, int, list[_If]]]:
     yield "setsockopt", _IGNORED, [_If(1, _EQUAL, _SOL_SOCKET), _If(2, _EQUAL, _SO_SNDBUF)]
     # A process that is not dumpable hides its open files from the peer.
     yield "prctl", errno.EPERM, [_If(0, _EQUAL, _SET_DUMPABLE), _If(1, _EQUAL, 0)]
+    # The arguments of `socket` are (family, type, protocol). Netlink is allowed only with protocol
+    # 0, NETLINK_ROUTE.
     yield "socket", errno.EAFNOSUPPORT, _none_of(0, _UNIX, _INET, _INET6, _NETLINK)
     yield "socket", errno.EPROTONOSUPPORT, _none_of(2, *_PROTOCOLS)
     yield "socket", errno.EPROTONOSUPPORT, [_If(0, _EQUAL, _NETLINK), *_none_of(2, 0)]
