@@ -10,10 +10,22 @@ of several small files.
 Large blobs arrive in a staging folder first (`cli.staging`), and small ones through the control
 socket. A download that is repeated fetches no large blob that is staged or already in its place.
 
-Other machines choose the file names, so `cli.destination` checks each one before it writes the
-file. If it refuses some files, the others are still downloaded, and the command then fails.
-Project files, such as `pyproject.toml`, are not refused, but go into a folder of their own. That
-folder also protects the user's files that the job wrote to without having them (see `cli.aside`).
+Other machines choose the file names, and a download must not destroy the user's data or plant code.
+`_Download.run` therefore sorts the files as follows. The last three cases make the command fail,
+but only after all other files have been written.
+
+- An ordinary file, such as `plot.png`, is written to its place.
+- A *project file*, such as `pyproject.toml`, would choose the packages of the next submission. In
+  an existing folder it is put *aside*, into a subfolder named after the job (see `cli.aside`).
+- An *unseen* file is one that the user has, but that the job wrote without having been sent it. For
+  example, the job appended to `results.csv`, so its version lacks the user's rows. Both versions
+  are kept, one of them aside.
+- A *startup* file, such as `.bashrc`, would be run by other programs. It is not written, unless the
+  download creates a new folder.
+- A file is *refused* if it would leave the permitted folder, its *bounds* (see `cli.destination`).
+- A file is *lost* if no reachable machine has its blob.
+
+*Early* files are those that `grid result --now` has fetched while the job was still running.
 """
 
 from __future__ import annotations
@@ -226,6 +238,7 @@ def _fetch(
     is_working_folder = into == os.getcwd()
     staging = Staging(job, Path(os.curdir if is_working_folder else into), is_early=is_early)
     early_files = EarlyFiles(job, into)
+    # `local_names` renames the files whose names this file system can't take as they are.
     local_names = LocalNames(into)
     download = _Download(client, job, staging, early_files, local_names)
     try:
@@ -315,6 +328,7 @@ class _Download:
         self._local = local
         self._packs = Packs(client, job, staging)
         self._dead_paths = DeadPaths()
+        """Warns of files that contain paths into the job's folder on the grid."""
         self._blob_users = Counter[str]()
         """The number of files that still need each large blob."""
         self._already_placed: set[str] = set()

@@ -96,6 +96,7 @@ class Leaving:
             await self.hosted.replicas.await_successors()
         self.profile.slots.draining = True
         # The helper is the part of this peer that runs tasks for the jobs' leaders.
+        # Its `retired` workspaces take no new tasks, but may still be finishing some.
         helper = self.hosted.helper
         if jobs_with_tasks := dict.fromkeys([*helper.jobs, *helper.retired.values()]):
             await note(

@@ -21,6 +21,16 @@ For example, a job has replicas on A, B and C, and A and B lose power. After `RE
 seconds), C's survey gets no answer, so C opens a branch and restarts the script from its own log.
 When B returns, it joins the branch. Two of the three old voters are then in the branch, so the old
 group cannot have a majority, and the branch is confirmed.
+
+A silent leader has other explanations too, which `_check` and `_survey` rule out first:
+
+- The job has ended. The replica then fetches its *outcome*, the record of how it ended, and stops.
+- The others have moved to a confirmed branch. The replica is *superseded*, and stops.
+- The job has a leader that this replica doesn't hear. That leader's *announcements*, the numbered
+  status messages that it gossips to the whole grid, still arrive. The replica then waits.
+
+A *survey* is the request that asks another member about its log. A *history* is the original log or
+one of its branches, and an *epoch* is a Raft term.
 """
 
 from __future__ import annotations
@@ -125,7 +135,8 @@ class QuorumRecovery:
         the new branch, the encoded state of the job, the log entries after that state, and the
         surviving peers, and returns the new replica if there is one. `name` returns a machine's
         name for a message to the user. `started_s` is the time at which this peer started, and
-        `must_wait` returns True while the job may not go on here alone.
+        `must_wait` returns True while the job may not go on here alone, because other machines may
+        have run or cancelled it while this one was off.
         """
         self._must_wait = must_wait
         self._name = name
@@ -143,7 +154,9 @@ class QuorumRecovery:
         self._awake_since_s = self._last_check_s = clock()
         """The end of the last suspension (or this task's start), and the end of the last check."""
         self._last_leaderless_s = clock() if found else -math.inf
+        """The last time at which the replica counted as leaderless, as it does after a restart."""
         self._open_after_s = started_s + (RESTART_S if found else 0.0)
+        """The earliest time at which a branch may be opened (see `RESTART_S`)."""
 
     @property
     def steady(self) -> bool:
@@ -184,6 +197,8 @@ class QuorumRecovery:
     async def _check(self, now_s: float) -> None:
         """Stop a replica that has no purpose left, or start a survey if its leader is silent."""
         replica = self._replica
+        # `heard_s` is when a leader was last heard. Time spent suspended is not silence. Below,
+        # `grace_s` is the extra patience that Raft has derived from recent delays.
         silent_s = now_s - max(replica.loop.heard_s, self._awake_since_s)
         if replica.empty:
             if silent_s > EMPTY_S:
@@ -212,12 +227,13 @@ class QuorumRecovery:
     async def _look_for_missed_end(self) -> None:
         """End a branch that was opened on waking up, if the job ended while this machine was off.
 
-        A laptop often wakes before its network does, hears no leader, and opens a branch. The job
-        may have failed on the other machine long before. A running branch normally overrides a
-        failure in a minority partition, but this one did not run at that time, so it must end.
+        For example, a laptop sleeps, and the job then fails on the only other machine. That is a
+        failure in a minority partition, which a running branch normally overrides. The laptop wakes
+        before its network does, hears no leader, and opens a branch. This branch was not running
+        when the job failed, so it must accept the failure and end.
 
-        `resumed_at` marks such a branch. `provisional` lists the old groups of voters, and is None
-        once the branch is confirmed.
+        `replica.resumed_at` is set only for a branch that was opened on waking up. `provisional`
+        lists the old groups of voters, and is None once the branch is confirmed.
         """
         replica = self._replica
         provisional = self._replica.job_state.provisional
@@ -225,7 +241,7 @@ class QuorumRecovery:
             return
         old_voters = dict.fromkeys(PeerId(peer) for group in provisional.groups for peer in group)
         for peer in old_voters:
-            # Ask the connected old voters that have not joined this branch.
+            # Ask the old voters that have not joined this branch. `ages` lists the connected peers.
             if peer not in replica.members and peer in self._client.ages():
                 survey = Survey(replica.job, *replica.position)
                 answer = await self._client.survey(peer, survey, SURVEY_TIMEOUT_S)
@@ -275,8 +291,9 @@ class QuorumRecovery:
         if holders and await self._knowledge.learn_outcome(replica, holders):
             replica.stop(StopReason.FINAL)
             return
-        # `is_ending` means that the job needs a leader only to record its cancellation. Neither
-        # `strict` nor a report of an outcome that wasn't accepted above may prevent that branch.
+        # `is_ending` means that the job needs a leader only to record its cancellation, so a branch
+        # must be possible. We therefore ignore `strict`, and also the members that claim to know
+        # the outcome, since we have just failed to get it from them.
         strict = replica.spec.options.strict and not replica.is_ending
         if replica.is_ending:
             answers = {node: answer for node, answer in answers.items() if not answer.final}
@@ -325,8 +342,9 @@ class QuorumRecovery:
         provisional = replica.job_state.branched(awaited)
         state = encode_state(replica.job_state, provisional)
         payloads = replica.uncommitted()
-        # The branch records the old group's last announcement, and loses if a later one appears.
-        # The slack allows for announcements of a dead leader that are still in transit.
+        # The branch records the term (`epoch`) and sequence number (`version`) of the old group's
+        # last announcement. A later one would prove that the old group still has a majority, and
+        # the branch would then lose. The slack allows for a dead leader's messages in transit.
         epoch, version = base(replica, self._knowledge)
         branch = replica.standing_branch.child(
             raft_log.last_term,
@@ -354,9 +372,12 @@ class QuorumRecovery:
 def may_lack(branch: Branch, replica: Replica) -> bool:
     """Return whether `branch` may lack entries of `replica` whose output a user has seen.
 
-    A replica that has joined a branch has deleted its copy of the parent's log, so it must defend
-    the parent's entries against rival branches too. A rival is judged by `precedes`, which prefers
-    the history that is confirmed, and then the one that copied more of the common ancestor's log.
+    For example, the replica's log ends at entry 9, which may be committed. A branch that forked
+    from this log at entry 7 lacks two entries, so the replica must not yield to it.
+
+    Two branches may also be rivals, of which neither continues the other. The replica's branch then
+    stands in for its parent, whose log the replica has deleted. `precedes` ranks rivals: it prefers
+    a confirmed one, and then the one that copied more of the common ancestor's log.
     """
     return may_lack_log(branch, replica.standing_branch, replica.final_end)
 

@@ -8,13 +8,17 @@ checkpoint replaces everything that was recorded since its loop began. The log's
 (events) remain, because a restarted script needs them to reach `grid.resume` again.
 `grid.api.checkpoints` is the script's side.
 
+For example, a script loads its data in stage 0, calls `grid.resume`, and then runs one stage and
+one checkpoint for each epoch of training. After 50 epochs, the log has only stage 0 and the last
+checkpoint. The stages in between are *retired*: their records and blobs are dropped. A restarted
+script replays stage 0, gets the saved state from `grid.resume`, and goes on with epoch 51.
+
 - A checkpoint enters the log after all output that the script wrote before it.
 - A checkpoint may refer to blobs. They can't be computed again once the earlier events are gone. A
   majority of the log's replicas must therefore have the blobs before the checkpoint is logged.
-- Nothing is deleted before the checkpoint is committed. No blob is deleted while the log is
-  provisional. A provisional log continues without a majority of its former replicas. Those replicas
-  may have a rival version of the log. The rival version may later replace this one, and may need
-  the blob.
+- Nothing is deleted before the checkpoint is committed.
+- No blob is deleted while the log is *provisional*, which means that it continues without a
+  majority of its former replicas. Their version of the log may yet win, and may need the blob.
 - A checkpoint that can't be stored is skipped. The log then keeps growing, but results stay
   correct.
 
@@ -68,7 +72,12 @@ QUIET_LOOKS_MAX: Final = 60
 
 
 class Checkpoints(Extension):
-    """Serves the checkpoints of one run of a job that has no log."""
+    """Serves the checkpoints of one run of a job that has no log.
+
+    `place` has the job's blobs on this machine. `copies` tracks the job's blobs on all machines,
+    and replicates them. Its `watched` returns their sizes, and a `vital` blob is one that can't be
+    computed again.
+    """
 
     def __init__(
         self, scheduler: Scheduler, place: Workspace, copies: CopyManager | None = None
@@ -95,6 +104,8 @@ class Checkpoints(Extension):
                 if isinstance(message, wire.Resume):
                     post(await self._resume(message.id))
                 else:
+                    # The checkpoint also drops the loop's calls to actors, so the actors must save
+                    # their own states first.
                     await self._scheduler.actors.hosts.save()
                     await self._checkpoint(message, body)
                     post(wire.Reply(message.id))
@@ -108,7 +119,10 @@ class Checkpoints(Extension):
                 )
 
     async def free(self, blobs: list[bytes]) -> None:
-        """Delete blobs that the actors' record has dropped, once that event is safe."""
+        """Delete blobs that the job's actors no longer need.
+
+        In a job with a log, this first waits until the events so far are committed.
+        """
         for blob in blobs:
             self._workspace.data.counts.expire(blob)
         self._workspace.data.discard(wire.Discard(tuple(blob.hex() for blob in blobs)))
@@ -172,11 +186,15 @@ class LoggedCheckpoints(Checkpoints):
         await super()._resume(request)
         self._files.loop = self._loop
         checkpoint = self._replica.job_state.checkpoints.get(self._loop)
+        # The text `SAVES` tells the script that its checkpoints will be saved. A path in the reply
+        # is that of a file with the saved state.
         if checkpoint is None:
             return wire.Reply(request, text=wire.SAVES)
         for stored in checkpoint.stored():
             await self._fetch(stored)
             self._copies.add(stored.blob, stored.size, vital=True)
+        # The script won't print the output of the skipped iterations again, so move its positions
+        # in stdout and stderr to where they were at the checkpoint.
         await self._output.drain()
         self._output.skip_to(checkpoint.lengths)
         return wire.Reply(
@@ -223,6 +241,7 @@ class LoggedCheckpoints(Checkpoints):
         recorder = self._recorder
         next_stage = scheduler.ledger.next_stage
         await self._output.drain()
+        # `behind` means that the script is still repeating the output of an earlier run.
         if self._output.behind or max(self._replica.job_state.checkpoints, default=0) > self._loop:
             # An earlier run of the script got further than this checkpoint. The output that the
             # user saw from that run depends on results in the log. Saving the checkpoint could
@@ -244,6 +263,7 @@ class LoggedCheckpoints(Checkpoints):
             # Another thread of the script has made calls while the blobs were being copied. The
             # saved state does not cover those calls, so the checkpoint is skipped.
             return
+        # These are the lengths of the script's stdout (1) and stderr (2) so far.
         lengths = recorder.length[1], recorder.length[2]
         scheduler.retire(self._stages_before_loop, message.calls)
         files = {file.blob: file.size for file in recorder.files if file.blob in blobs}
@@ -261,6 +281,7 @@ class LoggedCheckpoints(Checkpoints):
             )
         )
         self._files.forget()
+        # Delete nothing if a rival log may need the blobs, or a stage that was opened meanwhile.
         state = self._replica.job_state
         if state.provisional is None and scheduler.ledger.next_stage == next_stage:
             self._release([*message.used, *(stored.blob for stored in state.blobs())])
@@ -295,6 +316,7 @@ class LoggedCheckpoints(Checkpoints):
         began_s = trio.current_time()
         with trio.move_on_after(COPY_S + sum(blobs.values()) / COPY_BYTES_PER_S) as time_limit:
             while not await self._copies.durable(blobs, self._replica.voters, AGAIN_S):
+                # `durable` has waited `AGAIN_S` in vain for a majority to have the blobs.
                 lost = [blob for blob in blobs if not self._copies.holders(blob)]
                 for blob in lost:
                     await self._workspace.data.recover(None, blob)

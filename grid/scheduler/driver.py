@@ -8,6 +8,8 @@ handler:
   of tasks, and `Page` frames bring their arguments, inline or in a file.
 - Requests for files and blobs go to the job's storage.
 - Other requests go to the extension that declares them (see `extension.py`).
+
+`place` is the job's workspace on this machine, which has its folders, blobs and processes.
 """
 
 from __future__ import annotations
@@ -137,6 +139,7 @@ async def serve_driver(
                     # therefore read no `Page` until the stage is committed.
                     with contextlib.suppress(NotLeadingError):
                         await scheduler.recorder.flushed(patient=False)
+                    # If the leadership is lost, wait until that cancels this call.
                     if scheduler.recorder.lost:
                         await trio.sleep_forever()
                 case _ if handler := handlers.get(type(message)):

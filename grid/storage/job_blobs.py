@@ -4,6 +4,11 @@ A job's processes are the driver, which runs the script, and the workers, which 
 not use the peer's blob store or the network themselves. They send requests to the peer, and
 `JobData.serve` answers them.
 
+For example, a task returns a large object with `grid.store`. Its worker writes a file and sends
+`wire.Put`, and `_put` moves the file into the store and replies with its hash. A worker on another
+machine later sends `wire.Fetch` with that hash. There, `_fetch` downloads the blob from a *holder*
+(a peer that has it), and the reply is a path at which the worker can read it.
+
 - A process refers to a blob by its hash and size, never by a path in the store.
 - A blob from another peer is verified before a process receives its path.
 - Every blob that the job uses is pinned, which protects it from eviction while the job is on this
@@ -14,9 +19,15 @@ Two different limits apply to what a job stores:
 
 - Ordinary blobs must fit into the job's `Quota`, or the request fails (`_room_for`).
 - Output files, which tasks write into the job's folder, are exempt from the store's quota and wait
-  for free disk space instead (`_take_output_file`). The store tries to leave some of the disk free,
-  which is its *reserve*. Copies for other machines must leave all of the reserve, new tasks half of
-  it (`has_room`), and files that are already written a quarter.
+  for free disk space instead (`_take_output_file`).
+
+The store tries to leave some of the disk free, which is its *reserve*. Work that is further along
+may use more of that reserve, so that it can finish on a nearly full disk:
+
+    Action                                      Part of the reserve that must stay free
+    keeping a copy for another machine          all
+    starting a task (`has_room`)                a half
+    storing a file that a task has written      a quarter
 
 A sandboxed process (`Exchange.hostile`) could keep a file open and change it after it was hashed.
 Its files are therefore stored with `guard`, which makes the store copy them instead of moving them.
@@ -133,7 +144,8 @@ class JobData:
     """One job's blobs and input files on this peer.
 
     The code that runs the job sets the public attributes after construction. For example, it sets
-    `inputs` once the list of input files has been downloaded.
+    `inputs` once the list of input files has been downloaded. `stored`, `recover`, `discarded` and
+    `files` are callbacks into that code, which this package can't import.
     """
 
     def __init__(
@@ -152,6 +164,7 @@ class JobData:
         self.store = store
         self.inputs: InputTree | None = None
         self.manifest: Path | None = None
+        """The file that lists the job's input files."""
         self.exchange: Exchange | None = None
         """The folder through which the job's processes and this peer pass files to each other."""
         self.fetched: list[bytes] = []
@@ -173,8 +186,8 @@ class JobData:
         sandbox and reads the store's files directly.
         """
         self.exposure = 0
-        """Bit flags for what the job's tasks here could reach beyond their inputs, such as
-        `grid://`. They bear on the reuse of results (see `OUTSIDE` in `grid.ipc.reuse.book`).
+        """Bit flags for the outside data that the job's tasks here could read, such as `grid://`.
+        Such data may change, which `--reuse` has to consider (see `grid.ipc.reuse.book`).
         """
         self.counts = StoredBlobs()
         """The reference counts by which `grid.discard` knows that a blob has no user left."""
@@ -201,7 +214,8 @@ class JobData:
         self._sizes: dict[bytes, int] = {}
         self._stored_bytes = self._reserved_bytes = 0
         self._exceeded_quota = False
-        # For each stage, this has the most bytes of output files that one task has stored here.
+        # The second table adds up the output files of each task, and the first has the largest such
+        # sum in each stage. `has_room` expects that much of the stage's further tasks.
         self._max_file_bytes_by_stage = BoundedTable[int, int](STAGES_MEASURED_MAX)
         self._file_bytes_by_task = BoundedTable[Task, int](REQUESTS_MAX)
 
@@ -271,6 +285,7 @@ class JobData:
 
         The block may therefore outlast the job.
         """
+        # A temporary `JobData` pins under a name of its own, so closing it drops only that pin.
         brief = JobData(self.job, self.store, self._fetcher, self._find)
         brief.owner, brief.lane = f"copy-{id(brief)}", self.lane
         try:
@@ -309,7 +324,8 @@ class JobData:
     async def _take_output_file(self, path: str, task: Task) -> bytes:
         """Store an output file of a task, once the disk has room. Raises PeerError or OSError.
 
-        Only the limit of `--scratch` applies. Beyond it, the task sends the file with its result.
+        The only quota that applies is the one that `--scratch` sets. Above it this raises
+        RefusedError, and the worker then sends the file as a part of the task's result instead.
         """
         assert self.exchange is not None
         with self.exchange.taking(path) as private_file:
@@ -342,8 +358,9 @@ class JobData:
     def has_room(self, stage: int, tasks: int) -> bool:
         """Return True if the disk can be expected to hold the files of this many tasks of a stage.
 
-        A file takes twice its size while it is being stored. Copies for other machines leave the
-        whole reserve free, so that a machine which is full of them can still run other tasks.
+        A file takes twice its size while it is being stored. Only half of the reserve must stay
+        free, so a machine that has filled up with copies for others can still run tasks. The disk
+        is not checked until some task of the job has stored an output file here.
         """
         size = 2 * tasks * self._max_file_bytes_by_stage.get(stage, 0)
         return not self._max_file_bytes_by_stage or self.store.can_spare(size, reserves=0.5)
@@ -412,8 +429,9 @@ class JobData:
                     "call grid.discard on data that it no longer needs, "
                     f"or {remedy} on that machine"
                 )
-                # The limit comes from this disk and not from --scratch. If the message turns up in
-                # a failure, `blame_disk` finds it in `refusals`, and the work may move elsewhere.
+                # If the limit comes from this disk and not from --scratch, another machine may do
+                # better. `disk_health.blame_disk` looks for the texts of `refusals` in a failure's
+                # message, so that the work can move elsewhere.
                 if allowed_bytes != self.quota.size:
                     self.store.refusals.append(message)
                 raise RefusedError(message)
@@ -449,6 +467,7 @@ class JobData:
             match message:
                 case wire.Put(id_):
                     reply = wire.Reply(id_, text=(await self._put(message, data, task)).hex())
+                # A sandboxed process asks for a link that gives a blob its original file name.
                 case wire.Fetch(id_, ref, name=name) if name and self.links is not None:
                     reply = wire.Reply(id_, path=str(self.links.name(bytes.fromhex(ref), name)))
                 case wire.Fetch(id_):
@@ -503,6 +522,8 @@ class JobData:
                 "discard a blob only after its last use"
             )
         holders = [peer_from_hex(peer) for peer in wanted.holders[: limits.HOLDERS_MAX]]
+        # A request for a range names a file for it in `into`. The whole blob serves as well if it
+        # is small, or if it is here anyway.
         wants_whole_blob = (
             not wanted.into or wanted.length == wanted.size or wanted.size <= CHUNK_BYTES
         )
@@ -524,8 +545,10 @@ class JobData:
     def relay(
         self, token: int, frame: wire.Message, payload: Payload, **more: Any
     ) -> Callable[[], Awaitable[Relay]]:
-        """Return a function that wraps `frame` in a `Relay` message. The frame goes to or comes
-        from a task on another peer.
+        """Return a function that wraps `frame` in a `Relay`, a message from one peer to another.
+
+        A frame is a message between a job's process and a peer. It needs forwarding if it goes to
+        or comes from a task on another peer. `relayed` unwraps it there.
 
         The caller invokes the function when it is ready to send, so the payload is not read until
         then. A long payload is stored as a blob on this peer, and the receiver downloads it. `more`
@@ -574,6 +597,7 @@ class JobData:
         if freed := {
             blob: tasks for blob in blobs if (tasks := self.counts.discard(blob)) is not None
         }:
+            # `freed` has the blobs whose last reference is gone, with the tasks that stored each.
             for blob in self.discarded(freed):
                 del freed[blob]
                 self.delete([blob])

@@ -1,22 +1,34 @@
-"""Detects that a task changes a library's object in a way that the script would have seen.
+"""Helps to warn when a task changes a library's object, and the script expects to see the change.
 
-This extends `lost_updates.py` to objects such as an Optuna study or a model. It has no code for
-any particular library.
+A task works on a copy of the script's objects, so its changes to them are lost. Suppose that tasks
+call `study.add_trial(t)` on an Optuna study, and the script then runs `print(study.best_value)`.
+In a plain loop that would work, but on the grid the script's study has no trials.
 
-1. In the script's process, `plan` finds the library objects that tasks can reach and that the
-   script may read later. It records how they are read, and which attributes and methods the rest of
-   the script names.
-2. In a worker, `view_of` turns that into a view of each object, in which `visible_changes.py`
-   compares it.
+`lost_updates.py` is the general check for this. For a library's object, it would be wrong to warn
+of every change. For example, tasks often fit a shared model to their own data, and the script then
+fits it again. We therefore compare only what the script goes on to read:
 
-This check can be mistaken, so it only warns, and compares less of an object if it is unsure what
-the script reads. For example, tasks often fit a shared model to their own data, and the script then
-fits it again. `view_of` has the rules.
+1. In the script's process, `plan` finds the library objects that tasks can reach, and records how
+   the rest of the script reads them. The result, a `GuardPlan`, is sent with the function.
+2. In a worker, `view_of` turns the plan into a `View`, which lists the aspects of one object that
+   matter. `visible_changes.py` compares those before and after a task.
 
-A *way* is a label for one kind of use, from `ways.py`. Suppose that tasks call
-`study.add_trial(t)`, and the script then runs `print(study.best_value)`. The plan records the way
-`MEMBER` for the variable `study`, and `ATTRIBUTE` for the member `best_value`. A worker then
-compares only `study.best_value` before and after a task.
+A *way* is a label for one kind of read, and a *member* is an attribute or a method. These are the
+main ways (`ways.py` has all):
+
+    The script runs         Ways of the variable x      Ways of the member m
+    x.m                     MEMBER                      ATTRIBUTE
+    y = x.m()               MEMBER, METHOD              CALLED
+    x.m(1)                  MEMBER, METHOD              CALLED, COMMAND, WITH_ARGUMENTS
+    print(x)                TEXT
+    len(x)                  LENGTH
+    vars(x)                 WHOLE
+    x(1)                    APPLIED
+    grid.submit(f, x)       SENT
+
+In the example, the plan has `MEMBER` for `study` and `ATTRIBUTE` for `best_value`, so a worker
+compares only `study.best_value`. The check knows no particular library, and can be mistaken. It
+therefore only warns, and compares less of an object if it is unsure what the script reads.
 """
 
 from __future__ import annotations
@@ -56,10 +68,10 @@ _Ways: TypeAlias = dict[str, list[str]]
 
 
 class GuardPlan(NamedTuple):
-    """The instructions for a `Guard`. It is sent as a plain tuple, which any release can load."""
+    """The objects that a worker watches. It is sent as a plain tuple, which any release loads."""
 
     variables: _Ways
-    """The ways (see `ways.py`) in which the script reads each key of `Uses.values`."""
+    """The ways (see `ways.py`) in which the script reads each variable that tasks can reach."""
     arguments: _Ways
     """The ways in which the script reads the tasks' arguments, by the name of their class."""
     members: _Ways
@@ -67,7 +79,11 @@ class GuardPlan(NamedTuple):
 
 
 def objects_in(value: Any, attributes: bool = True, libraries: bool = False) -> list[Any]:
-    """Return the library objects among the `parts_of` a value."""
+    """Return the library objects in `value`, which may be one itself, or a container of some.
+
+    With `attributes`, the search enters the script's own objects, and with `libraries` those of
+    libraries.
+    """
     return [part for part in parts_of(value, attributes, libraries) if is_from_library(type(part))]  # type: ignore[arg-type]
 
 
@@ -76,11 +92,11 @@ def plan(
     parts: list[Any],
     read_later: Callable[[], Later],
 ) -> dict[str, Any]:
-    """Return the process state's entry for the objects to watch, if there are any.
+    """Return `{NAME: the fields of a GuardPlan}`, or {} if there is no object to watch.
 
-    `values` has the variables that the tasks can reach, by their keys in `Uses.values`. `parts` has
-    the objects in the tasks' arguments.
-    `read_later` returns what the script may read after the call (see `liveness.py`).
+    `values` has the variables that the tasks can reach, by name. `parts` has the objects in the
+    tasks' arguments. `read_later` returns what the script may read after the call (see
+    `liveness.py`). Its `names` has the ways by name, and its `values` has (object, ways) pairs.
     """
     # 1. Find the library objects that tasks can reach. Without any, we need not parse the script.
     objects_by_variable = {
@@ -97,6 +113,7 @@ def plan(
         """Convert the ways in which `value` is read to those of the library objects in it."""
         kind: Any = type(value)
         if is_from_library(kind):
+            # Passing the object to further tasks is not a read by the script.
             return ways - {SENT}
         # `value` is a container, and `ways` doesn't tell what happens to its items. Unless the
         # script only counts it or sends it to more tasks, it may use any of their members.
@@ -113,13 +130,15 @@ def plan(
     variables = {}
     arguments = _Ways()
     for name, its_objects in objects_by_variable.items():
-        # `Uses` appends apostrophes to tell apart attributes of the same name. Under the key `x`,
-        # `ATTRIBUTE` and `CALLED` stand for `other.x` and `other.x()`, not for the variable `x`.
+        # Equal names of different attributes are told apart as `.x` and `.x'`, which is undone
+        # here. In `ways_by_name`, the variable `x` shares its key with all members called `x`.
+        # `ATTRIBUTE` and `CALLED` describe those members, so they are left out.
         ways = ways_by_name.get(name.rstrip("'"), set()) - {ATTRIBUTE, CALLED}
         ways = ways_of_objects_in(values[name], ways)
         if ways := ways.union(*(ways_by_object.get(id(thing), ()) for thing in its_objects)):
             variables[name] = sorted(ways)
-    # An argument may hold another object that the script reads, as a trial holds its study.
+    # An argument may hold another object that the script reads, as a trial holds its study. Only
+    # the first argument object is searched for those.
     for thing in (*argument_objects, *objects_in(argument_objects[:1], libraries=True)):
         if ways := ways_by_object.get(id(thing), set()):
             name = type_name(type(thing))
@@ -152,6 +171,7 @@ def view_of(thing: Any, ways: list[str], members: _Ways, named: set[str]) -> Vie
         needed = MEMBER if way == ATTRIBUTE else METHOD
         return {name for name in members if way in members[name] and needed in ways}
 
+    # These are the methods of `thing` that the script may call later.
     script_methods = used(CALLED).intersection(object.__dir__(thing))
     # A command is a method that is called as a statement, for its effect.
     commands = script_methods & used(COMMAND)
@@ -162,6 +182,8 @@ def view_of(thing: Any, ways: list[str], members: _Ways, named: set[str]) -> Vie
     # not the items that tasks have added.
     if task_methods & commands or (task_methods and task_methods <= script_methods):
         return View(lengths=True)
+    # `vars(x)`, `x(1)` or a method may read any attribute, so their `values` are compared. The
+    # attributes that the task has added count too, unless only methods without arguments are used.
     is_whole = not {WHOLE, APPLIED}.isdisjoint(ways)
     return View(
         attributes=frozenset(used(ATTRIBUTE)),

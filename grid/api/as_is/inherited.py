@@ -1,15 +1,23 @@
-"""Finds the state that a pool's call takes from its process, so that processes can be compared.
+"""Checks that a process pool's call would see the same variables on the grid as in the pool.
 
-A standard pool sends functions and classes by name. They then use the variables of the pool's
-process, which are as they were at the fork, or as a fresh import has made them. The grid sends the
-script's present values instead, and none of a library's. The results are the same only if those
-variables are equal, so each process computes their checksums.
+With `--as-is`, calls to a standard process pool, such as `multiprocessing.Pool`, run on the grid
+instead. That must not change their results. A standard pool sends functions and classes by name, so
+they use the variables of the pool's process, as a fork or a fresh import has left them. The grid
+sends the present values of the script's variables, and leaves a library's as each worker has them.
 
 For example, a script forks a pool while `SCALE` is 1, and then sets `SCALE = 2`. The pool's
-processes would use 1 and the grid would use 2, so calls that read `SCALE` must stay local.
+processes would use 1 and the grid would use 2, so calls that read `SCALE` must *stay local*, which
+means that they run in the real pool.
 
-The search follows all of the user's own code. In a library it stays within the module of the
-function that it has reached, since any large library has caches that differ between processes.
+Each process therefore computes checksums of the variables that a call can reach, and `router.py`
+compares them. The search is a walk over a graph:
+
+1. `_variables` lists the variables that one function or class uses.
+2. `Scan` pickles each value to hash it, and notes the functions and classes that it meets inside.
+3. `checksums` repeats both steps for those, until it finds no new ones.
+
+The walk follows all of the user's own code. In a library it stays within the module of the function
+that it has reached, since any large library has caches that differ between processes.
 """
 
 from __future__ import annotations
@@ -96,10 +104,13 @@ class Scan:
         # Every replacement below names `list`, so replacing that too would recurse for ever.
         if part is list:
             return NotImplemented
+        # Below, `list, (items,)` pickles as `list(items)`, and `list, (), None, iterator` as an
+        # empty list to which the items are then appended.
         # A closure may contain its own function. Pickle handles that cycle only if it gets the
         # list's items as an iterator, because it then creates the list first.
         if kind is types.FunctionType:
             self.code.setdefault((id(part.__code__), part.__qualname__), part)
+            # Only the user's functions count with the values of their closures and defaults.
             captures = (part.__closure__, part.__defaults__) if _is_users(part) else ()
             return list, (), None, iter([part.__qualname__.encode(), captures])
         if issubclass(kind, type | types.ModuleType):
@@ -132,10 +143,12 @@ class Scan:
 
 def _is_shared_array(part: Any) -> bool:
     """Return True for a tensor or an array whose changes other processes may see."""
+    # This method identifies PyTorch's tensors, which know whether they are shared.
     if hasattr(type(part), "share_memory_"):
         return bool(part.is_shared())
     if type(part) is not memoryview and not hasattr(type(part), "__array_interface__"):
         return False
+    # An array may be a view. `base` is then the object that has the memory.
     base = part.obj if type(part) is memoryview else getattr(part, "base", None)
     # The arrays of multiprocessing are ctypes objects that don't own their memory.
     is_borrowed = not getattr(base, "_b_needsfree_", True)
@@ -143,10 +156,10 @@ def _is_shared_array(part: Any) -> bool:
 
 
 def checksums(code: Iterable[Any], loaded: Container[str] = sys.modules) -> Checksums:
-    """Return the checksums of all that these functions and classes take from this process.
+    """Return the checksums of the variables that these functions and classes can reach.
 
-    Lazy imports are followed only into `loaded`, the modules that the script has imported. It can't
-    have changed any other.
+    A `LazyImport` stands in for a module that is imported at its first use. It is followed only if
+    the module is in `loaded`, the script's imported modules. The script can't have changed others.
 
     Raises StaysLocal, and whatever pickling one of the user's variables raises.
     """
@@ -203,12 +216,14 @@ def _library_checksum(value: Any) -> bytes:
 
 def _variables(definition: Any, loaded: Container[str]) -> Iterator[tuple[str, str, Any]]:
     """Yield the module, the name and the value of each variable that a function or class uses."""
+    # 1. A class uses its own attributes and its bases. "its bases" is a label for messages.
     if isinstance(definition, type):
         for name, value in {**vars(definition), "its bases": definition.__bases__}.items():
             is_internal = name.startswith(("__", "_abc_")) and type(value) is not types.FunctionType
             if not is_internal:
                 yield _name_in_script(definition.__module__), f"{definition.__name__}.{name}", value
         return
+    # 2. A function uses the globals that its code reads. `names` also has the attributes' names.
     namespace = definition.__globals__
     names = mentioned([definition.__code__])
     module_name = _name_in_script(namespace.get("__name__"))
@@ -229,7 +244,9 @@ def _variables(definition: Any, loaded: Container[str]) -> Iterator[tuple[str, s
     )
     if not is_user_code(module_name):
         return
-    # The user's function may also read `module.name`, through a global or an import in its body.
+    # 3. The user's function may also read `module.name`, through a global or an import in its body.
+    # Any attribute of such a module counts if the code mentions its name. Submodules are appended
+    # to `modules` during the loop, so that `package.module.name` is found too.
     imported = [sys.modules[name] for name in names if name in sys.modules and is_user_code(name)]
     modules = [
         each for each in (*used_globals.values(), *imported) if isinstance(each, types.ModuleType)

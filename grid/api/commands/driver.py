@@ -5,7 +5,11 @@ is the value for which it runs, such as `a.txt` in `grid submit --each '*.txt' -
 
 Each command is a task, and runs in a copy of the job's folder. The files that it has changed come
 back with its result, and are merged into this script's folder. Two commands *conflict* if their
-changes to one file can't be merged.
+changes to one file can't be merged. A command's *own files* are the inputs that only it gets, such
+as `a.txt` above.
+
+`main` reads the plan, adapts three mechanisms from Python functions to shell commands, and then
+prints each command's output and a summary of the failures.
 
 Everything that this script prints follows from the plan and the tasks' results, in the order of the
 items. When another machine takes the job over, its run therefore prints the same bytes.
@@ -48,30 +52,38 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
     uses it to list its items only when it starts (see `grid.packing.commands.late`).
     """
     with open(task.fetch(plan.PLAN), encoding="ascii") as file:
+        # The first line has the options of the whole job, and each further line is one command.
         settings, pace = plan.read_first_line(file.readline())
         # Some lines are padded (see `grid.packing.borders`), which `--reuse` must not notice.
         lines = revise([line.lstrip() for line in file])
     assert folder.current is not None, "a batch job has no copy of its folder"
-    # Adapt the merging of files, `--reuse` and the placement of tasks to shell commands. A conflict
-    # is collected instead of raised, so that it fails only its own command.
+
+    # 1. Adapt the merging of files. `arrivals` merges the files that come with tasks' results into
+    # this process's folder. Given a list, it collects conflicts there instead of raising them, so
+    # that a conflict fails only its own command.
     conflicts: list[str] = []
-    # `arrivals` merges the files that come with tasks' results into this process's folder.
     arrivals = folder.current.copy.arrivals
     own_files = OwnFiles(lines, arrivals.root)
-    # A command's *own files* are the inputs that only it gets, so this folder lacks them.
+    # This folder lacks the commands' own files, so `arrivals` must be told that they are inputs.
     arrivals.conflicts, arrivals.inputs = conflicts, own_files.names
-    # The first hook warns if a command looked for another's own file. The second recognizes Slurm's
+    # `check_miss` warns if a command looked for another's own file. `is_log` recognizes Slurm's
     # output files, which the grid has written and not the command.
     arrivals.check_miss, arrivals.siblings.is_log = own_files.check_miss, own_files.is_log
-    # With `--reuse`, the judge decides which earlier results to keep. It gets two functions: one
-    # returns a command's item, and the other says whether a result is a failure.
+
+    # 2. Adapt `--reuse`. The `judge` exists only with that option, and decides which results of an
+    # earlier job (described by `book`) to keep. It gets two functions: one returns a command's
+    # item, and the other says whether a result is a failure.
     if (judge := current().judge) is not None:
         judge.commands = (
             partial(_reusable_item, judge.book),
             lambda result: result.ended.status != 0,
         )
-    # A task's argument is a line of the plan, so the scheduler needs help to find its input paths.
+
+    # 3. Adapt placement. The scheduler prefers machines that have the files which a task's argument
+    # names. Here the argument is a line of the plan, so the paths must be extracted from it.
     input_reads.paths_in = _input_paths
+
+    # 4. Run the commands, and print their output in order.
     stage = CommandStage(settings, pace, lines)
     failures: list[str] = []
     status = removed = 0
@@ -82,6 +94,7 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
         if isinstance(result, Exception):
             status = process.TIMED_OUT if isinstance(result, TaskTimeout) else GRID_FAILED
             result = task.Result(process.Ended(status, str(result).partition("\n")[0]))
+            # A Slurm script's output was lost with its task, so write the reason into its file.
             slurm.report_loss(plan.read_call(lines[position]), position, result.ended.why)
         status, why, out, err = result.ended
         for stream, data in ((sys.stdout, out), (sys.stderr, err)):
@@ -89,6 +102,7 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
             stream.buffer.flush()
         removed += result.removed
         if status:
+            # Give advice if the error output names a file that the command was not given.
             own_files.check_errors(position, err)
         # Taking this result has merged its files, so any new conflicts are this command's.
         if conflicts and not status:
@@ -101,6 +115,8 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
             failures.append(f"  {_quoted(item)}: {why or f'exit status {status}'}")
         elif why:
             tell(why)
+
+    # 5. Print the summary.
     if removed:
         tell(
             f"{removed:,} of the input files were removed, but only from the job's copies. "

@@ -1,12 +1,18 @@
 """Records which files a job creates and removes in its sandbox's /tmp and home.
 
-When a task leaves a file in these folders, `private.py` returns the file to the user. Scratch files
-should not be returned, however. All workers of a sandbox share the folders, and the kernel doesn't
-say which process wrote a file. One worker could thus return a scratch file that another worker's
-task is about to remove. To prevent that, this module follows Python's file and
-subprocess functions, and marks a path as *held* by the running task. Other workers don't return a
-held path to the user. It also records which files the job removes, because another machine may have
-a copy of such a file, which must not be returned either.
+When a task leaves a file in these folders, `private.py` returns the file to the user. All workers
+of a sandbox share the folders, and the kernel doesn't say which process wrote a file. Each worker
+therefore returns every file that changed while its task ran.
+
+That would return too much. For example, task A writes the scratch file /tmp/tmpab12 and is about to
+remove it, when task B ends and sees the new file. This module therefore hooks Python's file and
+subprocess functions, and reports four facts to `outside_writes.current`:
+
+- `hold`: the running task has created or named this path, so other workers must not return it.
+- `use_folder`: the task may write in this folder, even if another task holds it.
+- `claim`: the job's own code has named this path. It is returned even if it is hidden, whereas
+  other hidden paths, such as ~/.cache, are taken to be a library's.
+- `removed`: the job has removed this file, so a copy on another machine must not be returned.
 """
 
 from __future__ import annotations
@@ -66,6 +72,7 @@ def _before_mkdir(setup: wire.Setup, event: Event) -> None:
     path = event.path
     outside_writes.current.use_folder(path)
     if "/." in path:
+        # Claim the path if one of its hidden parts occurs in a string from the job's own code.
         hidden = {part for part in path.split("/") if part.startswith(".")}
         # Converting the job's own objects to paths may raise any exception.
         with contextlib.suppress(Exception):
@@ -78,6 +85,7 @@ def _before_mkdir(setup: wire.Setup, event: Event) -> None:
 
 def _after_mkdir(event: Event) -> None:
     if event.call.error is None:
+        # The final slash holds the folder with all its contents.
         outside_writes.current.hold(f"{event.path}/")
 
 
@@ -98,6 +106,8 @@ def hold_paths_in(command: Any) -> None:
 
 def _path(word: str) -> str:
     """Return the absolute path in a command's word, up to the first wildcard, or "" if none."""
+    # The path may follow an option's name, and may start in the home: "--out=/tmp/a*.csv" gives
+    # "/tmp/a", and "$HOME/x" is expanded.
     match = re.match(r"(?:[\w-]+=)?((?:~|\$HOME)?/[\w.][^*?[{$:\n]*)", word)
     return os.path.normpath(os.path.expanduser(match[1].replace("$HOME", "~"))) if match else ""
 

@@ -1,18 +1,25 @@
 """Computes extra hashes of a function, which help to reuse its results after the script restarts.
 
-A restarted script gets recorded results if its function has the same identity, which is a hash of
-the function's pickle and of the script's settings and files. When a function is sent, this module
-adds two things for the case that the identity differs:
+After a failure, the script runs again, and its calls are answered with recorded results if their
+function has the same *identity*. That is a hash of the function's pickle and of the script's
+process state, which includes all files that the script has written.
 
-- A *loose* identity omits the script's files, which are listed separately. The leader can then
-  ignore a changed file that no task has accessed (see `grid.ipc.file_use`).
-- A checksum of each variable lets the leader tell the user why calls must run again.
+This is too strict. For example, a script writes `run-0915.log`, and after a restart `run-0920.log`.
+Every identity then differs, although no task reads the log. When the script sends a function, this
+module therefore adds two things:
 
-For example, a script writes `run-0915.log`, and after a restart `run-0920.log`. The identities of
-its functions differ, but their loose identities are equal.
+- A *loose* identity, which omits the script's files. The files are listed separately, each with a
+  *version* (a checksum), so that the leader can ignore a changed file that no task has accessed
+  (see `grid.ipc.file_use`). In the example, the loose identities of both runs are equal.
+- A checksum of each variable that the function uses. If calls must run again, the leader can then
+  tell the user which variable has changed.
 
-Only the script of a job with a replicated log needs these. `states` is always the dict of the
-script's process state that is sent with a function (see `process_state.py`).
+Only the script of a job with a replicated log needs these. Two parameters recur:
+
+- `states` is the process state that is sent with a function, as a dict of parts (see
+  `process_state.py`). The part `PROCESS.name` has the pickled process-wide settings, including
+  those of logging. The part `folder.ASPECT.name` has the changes to the job's files, as *layers*.
+- `uses` has the code and the variables of the script that the function can reach.
 """
 
 from __future__ import annotations
@@ -48,7 +55,9 @@ VALUE_BYTES_MAX: Final = 32 << 20
 _UNTRACKED_FILE_TESTS: Final = frozenset(
     {"access", "lstat", "lexists", "islink", "is_symlink", "readlink"}
 )
-"""The functions that test for a file in a way that a worker can't see."""
+"""The functions that test for a file without the worker noticing. Code that names one of them may
+depend on any file.
+"""
 _VERSION_MASK: Final = (1 << 63) - 1
 """Cuts a checksum down to a number that fits a signed 64-bit integer."""
 # These are the words by which messages name each kind of process state.
@@ -71,18 +80,21 @@ class Identities:
     def describe(self, name: str, data: bytes, states: States, uses: Uses) -> tuple[Any, bytes]:
         """Return a function's extra data: one part for workers, and one for the job's log.
 
-        The first is the state entry `file_use.STATE`: the loose identity, the script's files, and
-        the names of its log files. It is None if the script has no such files. The second is the
-        encoded `file_use.KeyTail`, or b"".
+        The part for workers is (loose identity, the script's files, the names of its log files), or
+        None if the script has no such files. It is sent as the state entry `file_use.STATE`.
 
-        `data` is the pickle of the function `name`, wrapped with the process's `states`. `uses` has
-        the code and the variables that the function refers to.
+        The part for the log is an encoded `file_use.KeyTail`, which has the loose identity and the
+        variables' checksums. It is b"" if there is nothing to record.
+
+        `data` is the pickle of the function `name`, wrapped with the process's `states`.
         """
         state = None
         loose_identity = b""
         checksums = {}
         settings, logs = self._without_logs(states.get(PROCESS.name))
+        # `written` is a checksum of all that the script has written.
         has_files = bool(written(states.get(folder.ASPECT.name, ())))
+        # Variables get checksums only the first time that a function is sent.
         is_new = name not in self._described and len(self._described) < FUNCTIONS_MAX
         if not (has_files or logs or is_new):
             return None, b""
@@ -101,6 +113,8 @@ class Identities:
         A log's name often contains the time, which must not affect the loose identity.
         """
         if settings != self._last_settings:
+            # Without log files in the job's folder, the settings stay as they are. Otherwise they
+            # are pickled again, with a logging configuration that lacks the files' names.
             self._last_settings, self._last_without_logs = settings, (settings, ())
             if folder.current is not None and (logs := log_files.find(folder.current.copy.root)):
                 loose_settings = PROCESS.pack_with(
@@ -113,11 +127,15 @@ class Identities:
 def _own_files(
     data: bytes, states: States, uses: Uses, logs: tuple[str, ...]
 ) -> tuple[OwnFile, ...]:
-    """Return the name and version of each file that the script has written, with a flag.
+    """Return (name, version, is_always_used) for each file that the script has written.
 
-    The flag is true if the tasks count as using the file whatever workers observe, as when the
-    function mentions its name. If accesses can't be tracked file by file, the result is one flagged
-    entry without a name, whose version covers all files.
+    Normally a result depends on a file only if a worker has seen the task access it. If
+    `is_always_used` is true, all of the function's results depend on the file.
+
+    Accesses can't be tracked if the files have no separate versions (as when there are too many),
+    if the function could not be fully inspected, or if it names one of `_UNTRACKED_FILE_TESTS`. The
+    result is then one entry without a name, which is always used and whose version covers all
+    files.
     """
     assert folder.current is not None
     layers = states.get(folder.ASPECT.name, ())
@@ -129,15 +147,16 @@ def _own_files(
     ):
         return (("", written(layers) & _VERSION_MASK, True),)
     files = [(name, version & _VERSION_MASK, False) for name, version in versions.items()]
-    # Flag the files whose names occur in the function. Its pickle lacks the code of the script's
-    # own modules, so their strings are searched too.
+    # A file is always used if its name occurs in the function. The function's pickle lacks the code
+    # of the script's own modules, so the strings in that code are searched too.
     _, function_pickle = unwrap(data)
     text = b"\0".join((function_pickle, *map(os.fsencode, map(_encodable, texts_in(uses)))))
     named_files = file_use.named_in(files, text)
-    # Also flag the files that were submitted with the job, and that the script has since changed.
+    # So is a file that was submitted with the job (`first`), and that the script has since changed.
     inputs = folder.current.copy.first
     files = [(name, version, name in named_files or name in inputs) for name, version, _ in files]
-    # Further entries stand for the mere existence of each file, which a task may test for.
+    # C code may test unnoticed whether a file exists. Further entries therefore stand for the mere
+    # existence of the files, apart from the logs.
     return *files, *existence.entries(folder.current.copy.root, versions.keys() - logs, uses)
 
 
@@ -146,12 +165,18 @@ def _encodable(text: str) -> str:
 
 
 def _checksums(states: States, uses: Uses, size: int) -> dict[str, int]:
-    """Return a checksum of each variable of at most `size` bytes, by the words that name it."""
+    """Return a checksum of each variable of at most `size` bytes.
+
+    The keys are phrases for the user, such as "the variable 'rate'". Values with the same phrase
+    share one checksum.
+    """
     checksums = {
         label: zlib.crc32(states[key]) for key, label in _STATE_LABELS.items() if states.get(key)
     }
     for key, get in uses.values.items():
         if len(checksums) < VARIABLES_MAX and not issubclass(type(value := get()), _CODE):
+            # `plain` gives the variable's name. Values without one, such as a default or the object
+            # of a bound method, have the keys `ARGUMENT` and `OBJECT`.
             is_bound = plain(key) in (ARGUMENT, OBJECT)
             label = "a default or a bound argument" if is_bound else f"the variable {plain(key)!r}"
             # The value may be too large, and a user's pickling methods may raise anything.

@@ -94,6 +94,7 @@ class InputReads:
             self._misses += 1
             return []
         self._misses = 0
+        # A hint is (task, blob, bytes to read, whether that is the whole blob, known holders).
         return [(task, pack, size, size >= PACK_BYTES, ()) for pack, size in bytes_by_pack.items()]
 
 

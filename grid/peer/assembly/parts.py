@@ -3,6 +3,9 @@
 A *part* is an object whose method `declare` registers its message handlers, commands and background
 tasks (see `grid.peer.wiring`). Listeners are called in the order of registration, so the order of
 the list matters. `Parts._list` gives the constraints.
+
+Most parts come ready-made, in four groups: `local` has this machine's state and storage, `net` its
+connections, `work` runs tasks, and `lead` hosts and leads jobs.
 """
 
 from __future__ import annotations

@@ -15,14 +15,22 @@ When a job ends, each machine with copies therefore takes these steps:
    printed output. Restarts, retention and `grid forget` thus treat all holders alike.
 4. It drops the temporary pins, which releases the other copies.
 
-An outcome with pages has *placeholders* in `Outcome.files`, which name blobs and not files. If a
-placeholder's blob is a page, its `start` is the number of files on it. Otherwise `start` is 0, and
-the blob holds files' contents. `features.OUTPUTS` marks a job whose files are *spread* over
-holders. A variable called `owner` is the name of a set of pins, and not a user.
-
 For example, a job writes model.bin twice, and this machine has a copy of each version. The outcome
 lists only the second, so the first is released. From then on, `grid.peer.kept` replaces any copy
 that is lost.
+
+A machine learns of the end in one of two ways. If it has a replica, it reads the outcome in its own
+log (`ended`). Otherwise it hears the leader's gossip, and asks a replica for the outcome
+(`heard_end`).
+
+Some entries of `Outcome.files` are *placeholders*, which name a blob and not a file. The field
+`start` tells their two kinds apart:
+
+- If it is nonzero, the blob is a page, and `start` is the number of files on it.
+- If it is 0, the blob holds files' contents, and is named only so that it stays pinned.
+
+A job's `needs` are the protocol features that it uses. `features.OUTPUTS` among them means that its
+files are *spread* over holders. A variable called `owner` names a set of pins, and not a user.
 """
 
 from __future__ import annotations
@@ -140,9 +148,11 @@ class HeldFiles:
             if features.OUTPUTS in description.needs
             else {}
         )
-        # Meanwhile the job may have been forgotten, or its minority failure overruled.
+        # While we waited, the user may have run `grid forget`. The job may even be live again, if
+        # it had failed on one side of a network split and has gone on running on the other.
         if blob_sizes and not (self.jobs.archived.was_removed(job) or entry.live):
             if job not in self.jobs.hosted and job not in self.jobs.archived:
+                # This machine has no record of the job yet, so create one in the archive.
                 self.jobs.adopt(job, entry.announcement.spec, entry.spec, outcome, description)
             self._record(job, blob_sizes)
 
@@ -190,10 +200,10 @@ class HeldFiles:
     async def is_output(self, ended: ArchivedJob, blob: bytes) -> bool:
         """Return True if a blob holds output files of a job, and have the job keep it in that case.
 
-        The answer is whether the archived job pins the blob. The pins are first completed from the
-        job's list of files if the blob has none, or if the job's files are spread and this machine
-        has recorded no share yet. All listed blobs are recorded at once, even those that are not
-        here, because rewriting the record for each would take quadratic time.
+        The archived job's pins (`pins_of`) serve as a cache of its list of files. We read the list,
+        and pin all its blobs, in two cases: this blob is not pinned, or the job's files are spread
+        and `_record` has not run for it yet (`is_spread` is false). Even blobs that are not here
+        are recorded then, because rewriting the record as each arrives would take quadratic time.
 
         Raises what `listed` raises.
         """
@@ -210,10 +220,12 @@ class HeldFiles:
         """Also keep these blobs for as long as the job is archived. Raises OSError."""
         store = self.copy_holder.store
         path = self.jobs.folder / job.hex() / folders.HELD
+        # This file lists the blobs on disk, so that they are still kept after a restart.
         held = (folders.sizes_in(str(path)) or {}) | held
         write_file(path, codec.encode(list(held.items())))
         for blob in map(BlobId, held):
             store.pin(pins_of(job), blob)
             if (size := store.size(blob)) is not None:
+                # Output files don't count against the store's quota.
                 store.exempt(blob, size)
         self.jobs.archived.refresh(job)

@@ -1,7 +1,12 @@
 """Holds a job on its leader until its dependencies have ended, and then gets their files ready.
 
 A dependency is an earlier job that `grid submit --after` names. The waiting job *inherits* the
-dependencies' output files as further inputs (see `inheritance.py`).
+dependencies' output files as further inputs (see `inheritance.py`). For example, "report" is
+submitted with `--after sim`. It waits until "sim" has finished, and then starts with the files that
+"sim" wrote in its own folder.
+
+A job's *outcome* is the record of how it ended, which lists its output files. A *manifest* lists a
+job's input files, and the blobs that hold them.
 
 - The job fails as soon as a dependency that must succeed has failed or was cancelled, or if a
   dependency has been removed. It never fails because a machine can't be reached. It then waits, and
@@ -144,7 +149,11 @@ class Dependencies:
 
 
 class _Wait:
-    """One leader's wait for the dependencies of one job."""
+    """One leader's wait for the dependencies of one job.
+
+    `_queries` asks other machines about jobs. `_holdings` finds the machines that have the files of
+    ended jobs. `_copies` fetches this job's blobs, and keeps copies of them on other machines.
+    """
 
     def __init__(self, run: ReplicatedRun, dependencies: Dependencies) -> None:
         self._run = run
@@ -162,6 +171,7 @@ class _Wait:
         """
         run = self._run
         if (start := await self._logged_result()) is None:
+            # No earlier leader has finished the wait. The watcher ends ours by raising an error.
             try:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._watch_for_removals)
@@ -234,6 +244,7 @@ class _Wait:
         job = JobId(dependency.job)
         while True:
             # There is no need to ask while the dependency's leader still announces it as running.
+            # The board has each job's latest gossip, and `park` sleeps until more arrives.
             while recently_live(self._holdings.jobs.board.get(job)):
                 with trio.move_on_after(AGAIN_S):
                     await self._queries.announced.park()
@@ -265,7 +276,8 @@ class _Wait:
         # `alone_in` is set for a failure in a minority partition, which may be withdrawn.
         is_final = outcome.alone_in is None
         if dependency.must_succeed and outcome.state != FINISHED:
-            # `unmet` is nonempty if this job is in a minority partition itself.
+            # `unmet` is nonempty if this job is in a minority partition itself. Its own failure can
+            # then be withdrawn too, so it need not wait until the dependency's failure is final.
             if is_final or minority.unmet(run.replica, run.replica.voters):
                 how = "has failed" if outcome.state == FAILED else "was cancelled"
                 raise DependencyFailed(
@@ -287,6 +299,7 @@ class _Wait:
         in_thread = trio.to_thread.run_sync
         own_inputs = await self._path(spec.inputs) if spec.inputs else None
         try:
+            # `merged` starts with the job's own files, and gets those of each dependency in turn.
             merged = await in_thread(Inheritance, spec, await self._path(spec.code), own_inputs)
             for dependency, description, outcome in dependencies:
                 files = await self._files_of(outcome)
@@ -310,14 +323,15 @@ class _Wait:
     async def _partial_rerun_warnings(
         self, dependencies: Sequence[_EndedDependency], merged: Inheritance
     ) -> list[str]:
-        """Warn of each dependency that has only some items of an earlier job of its name.
+        """Return a warning for each dependency that has repeated only a part of an earlier job.
 
-        On a cluster, users repeat the failed items of an array as a new job, and the files of both
-        lie in one folder. Here the job would get only those of the second. For example, "sim" runs
-        100 items, and a second "sim" repeats 3. A job after the second lacks the files of 97.
+        Slurm users repeat the failed items of a job array as a new job of the same name, and expect
+        the files of both runs in one folder. Here a job inherits only from the run that it names.
+        For example, "sim" runs 100 items, and a second "sim" repeats 3. A job after the second
+        lacks the files of the other 97.
 
-        `merged.compare` also adds a warning to `merged` if the user has sent files of the first run
-        with this job, because those may be stale.
+        `merged.compare` returns the names of the missing files. It also adds a warning to `merged`
+        if the user has sent files of the first run with this job, because those may be stale.
         """
         warnings = []
         dependency_ids = {description.id for _, description, _ in dependencies}
@@ -331,6 +345,7 @@ class _Wait:
                 and row.submitted_s < description.submitted_s
                 and row.id not in dependency_ids
             ]
+            # Only batch jobs, which run commands, have items.
             if not earlier_runs or features.COMMANDS not in description.needs:
                 continue
             # Compare with the newest run that had more items, or else with the newest of all.
@@ -369,6 +384,7 @@ class _Wait:
         return files
 
     async def _target_of(self, link: File) -> str:
+        """Return a symbolic link's target, which is stored as its content."""
         place = Stored(bytes.fromhex(link.blob), link.whole, link.start, link.size)
         return os.fsdecode(await self._read(place))
 
@@ -396,20 +412,25 @@ class _Wait:
         return BlobRef(bytes(blob), len(data))
 
     async def _copy_inherited_blobs(self, inherited: Inherited, is_first: bool) -> None:
-        """Have the inherited blobs copied. The first leader also waits until all can be reached."""
+        """Have other machines keep copies of the inherited blobs, as of the job's own inputs.
+
+        `is_first` is true before the result is logged. The method then waits until each blob has a
+        known holder, because the job must not start without its files.
+        """
         copies = self._copies
         job = self._run.job
         for ref in (inherited.inputs, inherited.layout):
             copies.add(ref.id, ref.size, vital=True)
         manifest = await trio.to_thread.run_sync(Manifest.read, await self._path(inherited.inputs))
-        # Packs are the blobs with the files' content. `missing` has the sizes of those that
-        # `copies` doesn't track yet. Each round looks for their holders, and `spread` starts the
-        # copying.
+        # Packs are the blobs with the files' content. `missing` has the sizes of those that are not
+        # registered with `copies` yet. Each round looks for machines that hold them, and registers
+        # the packs that it finds with `spread`, which starts the copying.
         missing = {blob: pack.size for blob, pack in manifest.packs.items() if blob not in copies}
         while missing:
             parts = [(job, blob) for blob in missing]
-            # A census asks the connected machines, and then all known ones unless every blob has a
-            # holder. Peers of earlier releases take no part in it, and are asked separately.
+            # A census asks machines which of these blobs they have. `states` has the holders of
+            # each. It begins with the connected machines, and goes on to all known ones unless the
+            # lambda says that every blob has a holder. Earlier releases are asked separately.
             census = await self._holdings.census(parts, lambda each: all(each.states.values()), ())
             holders = {blob: [*peers] for (_, blob), peers in census.states.items() if peers}
             unseen = [blob for blob in missing if blob not in holders]

@@ -96,6 +96,7 @@ class Forecast:
         self._quotas: dict[PeerId, int] = {}
         self._version: object = None
         self._cached_until_s = 0.0
+        """`_quotas` is reused until this time. Setting it to the present forces a recomputation."""
         self._quotas_end_s = math.inf
         """The time after which the quotas are ignored, until `_version` shows new tasks."""
 

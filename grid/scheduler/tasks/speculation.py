@@ -1,29 +1,32 @@
 """Finds late tasks to start a second time, so that a slow or paused peer does not hold up a job.
 
 This is speculative execution, like MapReduce's backup tasks, and it runs on the job's leader. A
-slot is a peer's capacity for one task. Copying begins when a stage has no queued tasks left. A peer
-with an idle slot then runs a copy of the task that has been late for longest.
+*slot* is a peer's capacity for one task. A peer *holds* the tasks that it has been given and has
+not finished, whether they are running or waiting in its queue. Once the leader has no queued tasks
+of a stage left, peers with idle slots run copies of the stage's late tasks. The first result
+counts, and a peer that still has the task is asked to drop it at its next heartbeat.
 
-- A task is late after twice the median duration of the stage's tasks. If a peer holds no more tasks
-  than it has slots, all of its tasks are running, so each is timed separately. If the peer holds
-  more, we can't tell which are running. They all become late when the peer finishes no task for
-  twice the median duration.
-- The task that a worker is running may be slow on any machine. Its copy therefore gets a slot to
-  itself, and only once the other late tasks have been copied. They would otherwise wait behind it.
-- A finished task whose result is being transferred is not late. Over a slow link, however, the
-  transfer may take longer than running the task again. The leader's own idle slots then run such
-  tasks again, in the order of the tasks, so that the script reads them as early as on one machine.
-- A task runs on at most two peers besides the leader. Even if two peers have the task, the leader
-  may run a third copy itself. The reason is that both other peers may still be waiting for
-  arguments that the leader already has.
-- A task with side effects (`pure=False`) is never copied. Neither is a task that waits for other
-  tasks that it has started.
-- The first result counts. Another peer may still be running the task. At its next heartbeat, that
-  peer is asked to drop the task.
-
-At each heartbeat, `sweep` rebuilds the lists of candidates, from which `copies` serves idle peers.
 For example, tasks take 10 s, and a peer with one slot holds tasks 7, 8 and 9 but is stuck on 7.
-After 20 s, all three are late. Idle slots get copies of 8 and 9 first, and then one of 7.
+After 20 s, all three are late. Idle slots get copies of 8 and 9 first, and then one of 7. Task 7
+comes last and gets a slot to itself, because it may be slow on any machine.
+
+A task is late after twice the median duration of its stage. The timer depends on its holder:
+
+- If a peer holds no more tasks than it has slots, all are running, and each has its own timer.
+- If it holds more, they share one timer, which restarts whenever the peer finishes a task.
+
+At each heartbeat, `sweep` rebuilds two lists of candidates, from which `copies` serves idle peers:
+
+- `_late` has the late tasks that only one peer holds. Any other peer may copy them.
+- `_leader_only` has the tasks that only the leader may copy, which are of two kinds. One is a
+  finished task whose result takes longer to download than to compute again. The other is a late
+  task that two other peers hold. Both may be waiting for arguments that the leader already has.
+
+A task thus runs on at most two peers besides the leader. A task with side effects (`pure=False`) is
+never copied, and neither is a task that waits for other tasks that it has started.
+
+Tasks are handled as ranges: `TaskRange(index, lo, hi)` is the tasks [lo, hi) of the stage `index`.
+In a `RangeSet`, `intersect(lo, hi)` gives the parts of a range in the set, and `gaps` the others.
 """
 
 from __future__ import annotations
@@ -73,7 +76,7 @@ class Late(NamedTuple):
     """Tasks that are candidates for copying, and the peer that holds them."""
 
     since_s: float
-    """The time at which their timer started, or `Arrival.after_s` for results that are slow."""
+    """The time at which their timer started. For a slow download, it is `Arrival.after_s`."""
     holder: PeerId
     work: TaskRange
 
@@ -87,7 +90,12 @@ class Arrival(NamedTuple):
 
 
 class Speculator:
-    """Finds the late tasks of one job. `slots_of` returns how many tasks a peer runs at a time."""
+    """Finds the late tasks of one job.
+
+    `ledger` has the state of the job's stages. `claims` has the tasks that each other peer holds,
+    as of its last heartbeat, and `runner` has the leader's own. `slots_of` returns how many tasks a
+    peer runs at a time.
+    """
 
     def __init__(
         self,
@@ -117,16 +125,14 @@ class Speculator:
         self._late: list[Late] = []
         """The late tasks that any peer may copy, oldest first."""
         self._leader_only: list[Late] = []
-        """The tasks that only the leader is allowed to copy. There are two kinds:
-
-        - Tasks whose results are slow to arrive. A copy on another peer might not help, because its
-          result would also have to cross the network to reach the leader.
-        - Late tasks that two peers other than the leader already hold.
+        """The tasks that only the leader may copy. Slow downloads come first, in task order, so
+        that the script reads the results as early as on one machine. A copy on another peer might
+        not help there, because its result would have to cross the network too.
         """
         self._running_by_peer: dict[PeerId, Sequence[Run]] = {}
         """The (stage, task, attempt) in each busy worker, as its peer has last reported them."""
         self._running_by_stage: StageTasks = {}
-        """Those tasks by stage, as of the last sweep that found late tasks."""
+        """The same tasks by stage, as of the last sweep that found late tasks."""
         self._peers_being_copied: set[PeerId] = set()
         """The peers whose waiting tasks are being copied. Stealing those too would waste a slot."""
 
@@ -150,7 +156,10 @@ class Speculator:
         self._peers_being_copied.discard(peer)
 
     def sweep(self, now_s: float, arrivals: Sequence[Arrival] = ()) -> bool:
-        """Look for late tasks, and return True if there are any. Call this once per heartbeat."""
+        """Look for late tasks, and return True if there are any. Call this once per heartbeat.
+
+        `arrivals` has the finished tasks whose results the leader is still downloading.
+        """
         # 1. Find each stage's time limit. Until a task has finished, a stage has no late tasks.
         stages = {stage.index: stage for stage in self._ledger.live if stage.options.pure}
         for index in [index for index in self._durations if index not in stages]:
@@ -158,10 +167,10 @@ class Speculator:
         late_after_s = {
             index: max(LATE_S, SLOWNESS * self._duration_s(index)) for index in self._durations
         }
-        # 2. List who holds what, as (peer, tasks by stage). Heartbeats report this as *claims*.
+        # 2. List who holds what, as (peer, tasks by stage).
         holdings = [(peer, self._claims.table(peer)) for peer in self._claims.holders()]
-        # A peer that runs none of its tasks is busy with other jobs. Its tasks are not late, but
-        # queued, and idle peers are referred to it to take them over.
+        # A peer with no slots for this job is busy with other jobs. Its tasks are merely queued, so
+        # idle peers are told to steal them instead of copying them.
         holdings = [(peer, held) for peer, held in holdings if self._slots_of(peer)]
         self._running_by_peer = {peer: self._running_by_peer.get(peer, ()) for peer, _ in holdings}
         # A peer in `_peers_being_copied` is passed over for stealing (see `suspect`). Remove it
@@ -191,7 +200,7 @@ class Speculator:
         # 4. Remove the tasks that must not be copied. A stage with queued tasks needs no copies.
         late = [each for each in sorted(late) if not self._runner.queue.count(each.work.stage)]
         # After a change of leader, a peer may hold tasks that the restarted script has not created
-        # again yet. Those tasks can't be copied.
+        # again yet. Those can't be copied. `declared` is the number of tasks created so far.
         late = [each for each in late if each.work.lo < stages[each.work.stage].declared]
         self._leader_only = self._slower_than_here(
             [each for each in arrivals if each.work.stage in late_after_s]
@@ -201,6 +210,7 @@ class Speculator:
         uncopyable = self._not_to_copy([table for _, table in holdings]) if late else {}
         for index, lo, hi in (each.work for each in arrivals if late):
             uncopyable[index].add(lo, hi)
+        # Cut each late range down to its copyable tasks that have arguments and no outcome yet.
         self._late = [
             Late(since, peer, TaskRange(index, *rest))
             for since, peer, (index, lo, hi) in late
@@ -248,6 +258,7 @@ class Speculator:
         ]
         leader_tasks = self._runner.held() if slow else {}
         nothing = RangeSet()
+        # Leave out the tasks that the leader is already running again.
         return [
             Late(each.after_s, each.peer, TaskRange(index, *part))
             for each in sorted(slow)
@@ -262,8 +273,10 @@ class Speculator:
         arrivals: Sequence[Arrival],
     ) -> Iterator[Late]:
         """Yield the late tasks that two other peers already hold, and that the leader may copy."""
-        # Called with an empty list, `_not_to_copy` returns only the tasks that wait for other
-        # tasks.
+        # A task is in `uncopyable` for several reasons, of which we want only "held by two peers".
+        # `excluded` collects the tasks with any other reason: they wait for their own calls (which
+        # is all that `_not_to_copy([])` returns), the leader holds them, or their result is on the
+        # way. It also gets those that have an outcome (`settled`) or lack arguments (`reserved`).
         excluded = self._not_to_copy([])
         for index, ranges in self._runner.held().items():
             excluded[index].update(ranges)
@@ -315,6 +328,7 @@ class Speculator:
                 # The peer gets the tasks [lo, copy_end), and the rest remains a candidate.
                 copy_end = lo
                 has_room = free_slots > 0
+                # Short tasks share a slot: it gets as many as it can run in two heartbeats.
                 per_slot = max(1.0, 2 * limits.HEARTBEAT_S / self._duration_s(index))
                 # A running task may be slow anywhere, so its copy needs a whole idle slot.
                 if is_running := lo in self._running_by_stage.get(index, ()):
@@ -342,7 +356,10 @@ class Speculator:
         return copies
 
     def suspect(self, peer: PeerId) -> bool:
-        """Return True if the peer is silent, or if its waiting tasks are being copied."""
+        """Return True if idle peers should not be sent to steal from this peer.
+
+        That is so if it is silent, or if its waiting tasks are being copied.
+        """
         silent_s = self._claims.silent_s(peer, trio.current_time())
         return (
             peer in self._peers_being_copied

@@ -4,6 +4,11 @@ Input files are sent to peers in packs. A pack is a blob that holds either one l
 megabyte of small files. The job's manifest lists the pack and offset of each file. When a task
 first opens an input file, `InputTree` fetches the pack and extracts it into the job's input folder.
 
+For example, a job has a 5 GB video and 200 small labels. A task that opens one label causes one
+download of about a megabyte, and the video stays on the other machines until somebody opens it.
+
+The job's *room* is the disk space that its extracted files may take (`room_bytes`).
+
 - A file appears in the folder complete, and only after its pack has been verified. A later
   request for the file costs one `stat` call.
 - In a sandbox, a large file is a hard link to its pack, so the disk holds it once.
@@ -78,7 +83,7 @@ class InputTree:
         self.has_commands = False
         """True in a batch job, whose manifest may list `patterns.COMMAND_FILES`."""
         self.placed: dict[str, InputFile] = {}
-        """The files that `lay_out` has placed, by their paths there."""
+        """The files that `lay_out` has put into the base snapshot, by their paths there."""
         self._stubs: stubs.Table | None = None
         self._used_bytes = 0
         """The size of the files that are extracted or being extracted."""
@@ -184,7 +189,10 @@ class InputTree:
         return self._stubs is not None
 
     def _directly_opened_files(self) -> Iterator[InputFile]:
-        """Yield the input files that a process may open without asking. This excludes models."""
+        """Yield the input files that a process may simply open, and that therefore need stubs.
+
+        Models have a cache of their own, and a batch job's commands request their files by name.
+        """
         for name in self.manifest.files:
             if not name.startswith(patterns.MODELS) and not self._is_command_file(name):
                 yield self.manifest.files[name]
@@ -236,6 +244,7 @@ class InputTree:
             self._used_bytes += size
             try:
                 path = await self._blobs.path(pack.blob, pack.size)
+                # A pack that is one large file is hard-linked, which leaves nothing to extract.
                 if self.links and may_link and self._link(path, pack, files[0]):
                     del files[0]
                 if files:
@@ -251,8 +260,9 @@ class InputTree:
 
     def _needs_eviction(self, size: int) -> bool:
         """Return True if files should be evicted before this many more bytes are extracted."""
-        # Three limits apply: the job's room, its share of the store, and the free disk space. The
-        # disk may have to hold both the pack and the files that are extracted from it.
+        # Three limits apply, in this order: the job's room, its share of the blob store, and the
+        # free disk space. The disk may have to hold both the pack and the files that are extracted
+        # from it, hence twice the size.
         store = self._store
         wanted_free_bytes = 2 * size + limits.FREE_BYTES_MIN
         return (

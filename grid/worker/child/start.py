@@ -3,6 +3,16 @@
 A newly forked process first receives a `wire.Setup` message from the peer. It uses the message to
 recreate the conditions under which the user would have run the script directly: the environment
 variables, the working directory, `sys.argv` and `sys.path`.
+
+Which steps apply depends on where the process works, which these fields of the message tell:
+
+- In a submitted job, each process has a private copy of the job's files. `setup.code` is the folder
+  for that copy, and `setup.base_snapshot` is the folder with the files as they were submitted.
+- Under `python job.py`, the process works directly in the user's folders, and `setup.code` is "".
+- With `--in-place` (`setup.in_place`), it works in a folder that all machines share, as over NFS.
+
+For example, `grid submit job.py a` starts a driver whose script lies below `setup.code`. After
+these steps, it runs in its copy of the user's folder, and `sys.argv` is `["job.py", "a"]`.
 """
 
 from __future__ import annotations
@@ -35,44 +45,57 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
         f"the first message must be a Setup, but is a {type(setup).__name__}"
     )
     if setup.in_place:
+        # This wrapper flushes writes before it sends a call or a result, and refreshes the NFS
+        # caches when it receives one, so that machines see each other's files.
         from grid.worker.child.in_place import InPlaceChannel
 
         channel = InPlaceChannel(channel, setup)
-    # Apply the job's environment variables, umask, time zone and locale.
+
+    # 1. Apply the job's environment variables, umask, time zone and locale. The `pinned` variables
+    # assign this machine's GPUs. They are remembered, so that a task's caller can't override them.
     os.environ.clear()
     os.environ.update(setup.env | setup.pinned)
     standard.PINNED.update({name: os.environb[name] for name in map(os.fsencode, setup.pinned)})
     if setup.base_snapshot and (mask := umask.of_job(setup.env)) is not None:
         os.umask(mask)
         del os.environ[umask.VARIABLE]
-    # `setup.sealed` names the secret variables, whose values must be kept out of pickles.
+    # Pickles travel to other machines and into the job's log. `paths` keeps secrets out of them:
+    # the values of the `sealed` variables, and the passwords in the addresses of proxies.
     paths.set_secrets([setup.env[name] for name in setup.sealed])
     if setup.base_snapshot:
         paths.set_proxies(proxies.proxies(setup.env))
     time.tzset()
     if setup.code:
-        # `outside_writes` delivers warnings to the user, and must first know this process's role.
+        # This machine may lack the user's locale, which causes a warning. `outside_writes` delivers
+        # warnings, so it is begun here in part, and again in step 4 with the sandbox's folders.
         outside_writes.current.begin(setup, None, None)
         locales.warn = lambda text: outside_writes.current.warn_about_machine(setup.name, text)
         os.environb.update(locales.usable_variables(os.environb))
     # Under `python job.py`, the locale may be missing, as it is for the script.
     with contextlib.suppress(_locale.Error):  # type: ignore[attr-defined]
         _locale.setlocale(_locale.LC_CTYPE, "")
-    # Start to watch which files are opened, and set up this process's private copy of the job's
-    # initial files (the base snapshot).
+
+    # 2. Set up the private copy of the job's files. `opens.watch` installs a seccomp filter, which
+    # may pause an `open` while a large file is downloaded. The grid's own modules get an `open`
+    # that no signal can interrupt meanwhile. `room_bytes` limits how much input may be copied.
     OWN_BUILTINS["open"] = signals.undisturbed(OWN_BUILTINS["open"])
     room_bytes = opens.watch(setup)
     if setup.base_snapshot:
         if setup.role == "worker":
+            # inotify reports the files that a task changes, but only so many workers may use it.
             watcher.claim_instance(os.path.dirname(setup.code), setup.watchers_max)
         folder.begin(setup.code, setup.base_snapshot, setup.role == "worker", room_bytes)
+        # These folders differ between machines, so pickles refer to them by placeholders.
         paths.set_code(setup.code)
         paths.set_models(setup.models)
-    # Only an environment that the peer has built has this argument (see `bootstrap.py`). Any other
-    # prefix may be a folder such as /usr, which the user's data may mention.
+    # So does the folder of packages, if the peer has built it, which the argument "site=" shows
+    # (see `bootstrap.py`). Any other prefix may be a folder such as /usr. The user's data may
+    # mention that, and must not be rewritten.
     is_built = any(argument.startswith("site=") for argument in sys.orig_argv)
     if is_built and (setup.base_snapshot or setup.in_place):
         paths.set_packages(sys.prefix)
+
+    # 3. Give the script its working folder, `sys.path`, `sys.argv` and an empty `__main__`.
     if setup.workdir:
         os.makedirs(setup.workdir, exist_ok=True)
         os.chdir(setup.workdir)
@@ -87,10 +110,14 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     sys.modules["__main__"] = types.ModuleType("__main__")
     if setup.code:
         exceptions.show_relative_paths(setup.code)
+    # Record the process-wide settings, such as warning filters, as the baseline for later changes.
+    # Under `python job.py`, a worker first takes over the script's (`inherited`).
     process.PROCESS.begin(setup.inherited)
-    # Install the hooks that notice files which were not uploaded, writes outside the job's folder,
-    # and uses of the network.
+
+    # 4. Install the hooks that notice reads of files which were not uploaded, writes outside the
+    # job's folder, and uses of the network.
     unsent_hooks.guard(setup)
+    # A sandbox has its own /tmp and home. Files that tasks leave there are returned to the user.
     private_folders = None if setup.sandbox is None else Private(setup, setup.sandbox)
     # The workers of a sandbox share its /tmp and home, and note in a journal which of those files
     # they have sent.
@@ -102,6 +129,8 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     outside_writes.current.begin(setup, private_folders, journal)
     for warning in setup.sandbox.warnings if setup.sandbox else ():
         outside_writes.current.warn_about_machine(setup.name, warning)
+    # `foreign_ports` has the ports of this machine's own servers. It is given only if the process
+    # must warn when the job uses the network.
     if setup.foreign_ports is not None:
         network_use.watch(setup, setup.foreign_ports)
     channel.send(wire.Ready(os.getpid(), platform.python_version()))

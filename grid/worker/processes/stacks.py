@@ -29,11 +29,13 @@ SOURCE_BYTES_MAX: Final = 1 << 20
 """The number and size of the source files that are read for one process, in the peer's thread."""
 
 _OWN_CODE: Final = sys.modules["grid"].__path__[0] + os.sep
+# These match the parts of a dump in the format of `faulthandler` (see `_parse`).
 _THREAD: Final = re.compile(r"(?:Current t|T)hread 0x\w+(?: \[(.*)\])? \(most recent call first\):")
 _FRAME: Final = re.compile(r'  File "(.{1,4096})", line (\d{1,9}|\S+) in (.*)')
 _ESCAPE: Final = re.compile(r"\\(?:x[0-9a-f]{2}|u[0-9a-f]{4}|U000[0-9a-f]{5})")
 _ENDINGS: Final = (END, "\n  ...\n", "\n...\n")
 _LAST_FRAME: Final = re.compile(r'/child/bootstrap\.py", line \d+ in <module>\n\Z')
+# These match the files of packages and of the standard library, and capture a short name.
 _PACKAGE: Final = re.compile(r"/((?:site|dist)-packages/.*)")
 _STANDARD: Final = re.compile(r"/(python3\.\d+t?/(?!(?:site|dist)-packages/).*)|^(<frozen .*)")
 _STARTERS: Final = re.compile(
