@@ -55,9 +55,9 @@ async def start_driver(place: Workspace, stdin: BlobRef | None) -> tuple[Child, 
 
     `stdin` is the blob that the script gets as its standard input, if any.
     """
-    child_fds: list[int] = []
     stdin_fd = None
-    try:
+    # The child gets copies of `child_fds`. The caller gets `read_fds`, unless the start fails.
+    with contextlib.ExitStack() as child_fds, contextlib.ExitStack() as read_fds:
         if stdin is not None:
             path, exchange = await place.data.path(stdin.id, stdin.size), place.spool.exchange
             # Through an open descriptor, a sandboxed script could modify the stored blob despite
@@ -65,18 +65,18 @@ async def start_driver(place: Workspace, stdin: BlobRef | None) -> tuple[Child, 
             if exchange.hostile:
                 path = await trio.to_thread.run_sync(shutil.copyfile, path, exchange.private_path())
             stdin_fd = os.open(path, os.O_RDONLY)
-            child_fds.append(stdin_fd)
+            child_fds.callback(os.close, stdin_fd)
         pipes = [os.pipe(), os.pipe()]
-        child_fds += [write for _, write in pipes]
+        for read, write in pipes:
+            read_fds.callback(os.close, read)
+            child_fds.callback(os.close, write)
         setup = msgspec.structs.replace(place.setup, shared_bytes=shared_bytes())
         devices = place.runner.slots.reservations.devices_of(place.job)
         child = await place.processes.start_driver(
             setup, stdin=stdin_fd, stdout=pipes[0][1], stderr=pipes[1][1], devices=devices
         )
+        read_fds.pop_all()
         return child, [read for read, _ in pipes]
-    finally:
-        for descriptor in child_fds:
-            os.close(descriptor)
 
 
 async def serve_driver(
