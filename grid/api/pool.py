@@ -2,17 +2,20 @@
 
 A pool makes its calls through an `Executor`, which keeps to the number of processes and runs the
 initializer. This module adds chunks, callbacks and the pool's life cycle. `pool_results.py` has the
-objects that the methods return.
+objects that the methods return. For example, `Pool(2).map(f, range(80))` makes 8 chunks of 10
+items. Each chunk is one call of `_call_each` on the grid, and two of them run at a time.
 
-Scripts for a forking pool often keep large data in globals, which costs them nothing for each call.
-`grid.submit` compares such data at each call, in order to send it again after a change. A pool's
-script can't count on that, because forked processes never see later changes. A pool therefore wraps
-its functions in `Fixed`, which turns the comparison off.
+Scripts for the standard pool rely on two of its habits, which this one must imitate.
 
-The standard pool also pickles the object of a method, and the values in a partial, anew for each
+First, scripts for a forking pool often keep large data in globals, which costs them nothing for
+each call. `grid.submit` would compare such data at each call, in order to send it again after a
+change. A pool's script doesn't need that, because forked processes never see later changes. A pool
+therefore wraps its functions in `Fixed`, which turns the comparison off.
+
+Second, the standard pool pickles the object of a method, and the values in a partial, anew for each
 chunk. Tasks may therefore change them, and each chunk starts from the script's values. A worker of
 the grid would keep one copy of a function for all calls, so `_split` turns those values into
-arguments.
+arguments: `model.predict` is sent as `Model.predict`, with `model` as an argument of each chunk.
 """
 
 from __future__ import annotations
@@ -101,13 +104,16 @@ class Pool:
             )
         limit = processes
         if not current().worker and is_embedded():
-            # On one machine, the default is that of the standard pool. Enforcing a limit costs
-            # each call a round trip. No machine can join, so a limit of at least this machine's
-            # slots needs no enforcing.
+            # The script was started with `python job.py`, so the grid is only this machine. As in
+            # the standard pool, the default size is then what the machine can run at once, its
+            # `slots()`. Enforcing a limit costs each call a round trip, so we skip that if the
+            # number of slots already imposes the limit.
             processes = processes or slots()
             limit = processes if processes == 1 or processes < slots() else None
         self._limit = processes
-        """The pool's size, or None for the whole grid. The executor enforces only `limit`."""
+        """The pool's size, or None for the whole grid. It sets the number of chunks, even if the
+        executor need not enforce it.
+        """
         self._initializer = initializer
         self._executor = Executor(limit, initializer, tuple(initargs), options=options)
         self._is_running = True
@@ -121,7 +127,9 @@ class Pool:
             for name, value in vars(sys.modules["__main__"]).items()
             if type(value) is not LazyImport
         }
-        """The addresses of the script's globals, as forked processes would have got them."""
+        """The `id` of each of the script's globals at the moment when a standard pool would have
+        forked. `_warn_of_new_globals` uses these to notice later assignments.
+        """
         _executors.add(self._executor)
 
     @property
@@ -171,6 +179,8 @@ class Pool:
         if self._limit is not None or _has_objects(func):
             return self.map_async(func, iterable, chunksize).get()  # type: ignore[no-any-return]
         self._check_running()
+        # With no limit and no bound objects, this is a plain `grid.map`. `absorb` waits for all its
+        # calls, and `as_in_a_pool` gives an error the form that multiprocessing would give it.
         stage = self._executor._start_map(self._wrap(func), (_as_sequence(iterable),))
         stage.absorb()
         with as_in_a_pool():
@@ -256,7 +266,11 @@ class Pool:
             raise ValueError("Pool not running")
 
     def _wrap(self, func: Function, for_chunks: bool = False) -> Fixed:
-        """Return the wrapper to send for `func`. All calls of a global function share one."""
+        """Return `func` as a `Fixed` that runs the pool's initializer first, if there is one.
+
+        With `for_chunks`, the wrapper takes a whole chunk, as `_call_each` does. All calls of a
+        global function share one wrapper.
+        """
         wrapper = self._wrappers.get((func, for_chunks)) if _is_global(func) else None
         self._warn_of_new_globals(func)
         if wrapper is None:
@@ -269,13 +283,16 @@ class Pool:
         return wrapper
 
     def _warn_of_new_globals(self, func: Function) -> None:
-        """Warn if `func` uses a global of which a forked process would have an earlier value."""
+        """Warn if `func` reads a global that the script has reassigned since it made the pool.
+
+        A standard pool's processes would still see the old value, but ours may see either.
+        """
         script_globals = vars(sys.modules["__main__"])
         names = self._globals_read.get(func) if _is_global(func) else None
         if names is None:
             # Find the script's globals that `func` reads and that existed when the pool was made.
             # `uses.values` has a getter for each variable that it uses, and `uses.bound` the names
-            # that it assigns.
+            # that it assigns. The test with `is` leaves out other variables of the same name.
             uses = uses_of(func)
             assigned_in_workers = uses.bound | uses_of(self._initializer).bound
             inherited_names = uses.values.keys() & (
@@ -359,8 +376,9 @@ class Pool:
     def _paced(self, iterable: Iterable[Any], size: int) -> Iterable[Any]:
         """Return `iterable` in a form that yields no chunk before the previous one is pickled.
 
-        A generator may change an object that it has yielded, such as its current batch. The
-        executor's backlog holds calls unpickled, so only calls with scalars may wait there.
+        A generator may change an object that it has yielded, for example by refilling one list.
+        Calls beyond the pool's size wait in the executor without being pickled, so they would see
+        that change. After a chunk with a mutable item, we therefore wait before we read on.
         """
 
         def paced(items: Iterator[Any]) -> Iterator[Any]:

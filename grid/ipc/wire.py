@@ -8,6 +8,18 @@ terms:
 - A *segment* holds the pickled arguments, or the pickled results, of consecutive tasks.
 - A *bundle* is the range of tasks that a worker receives in one `Run` message.
 - The *spool* is a folder through which the peer and its children exchange large data.
+- An *actor* is an object that lives in one long task, and whose methods other processes call. A
+  caller numbers its calls to actors from 0, and that number is a call's *position*.
+- In a *replay*, a new leader runs the script again, and answers its calls from the job's log.
+
+For example, a `grid.map` causes these messages, after each child's `Ready` and `Setup`:
+
+    driver → peer   Define (the function), Stage (opens the map), Page (arguments, once or more)
+    peer → worker   Function, Run (one bundle)
+    worker → peer   Done (results), or Failed
+    peer → driver   Result, or Failure if the task will not be retried
+
+All other messages serve single features, and can be read on their own.
 
 A task may itself call `grid.map`, which creates a *nested* stage. Its worker then sends and
 receives the same messages about that stage as the driver would.
@@ -76,8 +88,8 @@ blob in it counts as `ACTOR_ITEM_BYTES`, besides its data.
 STORED_PARCEL = b"stored"
 """The data of a `Parcel` whose value is in its first blob."""
 Caller = tuple[int, int, int]
-"""The stage and the number of the task that calls an actor, as in `Run`, or -1 for the driver. If
-that task is itself an actor, the third item is the number of the call that it is running.
+"""Identifies the caller of an actor as (stage, task, call). The first two are as in `Run`, or -1
+for the driver. If the task is itself an actor, `call` is the number of the call that it is running.
 """
 
 SAVES = "saves"
@@ -131,8 +143,8 @@ class FromChild(Message, frozen=True):
 
 
 OwnFile = tuple[str, int, bool]
-"""The name and version of a file that the script has written, and whether a function's tasks count
-as using it in any case (see `file_use.py`).
+"""Describes a file that the script has written, as (name, checksum, is_always_used). The flag makes
+results depend on the file even if no worker has seen a task open it (see `file_use.py`).
 """
 
 
@@ -149,11 +161,11 @@ class Options(Message, frozen=True):
     """True if the tasks have no side effects, so that running extra copies of them is harmless."""
     gpus: float | None = None
     limit: tuple[int, int] | None = None
-    """An executor with `max_workers` sets this to its own number and that limit."""
+    """For the calls of an executor with `max_workers`: (the executor's number, `max_workers`)."""
     pool: tuple[int, ...] = ()
     """The key of the executor that makes the calls. Only the caller's own process uses it."""
     per_machine: tuple[int, int] | None = None
-    """The value for `StageOptions.per_machine`."""
+    """For a process pool under `--as-is`: (its number, the most calls that one machine runs)."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         # A task's function may refer to the result of `grid.options`, and be unpickled by a release
@@ -653,7 +665,10 @@ class Stage(FromChild, tag=22, frozen=True):
 
 
 class Reusable(FromChild, tag=110, frozen=True):
-    """Precedes each of the script's pages in a job with `--reuse`. The body is a `book.Verdict`."""
+    """With `--reuse`, says which calls of the next `Page` equal those of the earlier job.
+
+    The body is a `book.Verdict`.
+    """
 
     stage: int
 
@@ -1011,7 +1026,10 @@ class Same(FromChild, tag=36, frozen=True):
 
 
 class Outdated(FromChild, tag=131, frozen=True):
-    """Says that a worker exits, because earlier tasks have left state that a pool must not see."""
+    """Reports that a worker exits instead of running the tasks of a new process pool.
+
+    Such tasks expect fresh modules, but earlier tasks may have changed those in this worker.
+    """
 
 
 class Unmapped(FromChild, tag=37, frozen=True):
@@ -1108,6 +1126,7 @@ def calling_task(message: Message) -> tuple[int, int] | None:
     return None
 
 
+# Each decoder accepts the union of all message types for its direction, and tells them by `tag`.
 to_child_decoder: msgpack.Decoder[ToChild] = msgpack.Decoder(reduce(or_, ToChild.__subclasses__()))
 from_child_decoder: msgpack.Decoder[FromChild] = msgpack.Decoder(
     reduce(or_, FromChild.__subclasses__())

@@ -3,6 +3,9 @@
 A script that calls `grid.sql` needs the query engine, and perhaps a database driver or pandas,
 although it never imports them. `grid submit` and `grid run` add these packages to those that the
 user has declared. This module only searches the script's text, and never executes it.
+
+For example, `grid.sql("select * from 's3://b/t.parquet'").to_pandas()` adds the engine, pandas, and
+the packages that read S3. The same search refuses a table's URL that contains a password.
 """
 
 from __future__ import annotations
@@ -86,6 +89,7 @@ def _reader_packages(sources: dict[Path, str]) -> list[str]:
                 ):
                     continue
                 # The script's text goes to other machines, so a table's URL must hold no password.
+                # That applies to any S3 URL, any URL in a query, and postgres://HOST/DB/TABLE.
                 is_table = urls.kind_of(location) == "s3" or (is_query and urls.kind_of(location))
                 if is_table or re.match(r"postgres(ql)?://.*/.+/.", location):
                     try:
@@ -102,6 +106,7 @@ def _reader_packages(sources: dict[Path, str]) -> list[str]:
                     # name one, the query reports the error when it runs.
                     with contextlib.suppress(SqlError, OSError, ValueError, ControlError):
                         kinds |= places.parse(candidate.partition("?")[0]).kinds
+            # A view is a saved query, whose own tables need their packages too.
             with contextlib.suppress(SqlError, OSError, ControlError):
                 kinds |= views.kinds(string, ()) if is_query else set()
     return places.requirements(kinds)

@@ -14,6 +14,11 @@ copies. A *vital* blob, such as the code or a checkpoint, can't, and is copied f
 blob holds input or output files, which together may not fit on one disk, so each such blob goes to
 its own choice of two peers besides the submitter.
 
+For example, the leader stores a checkpoint and calls `CopyManager.add`. `run` asks the plan what to
+do, and sends `Keep` to a replica. There, `CopyHolder.answer_keep` downloads the blob and answers
+`Have`, which the leader passes to `CopyManager.have`. The copy now counts. If that peer
+disconnects, `down` makes the plan choose another.
+
 A holder confirms a copy only after the blob is verified and flushed to its disk. It limits the
 bytes that it keeps for others. The caller must check that a `Keep` comes from the job's leader.
 
@@ -133,6 +138,7 @@ class CopyHolder:
         self._pending_count = 0
         """The number of requested blobs whose `Keep` message is still being handled."""
         self._downloading_file_bytes = 0
+        """The size of the spread blobs being downloaded, for which the disk must keep room."""
 
     def jobs(self) -> list[JobId]:
         """Return the jobs for which this peer keeps or is downloading a copy."""
@@ -175,6 +181,7 @@ class CopyHolder:
         blobs: Sequence[SizedBlob],
         sources: Sequence[PeerId],
     ) -> None:
+        """Try to keep `blobs`, which are part of `message`, and send one `Have` for them all."""
         job = JobId(message.job)
         kept: list[bytes] = []
         refused: list[bytes] = []
@@ -252,6 +259,7 @@ class CopyHolder:
     async def _store_durably(
         self, blob: BlobId, size: int, sources: Sequence[PeerId], owner: str
     ) -> None:
+        """Download a blob unless it is here undamaged, pin it for `owner`, and flush it to disk."""
         if not await self.store.intact(blob):
             async with self._fetch_slots:
                 await self.fetcher.ensure(blob, size, sources, owner=owner)
@@ -334,6 +342,17 @@ class CopyManager:
     """Arranges copies of one job's blobs on other peers, and fetches a blob back when needed.
 
     The manager runs on the job's leader. A peer that becomes leader creates a new instance.
+
+    `_plan` holds the state: the tracked blobs, who has them, and who is connected. Most methods
+    update it and wake `run`, which sends the requests that follow. Callers that must wait for
+    copies choose among these guarantees:
+
+        settled               spread blobs have their two copies, or no further peer will take one
+        durable               a majority of the given peers keeps all the given blobs
+        copied                each blob has a confirmed copy apart from a given peer
+        caught_up             no blob at all is waiting for a copy
+        finish_inputs         the inputs are settled, but only if that is quick
+        entrust_to_replicas   every connected replica keeps the blobs (polled, not awaited)
     """
 
     def __init__(
@@ -375,6 +394,7 @@ class CopyManager:
         self._plan = core.CopyPlan(me, submitter, may_run)
         self._began_s = trio.current_time()
         self._silent_until_s: dict[PeerId, float] = {}
+        """For each peer that failed to answer, the time until which searches ask it last."""
         self._plan_changed = trio.lowlevel.ParkingLot()
         """`run` waits here until there may be new copies to request."""
         self._holders_changed = trio.lowlevel.ParkingLot()
@@ -675,8 +695,9 @@ class CopyManager:
     def entrust_to_replicas(self, blobs: Iterable[bytes]) -> bool:
         """Ask all connected replicas to keep `blobs`, and return whether they already do.
 
-        A queued job is put to sleep only once this returns True, so that its blobs depend on no
-        peer besides its replicas. The answer is False until `has_all_inputs` is set.
+        A job that waits in the queue may become dormant, and then has no manager to replace lost
+        copies. It does so only once this returns True, so that its blobs depend on no peer besides
+        its replicas. The answer is False until `has_all_inputs` is set.
 
         A spread blob is not sent to the replicas. It makes the answer False if a copy of it is
         pending, or if one of its holders is not a replica.
@@ -709,6 +730,7 @@ class CopyManager:
         """
 
         def is_safe(blob: bytes) -> bool:
+            # `_plan.others` lists connected peers, which may include this one.
             confirmed = [peer for peer in self.holders(blob) if self._plan.keeps(peer, blob)]
             is_alone = all(peer == self._me for peer in self._plan.others(blob))
             return any(peer != source or is_alone for peer in confirmed)
@@ -828,6 +850,7 @@ class CopyManager:
             return None
 
     async def _body(self, stored: Stored) -> Payload:
+        """Return a range of a local blob, as bytes if it is small, or else as a slice of a file."""
         blob = BlobId(stored.blob)
         if stored.size <= READ_BYTES_MAX:
             return await self.store.read(blob, stored.offset, stored.size)
@@ -877,6 +900,7 @@ class CopyManager:
                     )
                 else:
                     holders.append(peer)
+                    # One holder is enough, so the other peers get only a moment longer to answer.
                     nursery.cancel_scope.deadline = min(
                         nursery.cancel_scope.deadline, trio.current_time() + MORE_ANSWERS_S
                     )

@@ -42,6 +42,10 @@ from grid.transport.remote import Dial, Remote, Remotes
 class Connector:
     """The dialling side of one mesh's control connections.
 
+    The *mesh* is this peer's set of connections. A *relay* is a peer that forwards traffic between
+    peers that can't reach each other, and `paths` finds such routes. `duplicates` detects a second
+    process that uses this peer's key.
+
     `incompatible(peer, protocol)` is called when a dial finds another version of the protocol.
     """
 

@@ -11,7 +11,18 @@ the queue and gives it to a worker. The range is then called a bundle, and shoul
 segment. If a range's segment is on another machine, the range waits in `Fetches` until the segment
 has been downloaded. `supervisor.py` starts the workers and handles their results and their deaths.
 A bundle's unreported tasks are [`bundle.at`, `bundle.hi`). A stage's *pace* is its measured time
-per task.
+per task, and its *needs* are the resources that each of its tasks takes.
+
+One `Slots` object serves all jobs on the machine, and drives each runner:
+
+1. `push` queues some tasks and calls `Slots.fill`.
+2. `Slots` asks every job for its `demands`, which are its waiting tasks, grouped by their needs.
+3. While resources are free, `Slots` picks a demand and calls `feed`, which sends a bundle to an
+   idle worker or starts a new worker.
+4. If no other tasks compete, `feed_ahead` gives busy workers their next bundle in advance.
+
+For example, a stage has a million tasks of a millisecond each. They are one range in the queue,
+from which `_assign` cuts bundles of many tasks. If each took a minute, each bundle would have one.
 
 - Every unreported range is in one of four places: the queue, `Fetches`, a worker's bundle, or the
   supervisor's list of reruns. A rerun is a task that waits for a fresh worker to run it again.
@@ -93,12 +104,15 @@ class TaskRunner:
         """
         self.slots = slots
         self.party = party
+        """The job's owner, id and priority, by which `Slots` shares the machine among jobs."""
         self.scheduler = scheduler
         self.queue = TaskQueue()
         self.store = SegmentStore()
+        """Each stage's function, options, pace and segments. The queue has only task numbers."""
         self.separates_gpu_tasks = False
         """True if only the tasks that ask for a GPU may see one, so that they need own workers."""
         self.closed = False
+        """True once the job has ended or failed here. No further task starts."""
         self.is_retired = False
         """True if the runner only finishes the tasks that its workers have."""
         self.is_exclusive = False
@@ -109,8 +123,11 @@ class TaskRunner:
         """
         self._stores_results = stores_results
         self.checkpoints = CheckpointCourier(spool, nursery)
+        """Carries the checkpoints that long tasks save, and from which they resume."""
         self.room = OutputRoom(slots.fill)
+        """Holds tasks back if the disk has no room for their output files."""
         self.throttle = Throttle(self)
+        """Holds tasks back, or stops them, if memory is short."""
         self.spool = spool
         self.fetches = Fetches(nursery, fetch, lambda works: self.push(works, head=True))
         self.tracer = WorkerTracer(self.store, slots.totals)
@@ -118,7 +135,9 @@ class TaskRunner:
         self.workers = self.supervisor.workers
         self._nursery = nursery
         self._last_bundle = 0
+        """The number of the latest bundle."""
         self._start_notice_rate = Buckets(limits.STARTS_PER_S, limits.STARTS_BURST)
+        """The token bucket that limits how often `task_begins` tells the scheduler."""
 
     # ---- adding and removing tasks ----
 
@@ -149,13 +168,16 @@ class TaskRunner:
     def drop(self, stage: int, lo: int, hi: int, lets_load: bool = False) -> None:
         """Discard the tasks [lo, hi) of a stage, which finished elsewhere or were cancelled.
 
-        This can leave a bundle with no tasks to run. Such a bundle is taken back if its worker has
-        not started it. If the worker is already running the bundle, the worker is killed, unless
-        the tasks are known to be short. If one of those lasts all the same, `end_evicted_workers`
-        kills its worker.
+        A bundle that still has other tasks runs on. For a bundle with none left:
 
-        With `lets_load`, a worker that is still importing a pure task's modules is spared too. If
-        imports take longer than tasks, each new worker here would otherwise be late, and be killed.
+        - If its worker has not started it, it is taken back.
+        - If it is running and may take long, its worker is killed.
+        - If its tasks are known to be short, they may finish. Should one turn out to be long,
+          `end_evicted_workers` kills the worker later.
+
+        With `lets_load`, a worker that is still importing the modules of a pure task (one that is
+        safe to repeat) is not killed. Suppose that the imports take longer than a task does on
+        another machine. Each new worker here would otherwise be killed before it became useful.
         """
         self.queue.remove(stage, lo, hi)
         forget_tasks(self.store.stages[stage].attempts, lo, hi)
@@ -180,7 +202,7 @@ class TaskRunner:
 
     def _is_loading(self, worker: WorkerHandle, bundle: Bundle) -> bool:
         """Return True if the worker has taken a repeatable bundle, but has begun no task of it."""
-        # The position is (bundle, running task), with -1 for no task.
+        # The worker publishes (its bundle's number, its running task), with -1 for no task.
         has_claimed = worker.child.position() == (bundle.number, -1)
         return has_claimed and self._may_repeat(self.store.stages[bundle.stage])
 
@@ -235,7 +257,11 @@ class TaskRunner:
         return by_stage([work for work in works if work.lo < work.hi], {})
 
     def running(self) -> list[tuple[int, int, int]]:
-        """Return the stage, number and attempt of the task that each busy worker has begun."""
+        """Return the stage, number and attempt of the task that each busy worker has begun.
+
+        The leader uses this to count the attempts that are lost with a machine. A job of shell
+        commands doesn't count those, so its list is empty.
+        """
         runs = []
         for worker in () if self.runs_commands else self.workers:
             if (bundle := worker.running) is not None and bundle.at < bundle.hi:
@@ -315,10 +341,13 @@ class TaskRunner:
     def width(self) -> int:
         """The number of this job's tasks that the machine runs at once, under its current load.
 
-        The leader offers any tasks beyond this number to other machines. Queued tasks may wait
-        because other jobs have the slots, or because each of them needs several slots or a GPU.
-        A task whose worker is starting does not wait in this sense. If it did, a machine that has
-        just received a task would look full, and the leader would stop referring it to others.
+        The leader offers any tasks beyond this number to other machines. There are two cases:
+
+        - No queued task is held back, since a worker is starting for each. The job might then use
+          all slots. With a lower answer, a machine that has just received a task would look full,
+          and the leader would stop referring it to others.
+        - Tasks are held back, because other jobs have the slots, or because each task needs several
+          slots or a GPU. The job then gets only what is running, starting or downloading now.
         """
         starting = self.supervisor.starting.total()
         if self.queue.total <= starting:
@@ -395,6 +424,7 @@ class TaskRunner:
         - Otherwise we promise the task to a starting worker. If all of those are spoken for, we
           start another, unless too many workers are waiting for nested calls.
         """
+        # Promised tasks and reruns are about to start, so each of them uses up an opening.
         if self.openings <= demand.promised + len(self.supervisor.reruns):
             return False
         kind = self._kind_for(demand.needs)
@@ -410,6 +440,7 @@ class TaskRunner:
                 if worker := next((each for each in self.workers if each.running), None):
                     self.throttle.tell(worker, wire.WAITING_TASKS_FD, TOO_MANY_WAITING)
                 return False
+            # A worker can't start while its GPUs belong to idle workers that have yet to exit.
             demand.awaits_exits = not supervisor.start_worker(kind)
         demand.promised += 1
         return True
@@ -454,9 +485,11 @@ class TaskRunner:
     def keeps_gpus(self, demand: Demand) -> bool:
         """Return True if the demand's next task gets GPUs without waiting for its turn.
 
-        That is so while a worker's turn lasts (see `Lease.turn_until_s`). It is also so while tasks
-        wait for calls of their own. Such tasks keep their GPUs, so holding the other GPUs back for
-        a larger task could leave both waiting forever.
+        A worker holds its GPUs for life, as a *lease*. The job may skip the wait in two cases:
+
+        - An idle worker has suitable GPUs, and its turn with them has not ended yet.
+        - Some of the job's tasks wait for nested calls, and keep their GPUs meanwhile. If the other
+          GPUs were held back for a larger task, that task and these could wait for each other.
         """
         worker = self._idle_worker(self._kind_for(demand.needs))
         if worker is not None and worker.lease is not None:
@@ -466,6 +499,7 @@ class TaskRunner:
         return self.blocked > 0 and self.has_gpus_for(demand)
 
     def _idle_worker(self, kind: WorkerKind) -> WorkerHandle | None:
+        """Return an idle worker of this kind, or None. Kill any on the way that has stale GPUs."""
         for worker in self.workers:
             if not worker.bundles and worker.kind == kind and worker.idle:
                 if not self._has_stale_gpus(worker):
@@ -483,6 +517,7 @@ class TaskRunner:
         return not self.slots.gpus.offers(worker.lease)
 
     def _kind_for(self, needs: Resources) -> WorkerKind:
+        """Return the kind of worker for these needs. Kinds differ only in their access to GPUs."""
         if not needs.gpus and not needs.tags:
             return PLAIN
         wants_gpu = bool(needs.gpus) or asks_for_gpu(needs.tags)
@@ -509,6 +544,7 @@ class TaskRunner:
                 or self._has_stale_gpus(worker)
             ):
                 last_bundle = next(reversed(worker.bundles.values()))
+                # The new bundle would wait too long behind a large one.
                 if last_bundle.expected_s > LONG_S:
                     continue
                 is_short = not self._runs_long(last_bundle.stage) and not recall.is_overdue(worker)
@@ -524,13 +560,16 @@ class TaskRunner:
         def bundle_size(stage: int) -> int:
             """Return the size of a stage's next bundle, or 0 if the worker can't run it now."""
             held_stage = self.store.stages[stage]
+            # `body` is the pickled function, which may not have arrived yet.
             if held_stage.function.body is None or held_stage.needs != needs:
                 return 0
             if (ahead and self._runs_long(stage)) or self.would_outlast(stage):
                 return 0
+            # A process pool's calls count against its size, so they are never sent in advance.
             if (pool := held_stage.options.per_machine) and (ahead or self._room_in(pool) <= 0):
                 return 0
-            # The disk must have room for this task's output, besides that of the busy workers.
+            # The disk must have room for this task's output, besides that of the busy workers. The
+            # sum counts the workers that have a bundle.
             if not self.room.admits(stage, sum(map(bool, map(_BUNDLES, self.workers)))):
                 return 0
             return held_stage.pace.grain(
@@ -585,8 +624,8 @@ class TaskRunner:
         if stage.options.task_timeout_s:
             self.slots.timed.set()  # This starts the calls of `check_timeouts`.
         elif stage.pace.largest > 1 and self._may_repeat(stage):
-            # Short, repeatable tasks need describing only if they are slow enough to enter the
-            # job's trace (see `child/stopwatch.py`).
+            # These tasks have been short enough to share a bundle. The worker need not report one
+            # singly unless it is among the slowest, which the job's trace lists.
             bundle.slow_us = self.tracer.lane.slow_us
         cpus = min(stage.needs.cpus, self.slots.total)
         # A worker's tasks share the objects that were stored with `grid.put`, and the worker checks
@@ -605,6 +644,7 @@ class TaskRunner:
         return 1
 
     def _may_repeat(self, stage: HeldStage) -> bool:
+        """Return True if it is harmless to run one of the stage's tasks twice."""
         return stage.options.pure and not self.is_exclusive
 
     def may_last(self, worker: WorkerHandle) -> bool:

@@ -14,12 +14,16 @@ failed. An ordered map would show it the failure only after all earlier commands
 The approach: The leader sends each result as soon as it has one (see `wire.CommandCounts`). The
 script looks at it, and then holds it until its turn. Output and files thus keep the items' order.
 
-- Under a limit, a command is sent only after another's result has been looked at. The leader and
+For example, command 1 fails while command 0 is still running. The failure is counted at once, but
+its output is shown after that of command 0. With `--fail-fast`, command 0 is cancelled instead, and
+`_take` skips the gap.
+
+- With `--jobs`, a command is sent only after another's result has been looked at. The leader and
   its successors therefore never have more commands than the limit, and none starts after a failure
   that stops the job.
-- Such a failure makes the job's output depend on the order in which results arrive. The stage is
-  then an unordered one, whose order of results is recorded. A replay, which is the script's rerun
-  after a failover, thus gets them in the same order.
+- With `--fail-fast`, the job's output depends on the order in which results arrive. We then declare
+  the stage as unordered, because the job's log records the order of arrival only for such stages. A
+  replay, which is the script's rerun after a failover, thus gets the results in the same order.
 """
 
 from __future__ import annotations
@@ -50,6 +54,7 @@ class CommandStage(MapStage):
     """Runs the commands in the `lines` of a plan."""
 
     asks_for_inputs = True
+    """Tells the base class that these tasks fetch their input files by name."""
 
     def __init__(self, settings: plan.Settings, pace: plan.Pace, lines: list[str]) -> None:
         self._fails_fast = pace.fails_fast
@@ -57,11 +62,13 @@ class CommandStage(MapStage):
         # `returned` counts the commands whose task has given a result, whatever its exit status.
         self._failures = self.returned = 0
         self._is_stopped = False
+        """True once a failure has cancelled the other commands."""
         self._permits = threading.Semaphore(pace.limit)
         """Under `--jobs`, sending a command takes one permit, and its result returns it."""
         self._early_results: dict[int, Arrived] = {}
         """The results that wait for their turn, by their first task."""
-        # `_next_position` is the position in the plan of the result whose turn it is.
+        # `_early_bytes` is the memory that those results take. `_next_position` is the position in
+        # the plan of the result whose turn it is.
         self._early_bytes = self._next_position = 0
         self._positions: deque[int] = deque()
         """The position in the plan of each result that `outcomes` is about to yield."""
@@ -83,7 +90,8 @@ class CommandStage(MapStage):
             segment_format.ONE,
             return_exceptions=True,
         )
-        # This generator blocks before each line until a permit is free.
+        # `feed.start` sends the lines to the leader as the tasks' arguments. This generator blocks
+        # before each line until a permit is free. A limit of 0 means that there is none.
         throttled_lines = (line for line in lines if self._permits.acquire())
         feed.start(self, (throttled_lines if pace.limit else lines,))
 
@@ -92,7 +100,10 @@ class CommandStage(MapStage):
         return ((self._positions.popleft(), result) for result in self.results())
 
     def add_failures(self, count: int) -> None:
-        """Count results as failed, and stop all other commands if the job has `--fail-fast`."""
+        """Count results as failed, and stop all other commands if the job has `--fail-fast`.
+
+        A `count` of 0 stops them too. It stands for a failure that the leader has counted itself.
+        """
         self._failures += count
         if self._fails_fast:
             self._is_stopped = True
@@ -112,18 +123,20 @@ class CommandStage(MapStage):
         `done_max` caps the number of successes, since results that arrive after a stop are ignored.
         """
         done_max = (self.returned if self._is_stopped else self._total) - self._failures
+        # A peer of an earlier release doesn't know this message.
         if current().setup.counts_commands:
             current().send(wire.CommandCounts(self._total, self._failures, done_max))
 
     def _take(self, deadline: Deadline) -> Arrived | None:
         """Return the next result in the order of the items, and hold those that arrive early.
 
-        An `Arrived` is a batch: the results of `tasks` commands, from the position `lo` on.
+        An `Arrived` is a batch: the results of `tasks` commands, from the position `lo` on. Return
+        None if no result is left.
         """
         while self._next_position not in self._early_results and not self._is_stopped:
             if (arrived := super()._take(deadline)) is None:
                 break
-            # An entry from `on_cancelled` has none of these.
+            # A real result is in memory, is in a file, or is an error. Skip cancelled commands.
             if arrived.body or arrived.path or arrived.error:
                 self._hold(arrived)
             if not self._is_stopped:

@@ -5,7 +5,8 @@ The main addition is determinism. A restarted script reuses recorded results onl
 the recorded calls. The restart may happen on another machine. A value must therefore give the same
 bytes in every process that runs the same script:
 
-- Pickles hold no machine-specific paths (see `paths.py`).
+- Pickles hold no machine-specific paths. A path in the job's folder is made *portable*: the loading
+  process inserts its own location of that folder (see `paths.py`).
 - Classes have no random identifiers (see `classes.py`).
 - Nothing is ordered by memory address or by the order of imports.
 
@@ -160,11 +161,13 @@ def _reduce_code(code: types.CodeType) -> Any:
 
 
 def _reduce_cell(cell: types.CellType) -> Any:
+    """Reduce a closure's variable. If it holds a path in the job's folder, make that portable."""
     reduced = cloudpickle._cell_reduce(cell)
     return reduced[0], tuple(map(paths.portable, reduced[1]))
 
 
 def _reduce_type_parameter(parameter: Any) -> Any:
+    """Reduce a `TypeVar` or the like, so that a receiver that has it already makes no copy."""
     reduction = reducers.reduce_type_parameter(parameter)
     return (
         (classes.find_definition, (classes.identify(parameter), *reduction))
@@ -237,6 +240,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return obj.__reduce_ex__(5)
         if type(obj) in _METHODS and is_library_function(obj):
             return reducers.reduce_library_function(obj)
+        # For these types, only a bound class method needs special treatment.
         if type(obj) in _NAMELESS:
             if (
                 self._table is None
@@ -275,8 +279,14 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         return foreign.reduce_type(obj) or self._reduce_class(obj)
 
     def _reduce_class(self, obj: type[Any]) -> Any:
-        """Reduce a class that other processes can't import."""
+        """Reduce a class that other processes can't import, as the module's table describes.
+
+        To write it by value, we take cloudpickle's reduction and correct it. That reduction makes
+        an empty class with `make(*arguments)`, and then sets its `attributes`.
+        """
+        # `identity` is the same in every run, and lets a receiver that has the class reuse it.
         identity = classes.identify(obj)
+        # `name` is the global under which the script has the class, or "" if there is none.
         name = obj.__qualname__
         if main_module.namespace().get(name) is not obj:
             name = ""
@@ -299,8 +309,11 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if sys.version_info >= (3, 14):
             attributes.pop("__annotations_cache__", None)
             attributes["__annotations__"] = function_state.annotations_of(obj)
+        # A nested class keeps its full name. `join` copies the string, so that the bytes don't
+        # depend on whether pickle has already met that very string object.
         if "." in obj.__qualname__:
             attributes["__qualname__"] = "".join(obj.__qualname__)
+        # A reducer that the script has registered with `copyreg.pickle` travels with its class.
         if obj in copyreg.dispatch_table:
             extras["reduce"] = copyreg.dispatch_table[obj]
         # For an enum, `arguments[3]` holds the members. For any other class, `arguments` begins
@@ -327,6 +340,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
                 # Python recreates slot descriptors, so they must not be pickled. cloudpickle
                 # removes most of them, but misses those with private names.
                 del attributes[name]
+        # This is a class of ctypes, such as a subclass of `Structure`.
         if isinstance(obj, tuple(foreign.NAMELESS_TYPES)):
             foreign.prepare_class(attributes)
         # cloudpickle lists the classes from `ABC.register` here, in an order set by addresses.
@@ -369,6 +383,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         else:
             # A module's sentinel or singleton must keep its identity, so it must not be copied.
             reduced = reducers.reduce_constant(obj) or reducers.reduce_singleton(obj, _classes_in)
+        # Only a named object outside an argument or a result becomes a global of the receiver.
         if not name or self._table is not None or not isinstance(reduced, tuple):
             return reduced or NotImplemented
         # Wrap the creation in `define`, which also binds the name in the worker's `__main__`.
@@ -376,6 +391,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def _dynamic_function_reduce(self, func: Any) -> Any:
         """Reduce a function by value. This overrides cloudpickle's method of the same name."""
+        # A dispatcher is the result of `functools.singledispatch`.
         if reducers.is_dispatcher(func):
             return reducers.reduce_dispatcher(func)
         # A method's wrapper, such as a cache, copies the method's `__annotate__` (Python 3.14). The

@@ -1,20 +1,29 @@
 """Packs a command and its items into a submission, as `grid.packing.pack` does for a script.
 
-A batch job has two kinds of input:
+A *batch job* runs a program once for each *item*, like a Slurm job array. Other machines can't see
+the user's disk, so this module finds the files that the commands need, and writes them into a
+staging folder for the peer. There are two kinds of input:
 
 - *Shared files* are the program, the files that it or its fixed arguments name, and those of
-  `--file`. Every command sees them. Code and small data go into the job's tarball, and the
-  rest into packs.
-- A command's *own files* are its item, and the files that its words with placeholders name. Only
-  the machine that runs the command fetches them (see `grid.api.commands.task`).
+  `--file`. Every command sees them.
+- A command's *own files* are its item, and the files that its words with a *placeholder*, such as
+  `{}`, name. Only the machine that runs the command fetches them (see `grid.api.commands.task`).
+
+Files travel in two ways. The *tarball* has a size limit, and every machine unpacks it. *Packs* are
+blobs that hold any amount of data, and the job's *manifest* says which file is where in them. Code
+and small shared files go into the tarball, and everything else into packs.
 
 As for a script, absolute paths are never sent, and a dotfile needs `--file`.
 
-For example, in `--each 'in/*.fq' -- ./align.sh ref.fa {}`, each match of the pattern is an *item*.
-align.sh and ref.fa are shared, and in/a.fq is an own file of one command.
+For example, `--each 'in/*.fq' -- ./align.sh ref.fa {}` with a large ref.fa gives:
 
-*Packs* are blobs with input files (see `grid.packing.staging`). The *plan* is a file that lists
-every command with its own files. The job's script is generated, and only runs the plan.
+    tarball   align.sh, and a generated Python script that only runs the plan
+    packs     ref.fa (shared), in/a.fq and in/b.fq (own files), and the plan
+    plan      one entry for each item: `./align.sh ref.fa in/a.fq`, which needs in/a.fq, and so on
+
+Nobody declares these files. A `FileCollector` is given each word of the command and of its shell
+scripts, and keeps those that match files on disk. One word's matches form a *group*, which is sent
+whole or not at all. Start reading at `pack_command`.
 """
 
 from __future__ import annotations
@@ -104,8 +113,9 @@ def pack_command(
 ) -> Submission:
     """Write the files of a batch job to the folder `staging`, and return its submission.
 
-    The other arguments are as for `pack`, and `options` must include the job's "name". Raises
-    PackError.
+    `options` are the job's options, and must include its "name". `option_names` are the options of
+    `grid submit`, for a warning if the user has typed one after the program. `recipient` describes
+    the peer that will get the job. Raises PackError.
 
     1. Choose the packages, and find the shared files.
     2. Divide the shared files between the tarball and the packs.
@@ -130,6 +140,7 @@ def pack_command(
     job_options = submission.options
     notes = submission.notes
 
+    # `template` fills an item's values into the placeholders. Without items, `{}` is ordinary text.
     has_items = command.items is not None
     template = Template(program.words, command.headings, command.named)
     has_placeholder = template.varies if has_items else lambda word: False
@@ -160,6 +171,7 @@ def pack_command(
     project_files = add_project(collector, in_tarball, [*too_large, *bulky], submission)
     in_tarball += project_files
     checks.check_outside(collector, sizes | project_files, notes)
+
     # Step 3. A call is one entry of the plan. `own_files.call` fills in the call's files and
     # folders, and also adds them to the totals in `own_files`.
     own_files = _OwnFiles({*in_tarball, *linked}, collector.hidden)
@@ -170,11 +182,11 @@ def pack_command(
         linked += map(os.path.abspath, own_files.files)
         own_files.files.clear()
         calls = [call._replace(files={}) for call in calls]
-        # An earlier job may still have to write the list of items. Passing the unfilled paths
-        # records the folders that any item will need, such as `out` for `out/{}.txt`.
+        # An earlier job may still have to write the list of items. This call is only for its side
+        # effect: it records the folders that any item will need, such as `out` for `out/{}.txt`.
         own_files.call(calls[0], template.item_path_templates)
-    # An SQLite database with a log is sent as one consistent copy. Its auxiliary files, such as
-    # NAME-wal, are then `superseded`: they are not sent, so no command may ask for them.
+    # An SQLite database with a journal is sent as one consistent copy. Its auxiliary files, such
+    # as NAME-wal, are then `superseded`: they are not sent, so no command may ask for them.
     database_copies = databases.Copies(
         [*in_tarball, *linked, *map(os.path.abspath, own_files.files)], staging
     )
@@ -200,12 +212,15 @@ def pack_command(
     # The job carries the names of the files that stay here, so that it can tell when it misses one.
     scan = unsent.Scan(snapshot, [cwd], outside_tarball, folders=own_folders, logs=command.logs)
     submission.unsent = scan.write(staging)
+    # Tell the user what is sent. `item_lists` are the files from which the items were read.
     item_lists = {os.path.abspath(source.file) for source, _ in command.sources}
     notes += sent_line.describe(sent_labels, scan, collector, submission, item_lists)
     add_script(snapshot, staging)
-    # A plan that is rebuilt when the job starts lists no folders, so the tarball must create them.
+    # With a recipe (see `write_plan`), the plan is rebuilt when the job starts. That plan lists no
+    # folders, so the tarball must create them.
     if plan.RECIPE in plan_files:
         snapshot.folders.update(Path(os.path.abspath(path)) for path in own_files.folders)
+    # A program that isn't executable, or has Windows line ends, is replaced by a corrected copy.
     if program.file in in_tarball and (runnable := runnable_copy(program, staging, notes)):
         snapshot.substitutes[snapshot.name(collector.script)] = runnable
     # Let a Python program import the user's code from other folders, as it does here.
@@ -215,8 +230,9 @@ def pack_command(
         snapshot.hide_header_urls(collector.script, staging)
     snapshot.write(staging / TARBALL)
 
-    # Step 5. `input_paths` maps names in the job's manifest to local paths. A linked file is named
-    # relative to the folder of `SCRIPT`, from which "../" leads to the tarball's root.
+    # Step 5. `input_paths` maps names in the job's manifest to local paths, for the own files, the
+    # plan and the linked files. A linked file is named relative to the folder of `SCRIPT`, from
+    # which "../" leads to the tarball's root.
     input_paths = {plan.input_name(path): os.path.abspath(path) for path in own_files.files}
     input_paths |= plan_files
     input_paths |= {
@@ -235,7 +251,8 @@ def write_plan(
 ) -> InputPaths:
     """Write the plan and the job's script, and take the commands' stdin out of the options.
 
-    A job with `--after` may also get a recipe for rebuilding its plan (see `late.py`). Return the
+    With `--after`, the items may depend on files that earlier jobs have yet to write. The job then
+    also gets a *recipe*, from which it rebuilds its plan when it starts (see `late.py`). Return the
     paths of the plan, the recipe and the stdin by their names in the manifest.
     """
     has_items = command.items is not None
@@ -256,8 +273,10 @@ def write_plan(
     retries = options.get("retries") or 0
     timeout_s = options.get("task-timeout") or 0.0
     settings = plan.Settings(has_items, bool(stdin), retries, timeout_s)
+    # `Pace` holds the values of `--jobs` and `--fail-fast`.
     pace = plan.Pace(command.limit, command.fails_fast) if has_items else plan.Pace()
     lines = [plan.first_line(settings, pace), *map(plan.line_of, calls)]
+    # The padding lets a machine that has a similar plan download only the parts that differ.
     borders.write_aligned(staging / "plan", lines, lines)
     return files
 
@@ -298,6 +317,7 @@ def calls_of(
         call = add_files(
             plan.Call(command.label(row), [*program.interpreter, *words], {}, []), paths
         )
+        # Only a Slurm script has `adjust`, which adds its settings to the entry.
         yield command.adjust(call) if command.adjust else call
 
 
@@ -386,8 +406,9 @@ def _collect_mentions(
 ) -> list[str]:
     """Find the shared files, by passing all text that is the same for each item to `collector`.
 
-    That text comes from the command's words, from `command.named`, and from its shell scripts:
-    those after `sh -c`, and the program if it is one. Return the texts of these scripts.
+    That text comes from three places: the command's words, the further paths in `command.named`,
+    and its shell scripts, which are those after `sh -c` and the program if it is one. Return the
+    texts of these scripts.
 
     A word for which `has_placeholder` is true names own files, and is skipped.
     """
@@ -414,6 +435,7 @@ def _collect_mentions(
         for word in dict.fromkeys(placeholders.paths_in(text)):
             if has_placeholder(word):
                 continue
+            # Most words of a script are no paths. Take those that look like one or name a file.
             if "." in word or "/" in word or os.path.isfile(word.replace(UNKNOWN, "*")):
                 collector.take(word, collector.cwd)
     return scripts
@@ -421,6 +443,7 @@ def _collect_mentions(
 
 def _about_conda(script: str, has_conda: bool) -> Notes:
     """Return a warning if a shell script relies on a conda that other machines lack."""
+    # A job with conda packages provides the usual paths in the user's home, so those are fine.
     script = home.PROVIDED.sub("", script) if has_conda else script
     conda_line = LOADS_CONDA.search(script) or (not has_conda and ACTIVATES.search(script))
     advice = (
@@ -482,6 +505,7 @@ def _split_by_size(
     files is appended to `sent_labels`. Raises PackError.
     """
     explicit_files = inputs.find(specs, collector.cwd, notes)
+    # `placed` leaves out the files that have no path relative to the job's folder.
     sizes = inputs.placed(explicit_files)
     if absolute := [path for path in explicit_files.values() if path not in sizes]:
         raise PackError(
@@ -489,27 +513,30 @@ def _split_by_size(
             "give --file a relative path, or share the folder with: grid set --share",
         )
     sizes |= tarball.sizes_of(code)
+    # Fill the tarball with the required files first, then with the mentioned ones, and then with
+    # the shared libraries that any of them need.
     in_tarball, free_bytes = tarball.fit(sizes, tarball.BYTES_MAX)
     mentioned_files, sent_groups, omitted_groups = collector.choose(free_bytes, sizes)
     too_large = dict.fromkeys(sorted(sizes.keys() - in_tarball))
     mentioned_files += add_libraries(
         collector, {*in_tarball, *mentioned_files}, too_large, sent_groups, omitted_groups, notes
     )
-    # A group is the files that one path or pattern matches. If it did not fit, there are three
-    # cases. An argument goes into packs. A folder that the command lists would silently look empty,
-    # which is an error unless the user has chosen files with `--file`. Anything else gets a
-    # warning, unless it equals one of `item_path_templates`, whose files reach their commands
-    # anyway.
+    # Decide about each group that did not fit.
     for group in omitted_groups:
+        # An argument of the command is certainly needed, so it goes into packs.
         if Path(group.path) in collector.argument_paths:
             too_large |= dict.fromkeys(inputs.expand(group.path, collector.cwd, notes))
             sent_groups.append(group)
+        # A folder that the command lists would silently look empty. That is an error, unless the
+        # user has chosen the files with `--file`.
         elif group.is_listed and not explicit_files:
             raise PackError(
                 f"the command names {auto_files.listed([group])}, "
                 "which is too large to send automatically",
                 f"add {file_option(group)}",
             )
+        # Any other group gets a warning. The exception is one such as `in/*.fq` for the template
+        # `in/{}.fq`, whose files reach their commands as own files anyway.
         elif (group.fallback or group).label not in (
             each.replace("{}", "*") for each in item_path_templates
         ):

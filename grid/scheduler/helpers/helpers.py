@@ -17,21 +17,33 @@ passes all these messages to the job's `Helpers` object.
 - A slow helper holds no more tasks than its quota (`forecast.py`), except under `--verify`.
 - Grants and results pass through the scheduler's *gate*, which is where `--verify` checks results.
 
+For example, a helper H with four slots (room for four tasks at once) joins a job:
+
+1. H sends `Steal`. `steal` answers with `Give`, a grant for the tasks [0, 40) of a stage.
+2. H confirms the grant with `GrantTaken`. Its heartbeats (`Claims`) now list those tasks.
+3. Another peer asks, but the leader's queue is empty. It gets `Nothing`, with a referral to H.
+4. That peer steals [20, 40) from H, and proves its right to them to the leader with `GrantChain`.
+5. Both send their results with `Completed`. If one of them falls silent, the periodic `_sweep`
+   queues its tasks again.
+
 `Helpers` mostly routes messages and timer ticks to these parts:
 
+    scheduler.ledger    knows each stage, and which of its tasks are *settled* (need no more runs)
     scheduler.granted   knows which tasks each peer was given, and so may report on
     scheduler.claims    knows which tasks each peer holds at present
     scheduler.runner    has the leader's queue, and runs tasks on this machine
+    scheduler.reruns    counts the attempts that tasks have lost with their machines
     granter             takes tasks from that queue, and signs the grants
     _placement          sends tasks to their data; its `asked` has each able peer's last request
     _idle               lists the refused peers; the *parked* ones are promised a wake-up
     _referrals          tracks the helpers' spare tasks; its `heard` recounts those of one peer
-    _speculator         finds late tasks, and chooses duplicates (`copies`) of them
+    _speculator         finds late tasks, and chooses duplicates of them to run elsewhere
     _reclaimer          takes queued tasks back from helpers
     _completions        receives results
     _calls              serves the nested calls of tasks that run on helpers
 
-Under `--verify`, only the leader grants tasks, and `gate.allows_referrals` is False.
+Under `--verify`, only the leader grants tasks, and `gate.allows_referrals` is False. Each test of
+that attribute in this file therefore means "the job has no `--verify`".
 """
 
 from __future__ import annotations
@@ -123,6 +135,7 @@ class HelperPolicy:
     on_completed: Callable[[PeerId], None] = lambda peer: None
     """Called with each peer that sends results."""
     need: NeedHandler = allow_feature
+    """Called when the job begins to use an optional protocol feature."""
     on_blocked: Callable[[PeerId, str], None] = lambda peer, reason: None
     """Called with a peer that can't run the job's tasks, and with the reason."""
     name_of: NameOf = short_id
@@ -154,16 +167,21 @@ class Helpers:
         """Set up the handling of helpers for `scheduler`, which must not have any tasks yet.
 
         `request` sends a message to a peer and returns its answer. Without it, the leader never
-        takes queued tasks back from a helper.
+        takes queued tasks back from a helper. `data` gives access to the job's blobs, and `copies`
+        keeps backup copies of those on other peers.
         """
         self.scheduler = scheduler
         self.epoch = epoch
+        # A working helper is in `_slots_and_interval` from its first heartbeat on. The next three
+        # tables say why a peer is not working. `lost` removes a peer from all but `reasons`.
         self.reasons: dict[PeerId, str] = {}
         """The peers that can't run the job's tasks, each with the reason."""
         self.installing: dict[PeerId, None] = {}
         """The peers that are installing the job's packages."""
         self.resting: dict[PeerId, None] = {}
-        """The peers that were seen to rest (run no tasks), and have not asked for tasks since."""
+        """The peers that *rest*: they run no tasks for now, as when their owner has paused them. A
+        peer is removed when it asks for tasks again.
+        """
         self.handlers: dict[type, MessageHandler] = {}
         """The handlers of the further messages that the job's extensions declare, by type."""
         self._policy = policy
@@ -176,10 +194,14 @@ class Helpers:
         """
         self._idle = IdlePeers()
         self._spare_task_count = 0
-        """The tasks that helpers could spare at the last sweep, or 0 unless `_sheds_requests`."""
+        """The number of tasks that helpers held beyond their slots at the last sweep. It is counted
+        only while `_sheds_requests` is true, and is 0 otherwise.
+        """
         self._declare = lru_cache(DECLARATIONS_CACHED)(partial(self._sign_declaration, identity))
+        """Returns a stage's signed *declaration*: its function and options, for the helpers."""
         self._blob_copies = copies
         self._forecasts: BoundedTable[object, Forecast] = BoundedTable(FORECASTS_MAX)
+        """The machines' measured speeds and quotas, by a stage's name and resource needs."""
         self._speculator = Speculator(
             scheduler.me,
             scheduler.ledger,
@@ -212,6 +234,7 @@ class Helpers:
             self._record_task_time,
         )
         self._calls = RemoteCalls(scheduler, data, outgoing, epoch)
+        # The scheduler knows nothing of this class, and reaches its parts through these callbacks.
         hooks = HelperHooks(
             speculator=self._speculator,
             in_transit=self.granter.held,
@@ -260,9 +283,10 @@ class Helpers:
         return peer in self._slots_and_interval or peer in self._placement.asked
 
     def has_no_room(self, peer: PeerId) -> bool:
-        """Return True if a peer's last heartbeat says that all its tasks of the job are queued.
+        """Return True if a peer's last heartbeat offers the job 0 slots, so that its tasks wait.
 
-        A machine that rests reports no slots either, but it keeps only tasks that are running.
+        A resting machine reports 0 slots too. It doesn't count, because it has given back all tasks
+        that were waiting.
         """
         return (
             peer in self._slots_and_interval
@@ -313,9 +337,10 @@ class Helpers:
             self._idle.remove(thief)
             return give
         self._idle.add(thief)
-        # Other helpers don't know the quotas, so a full peer is not sent to them. In a job with
-        # many helpers, any other peer asks its neighbours for `away_ms`. That time is chosen so
-        # that all helpers together ask the leader only `THIEVES_PER_S_MAX` times a second.
+        # There are no tasks for the thief. A full thief gets no referrals, because other helpers
+        # don't know its quota and would exceed it. If the leader sheds requests, any other thief
+        # must steal only from its neighbours during the next `away_ms`. That time is chosen so that
+        # all helpers together ask the leader only `THIEVES_PER_S_MAX` times a second.
         helper_count = (
             len(self.scheduler.claims.peers()) if self._sheds_requests and not is_full else 0
         )
@@ -330,7 +355,8 @@ class Helpers:
 
     @property
     def _sheds_requests(self) -> bool:
-        """True if refused peers are told to ask their neighbours for a time.
+        """True if the job has so many helpers that refused peers must leave the leader alone for a
+        while, and steal from their neighbours instead.
 
         Every helper runs out of tasks now and then. If the leader referred it each time, the
         leader's requests would grow with the number of helpers.
@@ -340,7 +366,11 @@ class Helpers:
     async def _grant_share(
         self, thief: PeerId, steal: Steal, quota_left: Room, is_full: bool
     ) -> tuple[Give, list[TaskRange]] | None:
-        """Grant a peer its share of the queue, or duplicates of late tasks if it gets no share."""
+        """Grant a peer its share of the queue, or duplicates of late tasks if it gets no share.
+
+        The queue is divided among all peers that are looking for tasks. Return the message and the
+        granted tasks, or None if there is nothing to grant.
+        """
         competitor_count = self._idle.competitors(thief)
         grant = await self.granter.give(thief, steal, thieves=competitor_count, room=quota_left)
         if grant is not None or is_full:
@@ -359,11 +389,12 @@ class Helpers:
         )
 
     def _slots_of(self, peer: PeerId) -> int:
+        """Return how many tasks a peer runs at once. Before its first heartbeat, we assume one."""
         if peer == self.scheduler.me:
             return self.scheduler.runner.slots.total
         slots, _ = self._slots_and_interval.get(peer, (1, BEAT_MS))
-        # A peer without slots for this job loses its queued tasks through referrals. Where there
-        # are none, those tasks have to count as running, so that they become late and are copied.
+        # If a peer has 0 slots, other helpers normally steal its queued tasks. Under `--verify`
+        # they can't. We then assume one slot, so that the tasks become late and get duplicates.
         return slots if self.scheduler.gate.allows_referrals else max(1, slots)
 
     def _count_running(self) -> Counter[int]:
@@ -372,7 +403,7 @@ class Helpers:
         counts = Counter[int]()
         for peer in claims.peers():
             counts.update(stage for stage, _, _ in self._speculator.running_on(peer))
-            # Heartbeats don't list running commands.
+            # A batch job's heartbeats don't say which tasks run, so assume one for each slot.
             if self.scheduler.runner.runs_commands:
                 for stage, held in claims.table(peer).items():
                     counts[stage] += min(held.count, self._slots_of(peer))
@@ -393,6 +424,7 @@ class Helpers:
         queue = self.scheduler.runner.queue
         for peer in self._idle.unpark_oldest(max(1, queue.total)):
             self._wake_peer(peer)
+        # `placed` has the stages whose tasks should run where their data is.
         if queue.placed:
             for peer in self._idle.unpark_if(self._placement.locality.wants):
                 self._wake_peer(peer)
@@ -409,9 +441,10 @@ class Helpers:
     # ---- slow helpers ----
 
     def _forecast(self, index: int) -> Forecast:
-        """Return a stage's forecast. Maps in a loop share one, as each may be too short to measure.
+        """Return the `Forecast` that measures the machines' speeds for the stage with this index.
 
-        Stages with other needs don't, because the same machines may not be able to run them.
+        Stages with the same name share one, because each map in a loop may be too short to measure.
+        They must also need the same resources, or else different machines might run them.
         """
         stage = self.scheduler.ledger.stage(index)
         key = stage.name, stage.options.needs
@@ -444,7 +477,10 @@ class Helpers:
                 )
 
     def _enforce_quotas(self, reclaimer: Reclaimer) -> None:
-        """Take back the excess that slow helpers got from others, or before they were measured."""
+        """Take back the tasks that slow helpers hold beyond their quotas.
+
+        A helper may have stolen those from another helper, or got them before its speed was known.
+        """
         claims = self.scheduler.claims
         for stage, quotas in self._quotas():
             holders = [peer for peer in self._slots_and_interval if claims.table(peer).get(stage)]
@@ -469,8 +505,10 @@ class Helpers:
             # The peer has got tasks from another peer, and proves that they stem from a leader.
             case GrantChain(chain=chain):
                 granted.show(peer, chain)
+                # After a takeover, wait for the peer's claims before running its tasks again.
                 if self.scheduler.replayer is not None:
                     self.scheduler.replayer.expect_claim()
+            # The peer answers our grant with this number. It has either declined or accepted it.
             case GrantTaken(number=number, declined=True):
                 for stage, lo, hi in self.granter.declined(peer, number):
                     self.scheduler.claims.held(peer, stage).remove(lo, hi)
@@ -505,8 +543,9 @@ class Helpers:
                         "out: its tasks print too fast; print less, or write to a file)\n"
                     )
                     self.scheduler.print_from(peer, stage, index, 2, text.encode())
-            # The peer has these blobs. If its own tasks have stored them, `tasks` has the (stage,
-            # task) for each. For mere copies, `sizes` and `tasks` are empty.
+            # The peer has these blobs. If its own tasks have stored them, `tasks` has the pair
+            # (stage, task number) for each, and the job's log records them. For mere copies,
+            # `sizes` and `tasks` are empty, so the loop does nothing.
             case Have(blobs=blobs, sizes=sizes, tasks=tasks):
                 for blob, size, task in zip(blobs[: limits.HAVE_MAX], sizes, tasks, strict=False):
                     self._data.counts.add(blob, task)
@@ -515,8 +554,9 @@ class Helpers:
                             peer, task, blob, size, blob in message.files
                         )
                 self._record_blobs(peer, blobs[: limits.HAVE_MAX])
-            # A `Relay` carries a nested call from the worker `token`. If the peer may not hold
-            # tasks, that worker is ended. With the reason "given back", its task is not blamed.
+            # A `Relay` carries a nested call from one of the peer's workers, which `token`
+            # identifies. If the peer may not hold tasks, that worker is ended. The reason "given
+            # back" keeps this from counting as a failure of the worker's task.
             case Relay() if peer not in granted or self._policy.lacks_feature(peer):
                 self._calls.end(peer, message.token, "given back")
             case Relay():
@@ -576,6 +616,8 @@ class Helpers:
         interval_ms = round(self.scheduler.claims.pace() * 1e3)
         self._slots_and_interval[peer] = (message.slots, interval_ms)
         self._referrals.heard(peer)
+        # A peer with a task for each slot is busy. One with free slots may be staying away from the
+        # leader (see `_sheds_requests`), so it is listed as idle although it hasn't asked.
         if self._surplus(peer) >= 0:
             self._idle.mark_busy(peer)
         elif self._sheds_requests:
@@ -616,6 +658,8 @@ class Helpers:
                     tasks.remove(*part)
             for part in tasks:
                 work = TaskRange(stage, *part)
+                # Count a lost attempt for each task that had begun, queue the tasks, and tell the
+                # gate, which under `--verify` must find another machine for them.
                 scheduler.reruns.lost([work])
                 scheduler.run_again(work)
                 scheduler.gate.declined(work)
@@ -651,6 +695,7 @@ class Helpers:
 
     def _speculate(self, now_s: float) -> None:
         """Find late tasks, and offer duplicates of them to this machine and the waiting peers."""
+        # Each arrival is a download of results, which is expected to end in `after_s` seconds.
         arrivals = self._completions.sweep()
         if self._blob_copies is not None:
             # Backup copies of blobs compete with results for the network, and a requested copy
@@ -673,6 +718,7 @@ class Helpers:
             and runner.has_no_backlog
             and (spare := slots.open_to(runner.party)) > 0
         ):
+            # Offer this machine's resources, but only the slots that this job may take now.
             for work in self._speculator.copies(
                 self.scheduler.me, slots.offer._replace(cpus=spare)
             ):
@@ -728,6 +774,7 @@ class Helpers:
         self._nursery.start_soon(self._completions.run)
         self._nursery.start_soon(self._calls.relays.run)
         self._nursery.start_soon(self._placement.run)
+        # Whenever a slot here becomes free, try to use it for a duplicate or a helper's spare task.
         on_free = self.scheduler.runner.slots.on_free
         callbacks = [self._duplicate_here]
         if self._reclaimer is not None:
@@ -745,22 +792,26 @@ class Helpers:
         while True:
             await next_tick(limits.HEARTBEAT_S)
             now_s = trio.current_time()
+            # 1. Expire unanswered grants and silent helpers' claims, and forget settled tasks.
             self.granter.expire(now_s)
             self.scheduler.sweep(now_s)
             self._placement.sweep()
             for stage in self.scheduler.ledger.live:
                 self.scheduler.granted.trim(stage.index, stage.settled)
+            # 2. Deal with late tasks and slow helpers.
             self._speculate(now_s)
             if self._reclaimer is not None:
                 self._enforce_quotas(self._reclaimer)
-            # A machine that rests will be back, so the job must not fail for the lack of it.
+            # 3. Let `--verify` look for machines to run its checks. One that rests or installs
+            # packages will be available later, so the job must not fail for the lack of it.
             expects_more = (
                 self.installing or self.resting or self.scheduler.runner.slots.rests_because
             )
             self.scheduler.gate.sweep(now_s, bool(expects_more))
+            # 4. Wake idle peers if there are tasks for them, here or on other helpers.
             if self.scheduler.runner.queue:
                 self.wake_idle_peers()
-            # Peers that were sent away may not find the last spare tasks among their neighbours.
+            # Peers that steal only from their neighbours may miss the last spare tasks.
             self._spare_task_count = (
                 self._referrals.spare(self._speculator.suspect) if self._sheds_requests else 0
             )

@@ -1,12 +1,22 @@
 """Copies the files of a running job into blobs, for `grid result --now`.
 
-A *snapshot* covers one machine. It has the new and changed files in the script's folder, if the
-script runs there, and the files that each running task has written so far.
+A job's files normally reach the user when it ends. To look at them earlier, each machine takes a
+*snapshot*. The script and each worker have their own copy of the job's folder. The snapshot has the
+new and changed files in the script's copy, if the script runs on this machine. It also has the
+files that each running task has written so far. The machine's `Workspace` for the job holds all
+those copies, and remembers the latest snapshot.
 
-The job must not notice. Files are therefore copied and never moved, one that can't be read is left
-out, and the blobs are not pinned, so they give way when the job needs the disk. A worker watches
-its folder to learn what its task has read. That is why we open only the files there that the task
-has already written, and announce the walk (see `grid.api.folders.listings`).
+For example, a task is training a model and has written `loss.csv` and `epoch1.pt`. The first
+snapshot copies both. The second copies `loss.csv` again, since its size and mtime have changed, and
+keeps the earlier entry for `epoch1.pt`.
+
+The job must not notice a snapshot:
+
+- Files are copied and never moved. One that can't be read is left out.
+- The blobs are not pinned (protected from eviction), so they give way when the job needs the disk.
+- A worker watches its folder with inotify to learn what its task has read, and would mistake our
+  reads for the task's. We therefore open only files that the task has already written, and lock a
+  marker file while we list the folders (`trees.announced_walk`).
 
 In this file, `root` is a process's copy of the job's folder, and `root_fd` is an open file
 descriptor of `root`. A `Found` describes a file as (path, mode, size, mtime in ns).
@@ -47,10 +57,12 @@ if TYPE_CHECKING:
     from grid.worker.workspace import Workspace
 
 TICK_NS: Final = 20_000_000
-"""The most by which the time of a file lags behind the clock."""
+"""The most by which a file's timestamp lags behind the clock, as the kernel uses a coarse one."""
 READ_BYTES: Final = 1 << 20
 SPARE_RESERVES: Final = 2.0
-"""A snapshot leaves this multiple of the disk's reserve free, which is more than a job must."""
+"""The blob store keeps some disk space free, its *reserve*. A snapshot must leave this multiple of
+the reserve, so that it fails before the job itself runs out of space.
+"""
 
 
 async def take(
@@ -58,10 +70,12 @@ async def take(
 ) -> tuple[list[OutputFile], int]:
     """Return the files of a snapshot, and the number of those that were left out.
 
+    `script_root` is the script's copy of the job's folder, or None if the script runs elsewhere.
     Raises OSError, StoreFull or `trees.TooDeepError`.
     """
     files, left_out = await _refresh(workspace, script_root, store)
-    # Tasks from an earlier term may still be running in workspaces of their own.
+    # Tasks that began under an earlier leader may still be running in workspaces of their own.
+    # `family` lists all of the job's workspaces on this machine.
     for retired in [each for each in workspace.family if each is not workspace]:
         retired_files, retired_left_out = await _refresh(retired, None, store)
         files = files + retired_files
@@ -85,9 +99,12 @@ async def _refresh(
             # A worker may exit at any time, and its folder is then removed.
             with suppress(FileNotFoundError):
                 left_out += await _add_folder(workspace, root, since_ns, old_snapshot, store)
+    # Delete the blobs that only the previous snapshot used.
     current_blobs = {file.blob.id for file in workspace.snapshot.values()}
     for blob in {file.blob.id for file in old_snapshot.values()} - current_blobs:
         store.discard(BlobId(blob))
+    # The names so far start at the root of the job's folder. The user expects them relative to the
+    # folder in which the script started, which may lie below that root.
     workdir = workspace.setup.workdir.removeprefix(workspace.setup.code).strip("/")
     files = [
         replace(file, name=posixpath.relpath(f"/{file.name}", f"/{workdir}"))
@@ -97,11 +114,13 @@ async def _refresh(
 
 
 def _running_tasks(workspace: Workspace) -> dict[Path, int]:
-    """Return the folder of each busy worker, with the time at which its task began."""
+    """Return the folder of each busy worker, with the Unix time in ns at which its task began."""
+    # Workers report monotonic times, whereas files have Unix times.
     booted_ns = time.time_ns() - time.monotonic_ns()
     start_ns_by_folder = {}
     for worker in workspace.runner.workers:
         index, started_ns = worker.child.progress()
+        # The task counts only if it is among the worker's unreported tasks, [bundle.at, bundle.hi).
         if worker.child.root and (bundle := worker.running) and bundle.at <= index < bundle.hi:
             start_ns_by_folder[Path(worker.child.root)] = booted_ns + started_ns
     return start_ns_by_folder
@@ -146,25 +165,33 @@ def _files_written_since(
 ) -> list[Found]:
     """Return the regular files in `root` that were written since `since_ns`."""
     files = []
+    # `left_in` lists the files that differ from the job's files as they were submitted.
     for file in left_in(root_fd, root, submitted(workspace), umask_of(workspace), Tally()):
         path, mode, _, _ = file
         folder, name = os.path.split(path)
         with suppress(OSError), trees.opened(root_fd, folder) as folder_fd:
             status = os.stat(name, dir_fd=folder_fd, follow_symlinks=False)
-            # Files that the task received from its caller must not count as written. They may
-            # arrive in the clock tick in which it began, but their mtime is set explicitly, and so
-            # differs from their ctime. Others are hard links, whose ctime other workers change.
+            # A task's first write may be stamped up to `TICK_NS` before the task began. The files
+            # that it received from its caller arrive at that time too, and must not count. Their
+            # mtime is set explicitly, and so differs from their ctime.
             is_plain_write = status.st_mtime_ns == status.st_ctime_ns
             is_recent = status.st_ctime_ns >= since_ns - (TICK_NS if is_plain_write else 0)
+            # A received file may also be a hard link, whose ctime other workers change.
             if stat.S_ISREG(mode) and is_recent and status.st_nlink == 1:
                 files.append(file)
     return files
 
 
 def _stub_entry(workspace: Workspace, root: Path, file: Found) -> OutputFile | None:
-    """Return the entry of a file whose content is a blob already, perhaps on another machine."""
+    """Return the entry of a file whose content is a blob already, or None for any other file.
+
+    A large file may be only a *stub* here: an empty placeholder for a blob on another machine. Its
+    entry refers to that blob, so nothing is copied.
+    """
     name, mode, size, time_ns = file
     path = str(root / name)
+    # A worker's folder may be an overlay mount. A mere `chmod` then copies a stub into the worker's
+    # layer. Such an "unadopted" copy is looked up by the path of its original.
     with suppress(OSError):
         if workspace.stubs and overlays.is_unadopted(path):
             path = os.path.join(workspace.setup.code, name)
@@ -200,7 +227,7 @@ async def _store_batch(
 
 
 def _pack(root_fd: int, batch: list[Found], pack: BinaryIO) -> Iterator[tuple[Found, int]]:
-    """Append the files to `pack`, and yield each with its start, unless it was being rewritten."""
+    """Append the files to `pack`, and yield each with its offset. Skip any that can't be copied."""
     for file in batch:
         start = pack.tell()
         if _copy_file(root_fd, file, pack):

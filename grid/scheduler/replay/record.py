@@ -1,13 +1,24 @@
 """A copy of what earlier leaders have recorded about a job's stages, for one replay.
 
-In a replay, a new leader runs the script again, and `matching.py` pairs each stage that it opens
-with a recorded one of the same `Kind`. A recorded stage is *free* until `take` has paired it. A
-function is identified by a hash that also covers the files which the script has written. Its
-*loose* identity leaves those files out (see `changed_files.py`).
+In a replay, a new leader runs the script again, and answers its calls with recorded results. The
+script need not open its stages in the same order as before. `matching.py` therefore pairs each new
+stage with a recorded one of the same `Kind`, by calling `take`. A recorded stage is *free* until it
+has been paired. A stage's arguments are stored in batches called *segments*, and the first of them
+tells stages of one kind apart.
 
-`JobRecord` serves a job whose stages are all in its state in memory, so its methods for compacted
-history do nothing. `compacted_record.py` extends it for jobs that have moved finished work to disk.
-This module does no I/O.
+For example, the record has stage 0 for `map(f, a)` and stage 1 for `map(f, b)`. If the new run
+begins with `map(f, b)`, `take` returns 1, whose first segment is the same. For a following
+`map(f, c)` it returns 0, the earliest free stage of `f`.
+
+A function is identified by a hash that also covers the files which the script has written. If the
+script writes a timestamp to a file, no hash matches in the new run. The replay then falls back on
+the function's *loose* identity, which leaves the files out (see `changed_files.py`).
+
+A long job *compacts* its history: it moves finished work from memory into blobs called *volumes*.
+Those consist of *fragments*, which each hold consecutive tasks of one stage. `JobRecord` reads only
+the stages in memory (`live`), and is complete for a job without volumes. `CompactedRecord` extends
+it for the other jobs. The methods here that do nothing exist for that subclass to override. This
+module does no I/O.
 """
 
 from __future__ import annotations
@@ -27,7 +38,7 @@ from grid.scheduler.replay.entries import covered, first_segment, pieces
 from grid.storage.stored_blobs import Task
 
 ALIKE_MAX: Final = 100_000
-"""The number of functions that can be found by their loose identity."""
+"""The most functions that `JobRecord.alike` lists, which bounds its memory."""
 Parent: TypeAlias = Task | None
 """The stage and number of the task that opened a stage, or None if the script opened it."""
 Kind: TypeAlias = tuple[bytes, bool, Parent]
@@ -42,7 +53,11 @@ def kept_count(results: Iterable[Done]) -> int:
 
 
 def stored_arguments(segments: Iterable[Piece]) -> Iterator[Stored]:
-    """Yield the parts of blobs from which the keys of these segments' calls must be computed."""
+    """Yield the parts of blobs that must be read to recognize the single calls in these segments.
+
+    Calls of `grid.submit` are matched one by one, by their arguments. A segment with one call need
+    not be read, because the segment's recorded digest identifies that call.
+    """
     for piece in segments:
         if piece.count > 1 and isinstance(piece.arguments, Stored):
             yield piece.arguments
@@ -57,16 +72,21 @@ class JobRecord:
         self.live = {index: stage.copy() for index, stage in sorted(job_state.stages.items())}
         """The stages that were in the job's state, without their tasks that have moved to disk."""
         self.usable_total = sum(map(self._usable_live, self.live))
-        """The sum of `usable` over all stages."""
+        """The number of results and failures that the script can get from this record."""
         self.arguments: list[Stored] = []
         """The parts of blobs that hold the arguments of submitted calls."""
         self.compacted_counts = Dropped()
-        """The part of `JobState.dropped` that a replay will count again."""
+        """The numbers of completed and failed tasks in the volumes. The job's totals include them
+        already, so the scheduler subtracts them before the replay counts them again.
+        """
         self.alike: dict[bytes, dict[bytes, int]] = {}
-        """The functions with each loose identity, each with the number of its first stage."""
+        """Maps a loose identity to {a function's full identity: the index of its first stage}."""
         self.first_parts: dict[str, dict[str, int]] = {}
-        """The checksums of what each function depends on (`KeyTail.parts`), by its name."""
+        """Maps a function's name to {the name of something that it depends on: its checksum}. If a
+        function matches no recorded one, `causes.py` uses this to tell the user what has changed.
+        """
         self._alike_count = 0
+        """The total number of functions in `alike`."""
         self._stages_by_kind: dict[Kind, list[int]] = {}
         """The indices of the stages in `live`, by kind. `_free` has the unpaired ones."""
         for index, stage in self.live.items():
@@ -77,7 +97,10 @@ class JobRecord:
         self._free = {kind: [*stages] for kind, stages in self._stages_by_kind.items()}
 
     def _read_key(self, opened: StageOpened) -> None:
-        """Add a stage's function to `first_parts` and `alike`."""
+        """Add a stage's function to `first_parts` and `alike`.
+
+        The log has the data for both at the end of the stage's `key`, which `KeyTail` decodes.
+        """
         tail = KeyTail.of(opened.key)
         if tail.parts:
             self.first_parts.setdefault(opened.name, tail.parts)
@@ -104,6 +127,8 @@ class JobRecord:
     def upcoming(self, kind: Kind, count: int) -> Iterator[Fragment]:
         """Yield the compacted fragments of the earliest `count` stages of this kind that are still
         free, in order. Stop at the first stage that doesn't consist of a single fragment.
+
+        The replay sends these results to the script in advance, to save round trips.
         """
         return iter(())
 
@@ -116,7 +141,7 @@ class JobRecord:
         return self.live.get(stage)
 
     def fragments(self, stage: int, lo: int, hi: int) -> list[Fragment]:
-        """Return the compacted fragments that overlap [lo, hi), without tasks declared since."""
+        """Return the compacted fragments that overlap [lo, hi), less tasks with a newer record."""
         return []
 
     def parts(self, kind: Kind) -> Iterator[StageRange]:
@@ -125,7 +150,7 @@ class JobRecord:
             yield from ((index, lo, hi) for lo, hi in covered(self.live[index]))
 
     def usable(self, stage: int) -> int:
-        """Return the number of stored results and failures of one of the script's own stages."""
+        """Return the number of a stage's stored results and failures, or 0 if a task opened it."""
         return self._usable_live(stage)
 
     def _usable_live(self, index: int) -> int:
@@ -142,11 +167,17 @@ class JobRecord:
         return False
 
     def compacted_turns(self, lo: int = 0) -> Iterator[Range]:
-        """Yield the ranges of the turns that are not in `live`, in order, from about `lo` on."""
+        """Yield the ranges of the turns that are in volumes, in order, from about turn `lo` on.
+
+        A result's *turn* is its place in the order in which the script received unordered results.
+        """
         return iter(())
 
     def cuts(self) -> Iterator[StageCuts]:
-        """Yield the places at which the script split its maps into segments."""
+        """Yield the number of tasks in each segment, for each of the script's own maps.
+
+        The replayed script batches its arguments in the same way, so that segments can be compared.
+        """
         for stage in self.live.values():
             counts = tuple(piece.count for piece in stage.segments.all())
             if stage.parent is None and counts and not stage.opened.submitted:

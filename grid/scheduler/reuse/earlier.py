@@ -1,11 +1,16 @@
 """Extracts from an ended job's state what a later job can reuse. This module does no I/O.
 
 `grid submit --reuse` answers a new job's unchanged calls with an earlier job's results. For that it
-needs an index of the earlier stages with their arguments and results, which `extract` builds.
+needs an index of the earlier stages with their arguments and results, which `extract` builds. The
+input is the `JobState` that the job's log has produced, and `book.py` defines the index's types.
 
 Only the stages that the script itself opened are listed. A task that made calls of its own is
 reused as a whole, so it inherits from those calls their blobs, their `pure=False`, and their access
 to data outside the job.
+
+For example, the script maps `f` as stage 0, and its task 3 maps `g` as stage 1. The index lists
+only stage 0. If `g` could use the network, all results of stage 0 are marked as if they could. If
+`g` has stored a blob, that blob is listed under task 3.
 """
 
 from __future__ import annotations
@@ -27,16 +32,23 @@ from grid.scheduler.replay.entries import covered
 
 COMPACTED_STAGES_MAX = 50_000
 COMPACTED_BYTES_MAX = 128 << 20
-"""The limits on the compacted history that a later job can reuse. Its further tasks run again."""
+"""A long job *compacts* its history: it moves finished work from its state into blobs called
+volumes. These limit how much of that is read back for reuse. The remaining tasks run again.
+"""
 NAMESPACE = "class namespace"
-"""The key of the note that holds `Earlier.namespace`, in a job that has reused another."""
+"""A *note* is a key and a value in a job's log. A job that has reused another has a note with this
+key. It holds the string from which the ids of the script's classes are derived, which is otherwise
+the job's own id. A later job must use the same string to load the results.
+"""
 REUSED = "reused job"
-"""The key of the note that holds `Earlier.reused`."""
+"""The key of the note with the id of the job that this job has itself reused."""
 
 
 def extract(job: bytes, state: JobState, epochs: Iterable[int]) -> book.Earlier:
-    """Return the reusable part of a job. `epochs` are those in which the job had a leader."""
-    # A result's flags say what its task could reach outside the job (see `book.OUTSIDE`).
+    """Return the reusable part of a job. `epochs` are the Raft terms that had a leader."""
+    # A result's flags say what its task could reach outside the job, such as the network. Leaders
+    # log them as notes, and `flags_of(peer, stage)` reads them. If one of the leaders was of a
+    # release that logs none, nothing is known, and every result is marked `UNREPORTED`.
     job_flags = 0 if exposure.is_complete(state.notes, epochs) else book.UNREPORTED
     flags_of = functools.cache(functools.partial(exposure.flags_of, state.notes))
     # For each stage, this lists the stages that its tasks opened, as (task, entry).
@@ -61,6 +73,7 @@ def extract(job: bytes, state: JobState, epochs: Iterable[int]) -> book.Earlier:
             for lo, hi, first, result, peer, elapsed_us, _ in record.results.all()
         )
         stage = _stage(record, results, child_stages)
+        # `parent` is the (stage, task) that opened this stage, or None if the script did.
         if record.parent is not None:
             children_by_parent.setdefault(record.parent[0], []).append((record.parent[1], stage))
         else:
@@ -90,6 +103,8 @@ def restore_history(state: JobState, volumes: Iterable[tuple[Volume, bytes]]) ->
         size += len(codec.encode(volume_fragments))
         if len(stages) >= COMPACTED_STAGES_MAX or size >= COMPACTED_BYTES_MAX:
             break
+    # A fragment holds consecutive tasks of one stage. The newest record of a task wins, so go from
+    # new to old, and add only the tasks that the stage's record doesn't cover yet.
     for fragment in reversed(fragments):
         state.apply(fragment.opened)
         if (record := state.stages.get(fragment.opened.stage)) is not None:
@@ -107,7 +122,8 @@ def _stage(
     nested = [(task, child.name) for task, child in child_stages]
     nested += [(task, name) for task, child in child_stages for _, name in child.nested]
     options = record.opened.options
-    # A task may have caught a failure of its own calls, and failures are never reused.
+    # Failures are never reused, but a task may have caught the failure of a call that it made. A
+    # nested stage with failures therefore counts as impure, so that its parent runs again.
     is_pure = options.pure and not (record.parent and record.failures)
     return book.Stage(
         record.index,
@@ -128,7 +144,7 @@ def _stage(
 
 
 def resources_of(options: StageOptions) -> bytes:
-    """Return `Stage.resources` for a stage with these options."""
+    """Encode the options that tasks can notice. Two jobs' stages are compared by this value."""
     return codec.encode((options.cpus, float(options.gpus), options.tags))
 
 
@@ -145,4 +161,5 @@ def _part(stored: Stored) -> book.Part:
 
 
 def _data(where: Where) -> book.Data:
+    """Convert a location in a blob to the index's type. Inline bytes and None stay as they are."""
     return _part(where) if isinstance(where, Stored) else where

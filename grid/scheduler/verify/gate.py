@@ -7,6 +7,9 @@ gate that passes every result on at once. For a job with `--verify`, the gate ha
 gate hands their requests to an `Assignment`. The `Assignment` decides which machine runs which
 task.
 
+The `Verifier` checks a result by comparing it with another run of the task. `Findings` records the
+outcome in the job's log, including the peers that were caught returning wrong results.
+
 `grid.scheduler.tasks.result_gate` defines the gate's interface.
 """
 
@@ -97,12 +100,14 @@ class _VerifyingGate(ResultGate):
     ) -> None:
         super().__init__(context.scheduler)
         self._findings = findings
+        # These two refer to each other, so the lambda looks up `_assignment` only when it's called.
         self._verifier = Verifier(
             mode, context, members, findings, lambda: self._assignment.hand_out()
         )
         self._assignment: Assignment = Assignment(context, self._verifier, wait_s)
 
     def own_result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
+        """Pass the results of tasks [lo, hi) from the leader's own worker to the verifier."""
         scheduler = self._scheduler
         work = TaskRange(stage, lo, hi)
         try:
@@ -116,6 +121,7 @@ class _VerifyingGate(ResultGate):
     def helper_result(
         self, peer: PeerId, key: bytes, result: ResultRange, body: Payload, stored: Stored | None
     ) -> None:
+        """Pass on a helper's results, with its public `key` and its signature of their hashes."""
         work = TaskRange(result.stage, result.lo, result.hi)
         signed = (key, result.receipt)
         self._verifier.result(peer, result.function, work, body, result.elapsed_us, signed)
@@ -126,34 +132,48 @@ class _VerifyingGate(ResultGate):
         self._verifier.failure(peer, stage, function, failure, exception)
 
     def intercepts_print(self, data: bytes) -> bool:
+        """Return True if a task's output is the worker's warning about files left in /tmp or ~.
+
+        Any number of tasks may print that warning, so it is shown once as a notice instead.
+        """
         if data != LEFT_BEHIND:
             return False
         self._findings.tell("left", data.decode(), always=True)
         return True
 
     def admit_call(self, peer: PeerId, stage: int) -> bool:
+        """Note that a task of `stage` makes calls of its own. Return whether `peer` may run it.
+
+        Two runs of such a task can't be compared, so only the leader and the machines of the job's
+        owner may run the stage.
+        """
         self._verifier.nesting.add(stage)
         return self._verifier.is_own(peer)
 
     def owner_of(self, peer: PeerId) -> bytes:
+        """Return the id of the peer's owner. A peer whose owner is unknown stands for itself."""
         return self._verifier.owner_of(peer) or peer
 
     def has_caught(self, peer: PeerId) -> bool:
+        """Return True if the peer is excluded from the job for returning a wrong result."""
         return peer in self._findings.trust.quarantined
 
     def assign(
         self, granter: Granter, peer: PeerId, steal: Steal, by_stealing: Callable[[], Granting]
     ) -> Granting:
+        """Answer a helper's request for tasks. The ordinary choice, `by_stealing`, is not used."""
         return self._assignment.give(granter, peer, steal)
 
     def declined(self, work: TaskRange) -> None:
         self._assignment.put_back([work])
 
     def held(self) -> list[TaskRange]:
+        """Return the tasks whose results are held back until they are checked."""
         unchecked = self._verifier.validator.open
         return [TaskRange(stage, *part) for stage, tasks in unchecked.items() for part in tasks]
 
     def sweep(self, now_s: float, installing: bool) -> None:
+        """Do the periodic work, and note which kind of machine the checks lack, if any."""
         self.shortage = self._assignment.sweep(now_s, installing)
 
     def describe(self) -> Verification:

@@ -8,8 +8,9 @@ redundant ones.
 - The innermost mount wins, so a hidden folder stays hidden inside a visible one.
 - Some folders exist in the sandbox only as the parents of a mounted path. These are called facades.
   They are read-only, because anything that a script wrote there would be silently lost.
-- A shared folder whose file server doesn't answer is *late*: the sandbox starts without it, and
-  `mount_guard.py` mounts it once the server answers.
+- A *share* is a folder that the machine's owner shows to jobs. If it lies on a file server that
+  doesn't answer, as with a hung NFS mount, it is *late*: the sandbox starts without it.
+  `mount_guard.py`, a process outside the sandbox, mounts it once the server answers.
 
 For example, /srv/data is writable and /srv/data/a/keys is hidden. The plan is then:
 
@@ -44,16 +45,20 @@ class Kind(enum.IntEnum):
     """
 
     HIDDEN = enum.auto()
+    """An empty, read-only folder covers the path."""
     WRITABLE = enum.auto()
     READ_ONLY = enum.auto()
+    """The path is read-only, even if it lies inside a writable mount."""
     READABLE = enum.auto()
     """The path is read-only, unless it lies inside a writable mount."""
     LINK = enum.auto()
+    """The path is a symbolic link, which is recreated in the sandbox."""
     PRIVATE = enum.auto()
     """The job sees a private folder at this path, unless another mount shows the real folder."""
 
 
 SHOWN: Final = Kind.WRITABLE, Kind.READ_ONLY, Kind.READABLE
+"""The kinds of mount that show an existing folder with all that lies below it."""
 
 
 class Mount(NamedTuple):
@@ -74,8 +79,8 @@ class MountPlan(NamedTuple):
 
     `facades` lists the folders that exist only as parents of mounts, and the hidden folders.
     `private` lists the paths at which the job sees a private folder instead of the machine's
-    folder. `mounted` lists the mount points inside those private folders. `guarded` is the plan for
-    `mount_guard.py`.
+    folder. `mounted` lists the mount points inside those private folders. `guarded` tells
+    `mount_guard.py` the rights of each mount, and which mounts are late.
     """
 
     options: list[str]
@@ -115,8 +120,8 @@ def plan_mounts(mounts: Iterable[Mount], unanswered: Sequence[str] = ()) -> Moun
 
     bubblewrap would wait forever for the `unanswered` shares, so they are left to `mount_guard.py`.
     """
-    # First choose the mounts. `ancestor` is the nearest planned mount above a path, and `parents`
-    # are the folders between the two.
+    # 1. Choose the mounts. `ancestor` is the nearest planned mount above a path, and `parents` are
+    # the folders between the two, outermost first. For /a/b/c below the mount /, they are /a, /a/b.
     planned = {"/": Mount("/", Kind.HIDDEN)}
     facades: dict[str, None] = {}
     # Sorting puts a folder before its contents, and for equal paths puts the winning kind first.
@@ -136,6 +141,7 @@ def plan_mounts(mounts: Iterable[Mount], unanswered: Sequence[str] = ()) -> Moun
         # can't be renamed, so make each parent a mount point.
         if outer_kind is Kind.WRITABLE:
             planned.update((path, Mount(path, Kind.WRITABLE)) for path in parents)
+        # Inside a hidden or private folder, the parents exist only to lead to this path.
         elif outer_kind not in SHOWN:
             facades.update(dict.fromkeys(parents))
             # A private folder is writable, so facades inside it need a separate read-only mount.
@@ -153,7 +159,8 @@ def plan_mounts(mounts: Iterable[Mount], unanswered: Sequence[str] = ()) -> Moun
     )
     # `mount_guard.py` gets each mount as a letter for its rights and a path, such as "r/usr".
     guarded = [_guard_letter(mount) + mount.path for mount in planned.values()]
-    # Then find the outermost mounts that must wait for a file server.
+    # 2. Find the late mounts. Start from those inside an unanswered share, and move outwards where
+    # that is necessary for safety. Keep only the outermost, since they include the others.
     unanswered_mounts = [
         path for path in planned if any(is_within(path, share) for share in unanswered)
     ]
@@ -164,8 +171,8 @@ def plan_mounts(mounts: Iterable[Mount], unanswered: Sequence[str] = ()) -> Moun
         if not _is_below(path, late_mounts) and _can_come_late(path, planned)
     ]
     guarded += [mount_guard.UNANSWERED + path for path in late_mounts]
-    # Finally write the options. A late mount gets a folder without permissions as its mount point,
-    # unless an enclosing mount shows the real folder.
+    # 3. Write the options. A late mount gets a folder without permissions as its mount point,
+    # unless an enclosing mount shows the real folder. The mounts below it are left out.
     options: list[str] = []
     for path, mount in planned.items():
         if path in late_mounts and _enclosing_mount(path, planned).kind not in SHOWN:
@@ -176,6 +183,7 @@ def plan_mounts(mounts: Iterable[Mount], unanswered: Sequence[str] = ()) -> Moun
     for path in hidden:
         if not _is_below(path, late_mounts):
             options += "--remount-ro", path
+    # 4. Describe the result, so that the job's processes can explain errors and track files.
     private_prefixes = tuple(f"{folder}/" for folder in private)
     mounted = tuple(path for path in planned if path.startswith(private_prefixes))
     all_facades = tuple(facades | dict.fromkeys(hidden))
@@ -183,6 +191,7 @@ def plan_mounts(mounts: Iterable[Mount], unanswered: Sequence[str] = ()) -> Moun
 
 
 def _is_below(path: str, folders: Iterable[str]) -> bool:
+    """Return True if `path` lies inside one of `folders`. A folder is not inside itself."""
     return any(path != folder and is_within(path, folder) for folder in folders)
 
 
@@ -215,7 +224,11 @@ def _late_root(path: str, planned: dict[str, Mount]) -> str:
 
 
 def _can_come_late(path: str, planned: dict[str, Mount]) -> bool:
-    """Return False if the job's own folders lie below `path`, as they do in the peer's home."""
+    """Return True if the sandbox can start without the mount at `path` and all mounts below it.
+
+    It can't if one of those lies inside a hidden or private folder. An example is a share that
+    contains the peer's home: the home is hidden, but the job's own folders are mounted inside it.
+    """
     inner = [each for each in planned if _is_below(each, [path])]
     return planned[path].kind in SHOWN and all(
         _enclosing_mount(each, planned).kind in SHOWN for each in inner
@@ -223,6 +236,7 @@ def _can_come_late(path: str, planned: dict[str, Mount]) -> bool:
 
 
 def _guard_letter(mount: Mount) -> str:
+    """Return the letter for a mount's rights, or `OTHER` unless it shows the machine's own path."""
     if mount.kind not in SHOWN or mount.source:
         return mount_guard.OTHER
     return mount_guard.WRITABLE if mount.kind is Kind.WRITABLE else mount_guard.READ_ONLY
@@ -237,6 +251,7 @@ def _is_needed(kind: Kind, outer: Kind) -> bool:
             return outer is not Kind.WRITABLE
         case Kind.READ_ONLY:
             return outer not in (Kind.READ_ONLY, Kind.READABLE)
+    # READABLE, LINK and PRIVATE only supply a path that would otherwise be missing.
     return outer not in SHOWN
 
 

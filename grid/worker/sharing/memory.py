@@ -44,11 +44,15 @@ class Task:
     peak_bytes: int = 0
 
     def measured(self, size: int, known_peak: int) -> None:
-        """Record the size of the task's worker, given the recent peak of the task's function."""
+        """Record that the task's worker uses `size` bytes.
+
+        `known_peak` is the recent peak of the tasks of the same function.
+        """
         self.used_bytes = size
         self.inherited_bytes = min(self.inherited_bytes, size)
-        # A leak must not look like ever larger tasks. If the task really needs this much, that
-        # shows when a stopped one runs again in a fresh worker.
+        # If most of the memory was there before this task began, it may be a leak, which must not
+        # look like ever larger tasks. The size then can't raise the function's peak. If tasks
+        # really need this much, that shows when a stopped one runs again in a fresh worker.
         if 2 * self.inherited_bytes > size:
             size = min(size, known_peak)
         self.peak_bytes = max(self.peak_bytes, size)
@@ -72,7 +76,13 @@ class Peaks:
 def budget(offer: int, used: int, total: int, available: int) -> tuple[int, int]:
     """Return the bytes that workers may plan to use, and the bytes that they must release now.
 
-    They have `used` that much of the `offer`. `total` and `available` describe the whole machine.
+    `offer` is the memory that the machine's owner allows workers, and `used` is what they use.
+    `total` and `available` describe the whole machine, including other programs. The second result
+    is zero or negative if nothing must be released.
+
+    For example, workers use 6 of the offered 8 GB on a machine with 10 GB. If 1 GB is available,
+    they may plan with 6 + 1 - 1.2 = 5.8 GB, but nothing stops yet. If only 0.4 GB is, which is
+    below 5 %, they may plan with 5.2 GB and must release 0.8 GB.
     """
     room = min(offer, used + available - int(AVAILABLE_SHARE_WANTED * total))
     return room, used - (room if available < AVAILABLE_SHARE_MIN * total else offer)
@@ -82,7 +92,8 @@ def to_stop(tasks: Sequence[Task], excess_bytes: int) -> list[Task]:
     """Return the tasks that must stop to release `excess_bytes`, as far as the rules allow.
 
     The shortage is blamed on the job whose task is furthest above its share. The tasks of other
-    jobs are safe within their shares. Of the rest, the oldest is safe too.
+    jobs are safe within their shares. Of the rest, the oldest is safe too. The others stop from the
+    youngest on, except that those with side effects come last.
     """
     if not tasks:
         return []
