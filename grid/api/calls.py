@@ -81,15 +81,15 @@ def options(
         heavy = grid.options(cpus=4, memory="8G", retries=2)
         models = list(heavy.map(train, configurations))
 
-    An option that is None has the value that was set for the whole job.
+    An option that is None has the value that was set for the whole job. `tags` add to the job's.
 
     - `retries` is the number of times that a task runs again after an exception or a timeout.
     - `task_timeout` is the number of seconds that a task may run before it fails with
       `TaskTimeout`.
     - `cpus` is the number of slots that each task occupies. By default, a machine has one slot for
-      each processor core.
+      each processor core. One with too few slots gives the task all of them.
     - `memory` is the memory that a task may use, in bytes or as text such as `"2G"`. The task runs
-      only on a machine that has room for it, and fails with `MemoryExceeded` if it uses more.
+      only on a machine that has room for it, and fails with a `MemoryError` if it uses more.
     - `gpus` is the number of GPUs that each task gets, or a part of one, such as 0.5. The task
       finds them in `CUDA_VISIBLE_DEVICES`. It runs only on a machine that offers `--gpus`.
       The calls that a task makes get no GPU unless they ask for one.
@@ -150,9 +150,10 @@ def put(obj: T) -> Ref[T]:
 def slots() -> int:
     """Return the number of tasks that can run at the same time.
 
-    This counts the slots of the reachable machines, or under `python job.py` of this one. A machine
-    that is slow to answer counts as it did the last time. If one has never answered, the call waits
-    a few seconds, and then warns that the number may be too low.
+    This counts the slots of the reachable machines, or under `python job.py` of this one. Paused
+    machines don't count, nor do others that run only their own jobs. One that is slow to answer
+    counts as it did the last time. If one has never answered, the call waits a few seconds, and
+    then warns that the number may be too low.
 
     Like the clock, the number is not recorded, so a script that is restarted after a failure may
     get another. `grid.submit(grid.slots).result()` gives the same number in every run of a job.
@@ -211,7 +212,7 @@ class Options:
         futures stands for their values, as in `submit`.
 
         If a call raises an exception, the iterator raises it in place of that result and cancels
-        the remaining calls. With `return_exceptions=True`, it yields the exception as a result and
+        the remaining calls. With `return_exceptions=True`, it yields an `Exception` as a result and
         continues. An exception from an iterable, or from pickling an item, is raised after the
         results of the earlier items.
 
@@ -273,10 +274,11 @@ class Options:
             counter = grid.actor(Counter, start=0)
             print(counter.add(5).result())
 
-        A call of one of the handle's methods returns a `concurrent.futures.Future`. The script and
-        any task that is given the handle can make calls. They run one at a time, and each caller's
-        run in its order. Each call takes effect once, whichever machines fail. The object is then
-        rebuilt from its calls, so its methods must be deterministic.
+        A call of one of the handle's methods returns a `concurrent.futures.Future`, which can't be
+        cancelled. The script and any task that is given the handle can make calls. They run one at
+        a time, and each caller's run in its order. Each call takes effect on the object once, even
+        if machines fail. Unless it is `stateless`, a lost object is rebuilt by repeating calls, so
+        its methods must be deterministic.
 
         The actor lives until the job ends. It holds the memory and the GPUs that its options ask
         for, and slots only if they name `cpus`. If the constructor raises an exception, so does

@@ -82,7 +82,7 @@ _MAY_HOLD: Final = re.compile(rb"grid\.api\.(refs|files)")
 def resume(state: T) -> T:
     """Return `state`, or the state of the last `grid.checkpoint` if this code was restarted.
 
-    When a script is restarted after a failure, a long loop then continues where it was:
+    When the grid restarts a submitted script after a failure, a long loop continues where it was:
 
         first, total = grid.resume((0, 0))
         for day in range(first, 365):
@@ -107,7 +107,7 @@ def resume(state: T) -> T:
 
 
 def checkpoint(state: object) -> None:
-    """Save `state`, so that `grid.resume` returns it if the script or task is restarted.
+    """Save `state`, so that `grid.resume` returns it if the grid restarts the script or task.
 
     Call this last in the loop's body, as `grid.resume` shows. `state` must hold everything that the
     loop changes, including its counter, and may contain `Ref` and `File` objects.
@@ -424,8 +424,8 @@ def _script_session() -> Session:
     if session.worker or session.task[0] >= 0:
         raise RuntimeError(
             "only the script can loop over a stream, and not a task; grid.resume and "
-            "grid.checkpoint work in the script and in a task, but not in a set-up or an import. "
-            "Move this loop into the script"
+            "grid.checkpoint work in the script and in a task, but not in a function passed to "
+            "grid.setup or during an import. Move this loop into the script"
         )
     return session
 

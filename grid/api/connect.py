@@ -50,7 +50,10 @@ class Connection:
         return self._session.setup.job
 
     def close(self) -> None:
-        """Wait for all submitted tasks, and then disconnect. Closing again does nothing."""
+        """Wait for all submitted tasks, and then disconnect. Closing again does nothing.
+
+        Partly read maps are cancelled.
+        """
         if current.attached() is self._session:
             try:
                 if self._session.error is None:

@@ -68,14 +68,14 @@ def context() -> Context:
 
 
 def output(name: str | os.PathLike[str]) -> Path:
-    """Return the path for the output file `name`, below `output/` in the working folder.
+    """Return the path for the output file `name`, below `output/` in the current folder.
 
     `name` may include folders, which are created. The file itself is not created.
 
         grid.output("reports/summary.txt").write_text(summary)
 
-    Raises `ValueError` if `name` is empty or absolute, contains `..`, or leads out of `output/`
-    through a symbolic link.
+    Raises `ValueError` if `name` is empty or absolute, has a part `..`, or leads out of `output/`
+    through a linked folder.
     """
     text = os.fspath(name)
     relative = Path(text)

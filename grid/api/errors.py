@@ -25,7 +25,8 @@ class TaskError(GridError):
     """A task failed, and its own exception could not be sent to the caller.
 
     The message names the original exception. This is also the base class of the errors for tasks
-    that died, timed out, ran out of memory or returned an unpicklable result.
+    that died, timed out, ran out of memory or returned an unpicklable result. A cycle of calls to
+    actors raises it too.
     """
 
 
@@ -74,8 +75,8 @@ def type_name(kind: type) -> str:
 class RemoteTraceback(Exception):
     """The traceback of a failed task, in the attribute `text`.
 
-    It is never raised. It is set as the `__cause__` of the exception that the caller gets, so that
-    Python prints it with that exception.
+    It is never raised. Python prints it as the `__cause__` of the exception that the caller gets,
+    unless that has its own chain of causes. `grid.Pool` uses multiprocessing's class instead.
     """
 
     def __init__(self, text: str) -> None:

@@ -385,7 +385,8 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
     matches all files in it. Inputs whose names begin with a dot don't match.
 
     A submitted job has the files that were sent with it, for example with `grid submit --file`. A
-    pattern that begins with `grid://` matches files in the grid's shared filesystem.
+    pattern that begins with `grid://` matches files in the grid's shared filesystem. After
+    `grid.connect`, local files stay on this machine, so send them with `grid.store`.
 
     Raises `FileNotFoundError` if no file matches.
     """

@@ -173,8 +173,9 @@ class Pool:
     ) -> list[Any]:
         """Call `func` for each item, and return the list of the results.
 
-        If a call fails, its exception is raised after all others have ended. A pool that uses a
-        whole grid sizes the chunks of a plain function by the duration of its calls.
+        If a call fails, the rest of its chunk may be skipped, and its exception is raised after all
+        chunks have ended. A pool that uses a whole grid sizes the chunks of a plain function by the
+        duration of its calls.
         """
         if self._limit is not None or _has_objects(func):
             return self.map_async(func, iterable, chunksize).get()  # type: ignore[no-any-return]
@@ -220,7 +221,7 @@ class Pool:
         """Return an iterator of the results in order, which also has `next(timeout)`.
 
         The items are read gradually, so `iterable` may be endless. The iterator raises the
-        exception of a failed call, and can go on afterwards.
+        exception of a failed call in place of its whole chunk, and can go on afterwards.
         """
         return self._iterate(func, iterable, chunksize, is_ordered=True)
 

@@ -36,8 +36,8 @@ class Ref(_Argument, Generic[T]):
     """A handle of an object that `grid.put` has stored.
 
     A task receives the object in place of a `Ref` that is one of its arguments, or that is directly
-    inside a list, tuple or dict argument. A `Ref` that is nested deeper, or that the function
-    captures, stays a `Ref`, and the task calls `get()` on it.
+    inside a plain list, tuple or dict argument. Any other `Ref`, such as one in a named tuple or
+    one that the function captures, stays a `Ref`, and the task calls `get()` on it.
 
     A task may change the object without affecting other tasks, but large arrays in it are
     read-only.

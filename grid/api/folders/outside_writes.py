@@ -321,7 +321,7 @@ class Outside:
             if self._setup is None and has_file:
                 self.warn(
                     f"files that tasks leave in their sandbox's /tmp or ~ are put into {FOLDER}/ "
-                    "when the connection closes"
+                    "when the connection closes: to close it, call grid.connect().close()"
                 )
             self._leftovers = self._leftovers or Leftovers(sandboxed=self._private is not None)
             return self._leftovers

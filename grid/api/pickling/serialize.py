@@ -312,7 +312,7 @@ def read_tables(
         magic, kind, flags, chunk_count, buffer_count, classes_length = HEAD.unpack_from(view)
         if magic != MAGIC:
             raise SegmentError(
-                f"these bytes are not a segment: they begin with {magic!r}. "
+                f"these bytes are not a batch of arguments or results: they begin with {magic!r}. "
                 "This is damaged data or a bug in peergrid: report it if it happens again"
             )
         buffer_table_start = HEAD.size + CHUNK.size * chunk_count
@@ -328,7 +328,7 @@ def read_tables(
         )
     except struct.error as error:
         raise SegmentError(
-            f"these {len(view)} bytes are not a segment: {error}. "
+            f"these {len(view)} bytes are not a batch of arguments or results: {error}. "
             "This is damaged data or a bug in peergrid: report it if it happens again"
         ) from error
     return kind, flags, rows, out_of_band, classes_start, classes_length

@@ -84,8 +84,8 @@ def start() -> Embedded:
     except OSError as error:
         our_socket.close()
         raise GridError(
-            f"the embedded grid can't be started with {sys.executable!r}: {error.strerror}. "
-            "To check the installation, run grid doctor"
+            "the process that runs this script's tasks can't be started with "
+            f"{sys.executable!r}: {error.strerror}. To check the installation, run grid doctor"
         ) from error
     finally:
         child_socket.close()
@@ -110,7 +110,10 @@ def start() -> Embedded:
         if isinstance(setup, wire.Broken):
             raise GridError(setup.reason)
         advice = "stderr says why" if status == EXIT_HEADER else "to find out why, run grid doctor"
-        raise GridError(f"the embedded grid did not start (exit status {status}): {advice}")
+        raise GridError(
+            f"the embedded grid did not start (exit status {status}): {advice}. "
+            "The embedded grid is the process that runs this script's tasks"
+        )
     return Embedded(child, channel, setup)
 
 
