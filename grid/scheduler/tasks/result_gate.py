@@ -133,7 +133,8 @@ class ResultGate:
         """Do the gate's periodic work. The leader calls this every
         `grid.protocol.limits.HEARTBEAT_S` seconds.
 
-        `installing` is True while a helper installs packages.
+        `installing` is True while a machine is expected to take tasks later: a helper is installing
+        the job's packages, or a helper or the leader is resting, as after `grid pause`.
         """
 
     def describe(self) -> Verification | UnsetType:

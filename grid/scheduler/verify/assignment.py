@@ -221,8 +221,9 @@ class Assignment:
         """Return a sentence about the machines that the job lacks, or "" if it lacks none.
 
         Call this once per heartbeat. A lasting shortage of machines is reported to the user, and
-        finally fails the job. While a helper is `installing` the job's packages, the duration of
-        the shortage is reset to zero.
+        finally fails the job. While `installing` is True, the duration of the shortage is reset to
+        zero. It is True while a helper installs the job's packages, or a helper or the leader is
+        resting, as after `grid pause`.
         """
         self.verifier.sweep()
         shortage = next(self._shortages(), "")
