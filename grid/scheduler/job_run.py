@@ -149,7 +149,12 @@ def reason_for(job: JobId, error: Exception) -> str:
     cause = cause_of(error)
     if isinstance(cause, PeerError | OSError):
         return str(cause)
-    log.error("job %s", short_id(job), exc_info=error)
+    log.error(
+        "job %s had an unexpected error. Unless the error names a problem of the job or of this "
+        "machine, report it as a bug of peergrid",
+        short_id(job),
+        exc_info=error,
+    )
     return in_one_line(error)
 
 
@@ -426,7 +431,10 @@ class JobRun:
         try:
             await self._write_outcome(outcome)
         except Exception as error:
-            log.exception("job %s: its outcome can't be recorded", short_id(self.job))
+            log.exception(
+                "job %s: its outcome can't be recorded. To check the disk: grid doctor",
+                short_id(self.job),
+            )
             why = (
                 f"the job's outcome can't be kept: {in_one_line(error)}. "
                 "If the cause is unclear, run `grid doctor` on the machine that led the job"

@@ -54,10 +54,7 @@ class Snapshots:
             try:
                 files, left_out = await snapshots.take(workspace, root, self.services.store)
             except (OSError, ValueError, StoreFull, trees.TooDeepError) as error:
-                raise ControlError(
-                    "output",
-                    f"{in_one_line(error)}. Try again, or without --now when the job has ended",
-                ) from None
+                raise ControlError("output", in_one_line(error)) from None
         helpers = run.scheduler.claims.peers() if run and run.scheduler else ()
         return Snapshot(left_out, [peer.hex() for peer in helpers]), listing.pack_page(files)
 
@@ -77,7 +74,7 @@ async def send_all(call: Call, queries: JobQueries, job: JobId) -> None:
             why = (
                 "it runs a release before 0.11.0. Update peergrid there"
                 if is_old
-                else error.message
+                else f"{error.message}. Try again, or without --now when the job has ended"
             )
             await call.note(f"the job's files on {names([peer])} are left out: {why}")
             return []

@@ -124,7 +124,7 @@ class Renewal:
             except (MembershipError, OSError) as error:
                 log.warning(
                     "this machine's membership can't be renewed: %s. "
-                    "The peer tries again about once an hour",
+                    "The peer tries again about once an hour. If this repeats, type: grid doctor",
                     error,
                 )
 

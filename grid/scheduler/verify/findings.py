@@ -111,7 +111,8 @@ class Findings:
                 leader = f"{self._names(witnesses)}, which runs the script,"
                 self.fail(
                     f"{leader} got a different result for task {task} of {function} "
-                    f"than {others}: check these machines"
+                    f"than {others}: check these machines. Type `grid doctor` on each, and "
+                    "compare their hardware and libraries. Then submit the job again"
                 )
                 return False
             self._log_vouching_group(witnesses)

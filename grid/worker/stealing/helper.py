@@ -701,7 +701,8 @@ class Helper:
                 log.info("job %s: %s", short_id(job), reason)
                 return
             log.warning(
-                "job %s can't run here: %s",
+                "job %s can't run here: %s. "
+                "No action is needed unless the job needs this machine. See: grid explain",
                 short_id(job),
                 reason,
                 exc_info=not isinstance(cause_of(error), PeerError),

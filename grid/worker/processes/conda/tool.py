@@ -267,5 +267,8 @@ def _run_activated(prefix: str, command: str, name: str, env: dict[str, str], wh
     argv = [shutil.which("bash") or "/bin/sh", "-c", f"{{\n{script}\n}} >&2\n{command}", name]
     process = subprocess.run(argv, env=env, cwd=prefix, capture_output=True, errors="replace")
     if process.returncode:
-        raise ValueError(f"{what} has failed: {(process.stdout + process.stderr)[-300:]}")
+        raise ValueError(
+            f"{what} has failed: {(process.stdout + process.stderr)[-300:].rstrip()}. "
+            "Choose another version of its package in the environment file, or leave it out"
+        )
     return process.stdout
