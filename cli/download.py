@@ -427,7 +427,11 @@ class _Download:
                     is_settled = False
                     if not destination.place(path, stat.S_IFLNK, 0, [os.fsencode(target)]):
                         os.unlink(path)
-                        raise OSError(errno.EPERM, "the link would lead to an unsafe place", path)
+                        why = (
+                            "the link would lead to an unsafe place, because files had to be "
+                            "renamed for this disk. Download to a disk that accepts their names"
+                        )
+                        raise OSError(errno.EPERM, why, path)
             if is_settled:
                 return
 

@@ -65,14 +65,16 @@ JOB_HELP = (
     "'last' is the newest job submitted from this machine."
 )
 JOB = argument(metavar="JOB", help=JOB_HELP, autocompletion=complete_job)
-_LAST_HELP = f"{JOB_HELP.rstrip('.')}, or the grid's newest job if this machine submitted none."
+_LAST_HELP = f"{JOB_HELP} Without one, it is the grid's newest job, preferring unfinished ones."
 LAST_JOB = argument(default="last", metavar="JOB", help=_LAST_HELP, autocompletion=complete_job)
 """A job argument for commands in which it is optional and defaults to "last"."""
-_JOBS_HELP = f"{JOB_HELP} A pattern, such as 'fit-*', selects all of your jobs whose names match."
+_JOBS_HELP = f"{JOB_HELP} A pattern, such as 'fit-*', is like --all with the matching names."
 JOBS = argument(metavar="JOB", help=_JOBS_HELP, autocompletion=complete_job)
 """With `ALL` and `STATE`, this is the command line that `cli.selection` reads."""
 LAST_JOBS = argument(**JOBS.settings, show_default="last")
-ALL = option("--all", help="Select all of your jobs, or all of yours with these names.")
+ALL = option(
+    "--all", help="Select all of your jobs that the command applies to, or those with these names."
+)
 STATE = option(
     metavar="STATE",
     help="Like --all, but only pending (queued), running, finished (done), failed, cancelled or "

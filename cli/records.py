@@ -216,7 +216,7 @@ class Removals(Struct):
     jobs: list[Forgotten]
     """The jobs whose removal was accepted."""
     refused: list[Refusal]
-    """The jobs whose removal was refused."""
+    """Among many jobs, those whose removal was refused. A single job gives an `error` instead."""
 
 
 class Written(OfJob):
@@ -327,10 +327,10 @@ class NotableTasks(Struct):
     """The keys that `grid status JOB` adds from the job's trace."""
 
     tasks: list[TaskRun]
-    """The recorded runs that are `running`, `lost` or `failed`, the longest first."""
+    """The recorded runs that are `running`, `lost` or `failed`, longest first, without actors."""
     slow_tasks: list[TaskKey]
-    """The stage and index of each running task that has taken three times as long as any finished
-    task of its function.
+    """The stage and index of each running task that has taken over 2.5 seconds, and three times as
+    long as any finished task of its function. One must have finished.
     """
     copied_tasks: list[TaskKey]
     """The stage and index of each running task that has a second copy on another machine."""
@@ -434,7 +434,7 @@ class Transferred(Struct):
     """The object of `grid put` and `grid get`."""
 
     files: int
-    """The number of files that were stored or fetched."""
+    """The number of files that were stored or fetched, including unchanged ones."""
     bytes: int
     """Their total size."""
     copies: int | Later

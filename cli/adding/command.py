@@ -62,7 +62,7 @@ class AddFlags(SettingFlags, frozen=True):
 def add(flags: AddFlags) -> None:
     """Install this release on other machines over SSH, and add them to the grid.
 
-    Run it again to upgrade them, one at a time. The options of grid join apply to each HOST.
+    Run it again to upgrade them, one at a time. The settings of grid join apply to each HOST.
     """
     from cli.adding.release import identity
     from cli.adding.rollout import Rollout
@@ -110,7 +110,8 @@ def _checked_hosts(flags: AddFlags) -> list[str]:
     if flags.python and not re.fullmatch(r"[\w~/.][\w/.+@-]*", flags.python):
         raise UsageError(
             f"--python {flags.python!r} is not a plain path",
-            "give the path of a symbolic link to it",
+            "make a symbolic link to it whose path has only letters, digits and / . _ + @ -, "
+            "and give that path",
         )
     if shutil.which("ssh") is None:
         raise ControlError("no-ssh", "there is no ssh on PATH", "install OpenSSH's client")

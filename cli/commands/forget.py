@@ -24,7 +24,7 @@ def forget(
     state: Repeated = STATE,
     json: bool = JSON,
 ) -> None:
-    """Remove your ended jobs, with their output and files, from all machines."""
+    """Remove your ended jobs, with their output and files, from all reachable machines."""
     answers = []
     refusals = []
 

@@ -187,7 +187,8 @@ def rm(
 def mv(
     urls: list[str] = argument(
         metavar="grid://FROM... grid://TO",
-        help="The sources and the new name. If TO ends with /, move the sources into that folder.",
+        help="The sources and the new name. If TO ends with / or is a folder, move the sources "
+        "into it.",
     ),
     no_clobber: bool = NO_CLOBBER,
     replace: bool = option(
@@ -195,7 +196,7 @@ def mv(
     ),
     json: bool = JSON,
 ) -> None:
-    """Rename a file or folder on the grid atomically."""
+    """Rename files or folders on the grid, each one atomically."""
     *sources, url = urls
     if not sources:
         raise UsageError(

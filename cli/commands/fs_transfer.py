@@ -104,7 +104,8 @@ def put(
 
     For example, grid put sales grid://data/ creates grid://data/sales.
 
-    Otherwise a single file or folder is stored under the destination's name.
+    Otherwise a single file or folder is stored under the destination's name. If a folder has that
+    name, a single file goes into it.
 
     Putting a folder again sends only the files that have changed.
     """

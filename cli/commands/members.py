@@ -225,7 +225,8 @@ def revoke(
 ) -> None:
     """Permanently remove a machine from the grid. This needs the admin role.
 
-    Its jobs are cancelled and its invites become invalid. The machines that it invited stay.
+    Its jobs are cancelled and its invites become invalid. The machines that it invited stay. It can
+    rejoin only with a new invite.
     """
     params = {"peer": peer, "with_invited": with_invited, "keep": keep or []}
     answer = unless_json(

@@ -204,7 +204,7 @@ def result(
     overwrite: bool = OVERWRITE,
     json: bool = JSON,
 ) -> None:
-    """Print a job's stdout, and download its files if -o is given."""
+    """Wait for a job, print its stdout, and download its files if -o is given."""
     from cli.selection import select
 
     if now and output is None:

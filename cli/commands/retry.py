@@ -44,7 +44,7 @@ def retry(
     words: Repeated = LAST_JOBS,
     every: bool = ALL,
     state: Repeated = STATE,
-    detach: bool = option("--detach", "-d", help="Return as soon as the jobs are queued."),
+    detach: bool = option("--detach", "-d", help="Return early, as grid submit -d does."),
     env: Repeated = option(
         metavar="NAME[=VALUE]", help="Give a variable of --env again, since no value is kept."
     ),
@@ -54,7 +54,7 @@ def retry(
 ) -> None:
     """Run the unfinished work of a failed or cancelled job, and then the jobs that depend on it.
 
-    The jobs run with the files that were sent with them.
+    The jobs run with the files that were sent with them, unless they work in place.
     """
     env_values = environment(env or []) or {}
     # For each selected job, the ids of the new jobs that were submitted for it and its dependents.

@@ -295,7 +295,7 @@ def _systemctl(*words: str) -> None:
             "or you may have no systemd user session"
         )
         raise ControlError(
-            "no-systemd", message, "use another way to run this at boot: grid join -d"
+            "no-systemd", message, "without systemd, start the peer after each boot: grid join -d"
         )
 
 

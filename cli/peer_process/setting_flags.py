@@ -40,7 +40,7 @@ class SettingFlags(Flags, frozen=True):
         metavar="N",
         min=0,
         max=SLOTS_MAX,
-        help="How many tasks to run at once (default: one per core). grid join refuses 0.",
+        help="How many tasks to run at once (default: one per usable core). grid join refuses 0.",
     )
     memory: str | None = option(
         metavar="SIZE|all", help="Memory that all tasks together may use, e.g. 8G."

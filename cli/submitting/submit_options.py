@@ -102,7 +102,7 @@ class SubmitFlags(Flags, frozen=True):
         "-j",
         metavar="N",
         min=0,
-        help="Run at most N at once in the whole grid (0: no limit).",
+        help="Run at most N commands at once in the whole grid (0: no limit).",
     )
     fail_fast: bool = _items(help="Stop all commands when the first one fails.")
     dry_run: bool = _items(help="Print the commands and the files of --as-is, and send nothing.")
@@ -154,16 +154,14 @@ class SubmitFlags(Flags, frozen=True):
         metavar="N",
         min=1,
         max=99,
-        help="Keep the job on N machines (default 5, at most 31).",
+        help="Keep the job on up to N machines (default 5, at most 31).",
     )
     script_on: str | None = _rare(
         metavar="here|any",
         help="With -d, start the script on this machine, or on any that has room. "
         "By default it starts on one that has this machine's shared folders.",
     )
-    strict: bool = _rare(
-        help="Pause the job while most machines with a copy of it are unreachable."
-    )
+    strict: bool = _rare(help="Pause the job unless most machines with a copy of it are reachable.")
     alone_after: str | None = _rare(
         metavar="TIME",
         help="If most machines with a copy of the job are unreachable, "

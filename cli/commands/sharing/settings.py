@@ -124,7 +124,8 @@ def set_(flags: SetFlags) -> None:
 
     Slots, memory, GPUs, tags and trust change at once, and --slots 0 means --no-work.
 
-    For other settings the peer restarts. Its jobs continue, but its running tasks start again.
+    For other settings, and for --reset slots, the peer restarts. Its jobs continue, but its running
+    tasks start again.
     """
     home = Home.open()
     with ExitStack() as stack:

@@ -39,7 +39,9 @@ _STYLES: Final = {FAILED: "red", RAISED: "yellow", RETRIED: "yellow", RUNNING: "
 
 def tasks(
     job: str = LAST_JOB,
-    failed: bool = option(help="List the tasks that failed after all retries."),
+    failed: bool = option(
+        help="List the tasks that failed after all retries, or the first of many."
+    ),
     running: bool = option(help="List the tasks that are running now."),
     slowest: bool = option(help="List the slowest tasks first."),
     json: bool = JSON,

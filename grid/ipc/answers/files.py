@@ -42,7 +42,7 @@ class FileReport(Struct):
     """The number of copies that each file should have: 3, or fewer if fewer machines store files.
     """
     under_replicated: int
-    """The number of files that are readable but have fewer reachable copies than that."""
+    """The number of files that have copies on running machines, but fewer than that."""
     unavailable: int
     """The number of files that have no reachable copy."""
     examples: tuple[str, ...]

@@ -108,8 +108,8 @@ class Ending(Struct):
     state: str
     """`finished`, `failed` or `cancelled`."""
     exit_code: int | None
-    """The script's exit status, or 124 after a timeout. It is null if the job was cancelled, or if
-    the grid failed it before the script ended.
+    """The script's exit status, or 124 after the job's timeout. It is null if the job was
+    cancelled, and may be if the grid failed it. Check `state` and `error` too.
     """
     signal: Annotated[int, Meta(ge=0, le=127)] | None
     """The signal that ended the script."""

@@ -165,7 +165,7 @@ class Description(Struct):
     left_out: dict[Hex, str] | UnsetType = UNSET
     """Why each machine takes no part in a job with `--in-place`, by its id."""
     after: list[EarlierJob] | UnsetType = UNSET
-    """The jobs of `--after`, and the earlier jobs whose files they have passed on."""
+    """The jobs of `--after` and `--dependency`, and the earlier jobs whose files they pass on."""
     waits_for: list[Name] | UnsetType = UNSET
     """The name and the short id of up to eight of those jobs that have yet to end."""
     phase: Name | UnsetType = UNSET
@@ -189,7 +189,7 @@ class Description(Struct):
     unreachable_files: Count | UnsetType = UNSET
     """The number of an ended job's output files that no reachable machine has."""
     conflicts: list[Conflict] | UnsetType = UNSET
-    """The outcomes of a job that ended on more than one branch."""
+    """The other outcomes of a job that ended on more than one branch."""
     reuses: Hex | UnsetType = UNSET
     """The id of the job that this one repeats with `--reuse` or `grid retry`."""
     errors: dict[str, str] | Unprinted = UNSET

@@ -217,5 +217,5 @@ class Offer(Struct):
     """True if the command has restarted the peer."""
     settings: dict[str, str | bool | float | list[str] | None] = {}
     """The other settings, by the names of their options, such as `listen` and `when-idle`. Sizes
-    are in bytes, `keep` is in seconds, and null stands for a default that was never changed.
+    are in bytes, `keep` is in seconds, and null stands for the default.
     """
