@@ -135,18 +135,20 @@ class Cutter:
             # A shuffle doesn't preserve the order of rows, and operators above may rely on that
             # order. A repartition that must keep the order therefore does not end a stage.
             keeps_order = "_order=true" in node.text
-            return self._end(node, shuffles=True) if is_hashed and not keeps_order else node
+            return self._add_stage(node, shuffles=True) if is_hashed and not keeps_order else node
         # The last input is a join's large side, or another operator's only input. If it has one
         # partition, the operator stays in one stage with its inputs.
         if not node.collects or node.inputs[-1].partitions == 1:
             return node
-        node = replace(node, inputs=(self._stored(node.inputs[0]), *node.inputs[1:]))
+        node = replace(node, inputs=(self._materialized(node.inputs[0]), *node.inputs[1:]))
         # Merge many sorted partitions in several levels, with at most `MERGED_MAX` for each task.
         # For example, 64 partitions get a stage of 4 merges, and `node` merges their 4 results.
         while node.kind == Kind.MERGE and (runs := node.inputs[0]).partitions > MERGED_MAX:
             shares = _shares(runs, math.ceil(runs.partitions / MERGED_MAX))
             merges = tuple(replace(node, inputs=(share,)) for share in shares)
-            node = replace(node, inputs=(self._end(Node(Kind.UNION, b"", merges, len(merges))),))
+            node = replace(
+                node, inputs=(self._add_stage(Node(Kind.UNION, b"", merges, len(merges))),)
+            )
         if (
             node.kind == Kind.HASH_JOIN
             and not node.is_separable
@@ -182,7 +184,7 @@ class Cutter:
                 (node,),
                 join.partitions,
             )
-            inputs.append(self._end(shuffle, shuffles=True))
+            inputs.append(self._add_stage(shuffle, shuffles=True))
         text = join.text.replace("mode=CollectLeft", "mode=Partitioned", 1)
         return replace(
             join,
@@ -191,14 +193,14 @@ class Cutter:
             text=text,
         )
 
-    def _stored(self, node: Node) -> Node:
+    def _materialized(self, node: Node) -> Node:
         """Return a plan that reads the rows of `node` from a stage, adding that stage if needed."""
         # If `node` only reads a stage's output, another stage would merely copy the rows. That also
         # holds under a plain COALESCE, which combines all partitions into one.
         below = node.inputs[0] if node.kind == Kind.COALESCE and not node.settings else node
-        return node if below.stage_read is not None else self._end(node)
+        return node if below.stage_read is not None else self._add_stage(node)
 
-    def _end(self, root: Node, shuffles: bool = False) -> Node:
+    def _add_stage(self, root: Node, shuffles: bool = False) -> Node:
         """Make `root` a stage, and return a plan that reads the stage's output."""
         stage = Stage(root, shuffles)
         if (

@@ -150,7 +150,7 @@ class _Poll:
         self._source = source
         self._follow = follow
         self._before = before
-        self._single = log_files.is_single(source)
+        self._is_single_file = log_files.is_single(source)
         self._state = _State(waiting=True) if before is None else _state_of(before)
         self._messages: list[str] = []
         folder = log_files.folder_of(source)
@@ -196,7 +196,7 @@ class _Poll:
             [generation for generation, holding_files in holders.items() if not holding_files],
             files,
         )
-        self._report_doubts(holders, files)
+        self._report_damage_and_copies(holders, files)
         self._after.marks[STATE_KEY] = Mark("", 0, msgspec.msgpack.encode(state), (0, 0))
         for message in self._messages:
             tell(message)
@@ -213,7 +213,7 @@ class _Poll:
                 f"{after.machine} and {before.machine} each have their own {self._source}: "
                 "tag one of these machines and pass tags=[...]"
                 if after.folder
-                else self._absence()
+                else self._absence_message()
             )
         # Nothing has been read, so the stream can begin again here.
         self._before = None
@@ -229,13 +229,13 @@ class _Poll:
         if any(file.named for file in files) or (self._follow and os.path.isdir(self._source)):
             state.waiting = False
         elif state.waiting and self._follow:
-            self._tell(
+            self._queue_message(
                 "waiting", f"waiting for {self._source} on {self._after.machine}: {_TAGS_HINT}"
             )
         elif state.waiting or not self._after.folder:
-            raise FileNotFoundError(self._absence())
+            raise FileNotFoundError(self._absence_message())
 
-    def _absence(self) -> str:
+    def _absence_message(self) -> str:
         return f"{self._after.machine} has no {self._source}: {_TAGS_HINT}"
 
     def _readable(self, files: list[File]) -> list[File]:
@@ -258,19 +258,19 @@ class _Poll:
         # fails, the script is restarted on another machine and gets that recorded result. The
         # stream thus begins with the same files, even if they have been rotated since.
         room_bytes = 0 if self._before is None else BATCH_BYTES
-        began_ns = self._began_ns(holders)
+        cutoff_ns = self._skip_before_ns(holders)
         for generation, holding_files in holders.items():
             file = holding_files[0]
             # A generation without sightings (records of its files from the last poll) is new.
             if not generation.sightings:
                 self._state.partitions += 1
                 generation.partition = -self._state.partitions
-                if self._predates_stream(file, began_ns):
+                if self._predates_stream(file, cutoff_ns):
                     generation.offset = SKIPPED if file.compressed else file.size
-            partition = self._source if self._single else generation.partition
+            partition = self._source if self._is_single_file else generation.partition
             # Read only if lines were left over, or if the file may have changed.
             if generation.behind or not any(s.is_unchanged(file) for s in generation.sightings):
-                data = self._take(generation, file, room_bytes)
+                data = self._next_lines(generation, file, room_bytes)
                 # Later generations must wait until this one has been read to its end.
                 room_bytes = 0 if generation.behind else max(0, room_bytes - len(data))
                 if lines := _lines(data):
@@ -293,7 +293,7 @@ class _Poll:
         ]
         return Batch(records, behind, self._after)
 
-    def _take(self, generation: Generation, file: File, room: int) -> bytes:
+    def _next_lines(self, generation: Generation, file: File, room: int) -> bytes:
         """Return the next whole lines of `generation`, up to `room` bytes, and move its offset."""
         if generation.offset == SKIPPED:
             return b""
@@ -322,7 +322,7 @@ class _Poll:
             generation.fingerprint = file.fingerprint(min(generation.offset, file.length))
         return data
 
-    def _began_ns(self, holders: Holders) -> float:
+    def _skip_before_ns(self, holders: Holders) -> float:
         """Return the modification time up to which a newly found rotated file is skipped as old.
 
         The first poll skips all such files, and later polls skip none. A poll by release 0.1.0
@@ -339,7 +339,7 @@ class _Poll:
         ]
         return min(known_mtimes_ns, default=math.inf)
 
-    def _predates_stream(self, file: File, began_ns: float) -> bool:
+    def _predates_stream(self, file: File, cutoff_ns: float) -> bool:
         """Return whether a new generation was rotated out of the source before the stream began.
 
         In the first poll, that is true of every file that is not `named`. The question comes up
@@ -347,8 +347,8 @@ class _Poll:
         and the source is a single file (`was_listed`). An unknown file of that kind is really new.
         Any other may just have been overlooked, so its modification time decides.
         """
-        was_listed = self._before is not None and self._single and not file.compressed
-        return not file.named and not was_listed and file.mtime_ns <= began_ns
+        was_listed = self._before is not None and self._is_single_file and not file.compressed
+        return not file.named and not was_listed and file.mtime_ns <= cutoff_ns
 
     def _report_losses(self, lost_generations: list[Generation], files: list[File]) -> None:
         """Report the generations that are in no file any more.
@@ -370,14 +370,14 @@ class _Poll:
                 continue  # The file was rotated earlier, so its removal is routine.
             # Files may be removed from a folder all the time, so that is reported only once. The
             # loss of a single-file source, or an overwritten file, is reported each time ("").
-            self._tell(
-                "" if self._single or sighting.path in paths else "removed",
+            self._queue_message(
+                "" if self._is_single_file or sighting.path in paths else "removed",
                 f"warning: {sighting.path} was removed or overwritten, so any lines that it got "
                 "since the stream last read it are lost: rotate it to a name such as "
                 f"{os.path.basename(sighting.path)}.1, and keep rotated files for longer",
             )
 
-    def _report_doubts(self, holders: Holders, files: list[File]) -> None:
+    def _report_damage_and_copies(self, holders: Holders, files: list[File]) -> None:
         """Report damaged files and copies, once no rotation in progress can explain them."""
 
         def is_final(file: File) -> bool:
@@ -393,7 +393,7 @@ class _Poll:
         for holding_files in holders.values():
             for copy in holding_files[1:]:
                 if holding_files[0].path in copy.originals and is_final(copy):
-                    self._tell(
+                    self._queue_message(
                         "copy",
                         f"warning: {copy.path} repeats the beginning of {holding_files[0].path}, "
                         "so its lines count only once: "
@@ -403,9 +403,9 @@ class _Poll:
     def _cannot_read(self, why: str, fatal: bool) -> None:
         if fatal:
             raise ValueError(why)
-        self._tell("unreadable", f"warning: lines are left out, because {why}")
+        self._queue_message("unreadable", f"warning: lines are left out, because {why}")
 
-    def _tell(self, kind: str, message: str) -> None:
+    def _queue_message(self, kind: str, message: str) -> None:
         """Print `message` if the poll succeeds. A message with a `kind` appears once a stream."""
         if kind not in self._state.told:
             self._messages.append(message)

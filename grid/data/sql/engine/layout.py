@@ -75,7 +75,7 @@ def of_table(
             if types.match(name, file_columns, table_columns) is None
         }
     # 2. Collect the spellings and types that each column has in the files.
-    columns: dict[str, list[_Variant]] = {name: [] for name in names}
+    variants_by_column: dict[str, list[_Variant]] = {name: [] for name in names}
     for schema, files in schemas:
         file_columns = schema.names
         for each in schema:
@@ -85,12 +85,12 @@ def of_table(
                 else types.match(each.name, file_columns, list(names))
             )
             if name is not None:
-                columns[name].append(_Variant(each.name, each.type, files))
+                variants_by_column[name].append(_Variant(each.name, each.type, files))
 
     # 3. Choose one type for each column, and find the files that are unfit for it.
     layout = TableLayout(None)
     fields = []
-    for name, variants in columns.items():
+    for name, variants in variants_by_column.items():
         if is_declared:
             kind = types.queried(table.schema.field(name).type)
         else:
@@ -116,11 +116,11 @@ def of_table(
         # of an earlier release can't rewrite files (`is_rewritable` is false), so an unfit file
         # fails its query. For such a script, we trust the values to fit, and report nothing about a
         # declared table.
-        is_checked = table.is_rewritable and not is_declared
+        checks_statistics = table.is_rewritable and not is_declared
         unfit_files: list[int] = []
         if name not in table.partitions:
             for variant in variants:
-                unfit_files += _unfit(variant, name, kind, footer if is_checked else None)
+                unfit_files += _unfit(variant, name, kind, footer if checks_statistics else None)
         if unfit_files and (table.is_rewritable or not is_declared):
             layout.unfit[name] = unfit_files
         if is_declared:
@@ -143,24 +143,34 @@ def _common(variants: list[_Variant], footer: Callable[[int], Any]) -> tuple[Any
 
     The two variants are only for messages. Unlike `_widest`, this function consults the footers.
     """
-    kind, pair = _widest(variants)
-    if pair:
+    kind, differing_pair = _widest(variants)
+    if differing_pair:
         # A writer that sees no values has to make up a type, as pandas does with float. Choose
         # again without such files. If the types clash, ignore each file in which the column has
         # only nulls. Otherwise ignore only files without rows, so a float column of nulls beside
         # integers still makes the column a float.
-        def counts(at: int, name: str) -> bool:
-            return footers.has_values(footer(at), name) if kind is None else footer(at).num_rows > 0
+        def has_a_say(file_index: int, name: str) -> bool:
+            return (
+                footers.has_values(footer(file_index), name)
+                if kind is None
+                else footer(file_index).num_rows > 0
+            )
 
         non_empty = [
             _Variant(variant.name, variant.kind, files)
             for variant in variants
-            if (files := [at for at in variant.files if counts(at, variant.name)])
+            if (
+                files := [
+                    file_index
+                    for file_index in variant.files
+                    if has_a_say(file_index, variant.name)
+                ]
+            )
         ]
         if kind is None or non_empty:
-            kind, pair = _widest(non_empty)
+            kind, differing_pair = _widest(non_empty)
     is_widened_to_ns = (
-        pair and kind is not None and pa.types.is_timestamp(kind) and kind.unit == "ns"
+        differing_pair and kind is not None and pa.types.is_timestamp(kind) and kind.unit == "ns"
     )
     # Unless the statistics prove that all values are in the range of nanoseconds, use microseconds.
     # Dates such as 9999-12-31 are more common than values that need nanoseconds.
@@ -168,7 +178,7 @@ def _common(variants: list[_Variant], footer: Callable[[int], Any]) -> tuple[Any
         _unfit(variant, variant.name, kind, footer) for variant in variants
     ):
         kind = pa.timestamp("us", kind.tz)
-    return kind, pair
+    return kind, differing_pair
 
 
 def _widest(variants: list[_Variant]) -> tuple[Any, list[_Variant]]:
@@ -176,17 +186,17 @@ def _widest(variants: list[_Variant]) -> tuple[Any, list[_Variant]]:
     typed = [each for each in variants if not pa.types.is_null(each.kind)]
     kinds = [types.queried(each.kind) for each in typed]
     kind = kinds[0] if kinds else pa.null()
-    pair = list[_Variant]()
+    differing_pair = list[_Variant]()
     for index, variant_kind in enumerate(kinds):
         if variant_kind != kinds[0]:
             # The message names an earlier variant that clashes with this one, or else the first.
             other_index = next(
                 (n for n in range(index) if types.wider(variant_kind, kinds[n]) is None), 0
             )
-            pair = [typed[other_index], typed[index]]
+            differing_pair = [typed[other_index], typed[index]]
             if (kind := types.wider(kind, variant_kind)) is None:
                 break
-    return kind, pair
+    return kind, differing_pair
 
 
 def _unfit(

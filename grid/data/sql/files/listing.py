@@ -113,7 +113,7 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
     # 1. Find each file's tail, and its path as the user would write it. Escapes such as `[*]` are
     # masked, so that the pattern splits at its first real wildcard.
     root, rest = split_pattern(re.sub(r"\[[*?[]\]", "_", pattern))
-    depth = len(_parts(root, script_folder()))
+    root_depth = len(_parts(root, script_folder()))
     wildcard_parts = _parts(rest, "")
     # `typed` may start differently from `pattern`, but ends alike, so count from the end.
     fixed_parts = typed.rstrip("/").split("/")
@@ -121,7 +121,7 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
     # In `sales/year=2024/*.parquet`, the table's own folder is `sales`.
     fixed_partitions = _last_partitions(fixed_parts) if wildcard_parts else ()
     cwd = os.getcwd()
-    tails = [tuple(_parts(_path(file), cwd)[depth:]) for file in files]
+    tails = [tuple(_parts(_path(file), cwd)[root_depth:]) for file in files]
     # A pattern with "json" is exempt, because it may be meant to read the table's metadata.
     if "json" not in pattern and any(
         "_delta_log" in tail or file.name.endswith(".metadata.json")
@@ -149,10 +149,10 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
 
     # Ordinary files show which suffixes the table's data has. Among CSV files, `license.csv` is
     # data, and among Parquet files, `_manifest.json` is not.
-    suffixes = {
+    data_suffixes = {
         candidate.file.suffix
         for candidate, tail in zip(candidates, tails, strict=True)
-        if not _is_hidden(tail) and not _is_note(candidate.file)
+        if not _is_hidden(tail) and not _is_documentation(candidate.file)
     }
     data = []
     # This gets only those files that are left out although they could be data, for the warning.
@@ -162,7 +162,7 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
         # Excel keeps such a lock file beside a workbook that is open.
         if file.name.startswith("~$") and formats.of_path(file, "") == "xlsx":
             continue
-        has_data_suffix = file.suffix in suffixes or not suffixes
+        has_data_suffix = file.suffix in data_suffixes or not data_suffixes
         if is_bare and _CHECKSUMS.fullmatch(file.name) and len(files) > 1:
             is_data = False
         elif is_asked_for(tail) and (has_data_suffix or not is_bare):
@@ -173,7 +173,9 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
         else:
             # An ordinary name is data. A name such as `license.csv` is data only if its suffix is
             # the data's and belongs to a format that we read.
-            is_data = not _is_note(file) or (has_data_suffix and bool(formats.of_path(file, "")))
+            is_data = not _is_documentation(file) or (
+                has_data_suffix and bool(formats.of_path(file, ""))
+            )
         if is_data:
             data.append(candidate)
         elif has_data_suffix and file.suffix and file.size and UNFINISHED not in tail:
@@ -195,7 +197,7 @@ def _is_hidden(tail: Sequence[str]) -> bool:
     return any(part.startswith("_") and "=" not in part for part in tail)
 
 
-def _is_note(file: grid.File) -> bool:
+def _is_documentation(file: grid.File) -> bool:
     """Return whether `file` is named like documentation or a list of checksums."""
     is_text = file.suffix == ".md" or file.stem.upper() in ("README", "LICENSE")
     return is_text or bool(_CHECKSUMS.fullmatch(file.name))

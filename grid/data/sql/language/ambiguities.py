@@ -9,8 +9,8 @@ rules replace nothing. They are tried first, so that they see each node as the u
 
 A node's operands, however, may have been replaced by then. A rule that learns something about a
 value therefore leaves a flag in the `meta` of the node that uses it (`user_of`), where
-`_operand_is` finds it. In `floor(x)::INT`, the rule for `floor` flags the cast, and the rule for
-the cast then knows that no fraction is dropped. There are two flags:
+`_operand_has_flag` finds it. In `floor(x)::INT`, the rule for `floor` flags the cast, and the rule
+for the cast then knows that no fraction is dropped. There are two flags:
 
 - "has_no_fraction": the operand is a whole number, whatever its type.
 - "is_instant": the operand is an absolute time, such as `to_timestamp(n)`.
@@ -149,16 +149,16 @@ def _division(node: exp.Expr, context: Context) -> None:
         if dividend is None or not divisor or dividend % divisor:
             context.doubt(DIVISION)
     elif all(is_a(each, "integer", "decimal") for each in sides):
-        _quotient(node, sides, context)
+        _check_decimal_quotient(node, sides, context)
 
 
-def _quotient(node: exp.Expr, sides: tuple[exp.Expr, ...], context: Context) -> None:
+def _check_decimal_quotient(node: exp.Expr, sides: tuple[exp.Expr, ...], context: Context) -> None:
     """Note a quotient of decimals, unless it is rounded to fewer places than it has."""
     places = _places_kept(node)
     # A quotient has four more places than its dividend. Rounding to fewer hides the cut. If a
     # literal such as 0.5 has entered, the quotient is a float, and nothing is cut off.
-    is_hidden = places is not None and places < getattr(type_of(sides[0]), "scale", 0) + 4
-    if not is_hidden and not any(map(has_literal_fraction, sides)):
+    is_rounded_enough = places is not None and places < getattr(type_of(sides[0]), "scale", 0) + 4
+    if not is_rounded_enough and not any(map(has_literal_fraction, sides)):
         context.doubt(QUOTIENT)
 
 
@@ -193,9 +193,9 @@ def _cast(node: exp.Expr, context: Context) -> None:
     elif kind.is_type(*exp.DataType.INTEGER_TYPES) and _may_be_decimal_text(node):
         context.doubt(WHOLE_TEXT)
     elif kind.is_type(*exp.DataType.TEXT_TYPES):
-        _as_text([value], context)
+        _check_as_text([value], context)
     elif kind.is_type("decimal"):
-        _inexact([value], context)
+        _check_float_literals([value], context)
     elif kind.is_type("timestamptz") and not is_constant(value):
         user_of(node).meta["is_instant"] = True
     spelling = kind.meta.get("text", "").upper()
@@ -207,20 +207,22 @@ def _cast(node: exp.Expr, context: Context) -> None:
         context.doubt(NUMERIC)
 
 
-def _operand_is(node: exp.Expr, quality: str) -> bool:
-    """Return whether the first operand of `node` has the flag `quality` (see the top).
+def _operand_has_flag(node: exp.Expr, flag: str) -> bool:
+    """Return whether the first operand of `node` has the flag `flag` (see the top).
 
     If the operand is a column of a subquery, the flag is on the alias that defines that column.
     """
     item = item_behind(node.this)
-    return bool(node.meta.get(quality) or (item and item.meta.get(quality)))
+    return bool(node.meta.get(flag) or (item and item.meta.get(flag)))
 
 
 def _has_fraction(cast: exp.Expr) -> bool:
     """Return whether the operand of a cast is a number that may have a fraction."""
     value = cast.this
     has_places = is_a(value, "decimal") and type_of(value).scale > 0
-    return (is_a(value, "floating") or has_places) and not _operand_is(cast, "has_no_fraction")
+    return (is_a(value, "floating") or has_places) and not _operand_has_flag(
+        cast, "has_no_fraction"
+    )
 
 
 def _may_be_decimal_text(cast: exp.Expr) -> bool:
@@ -229,15 +231,15 @@ def _may_be_decimal_text(cast: exp.Expr) -> bool:
     if value.is_string and not re.search(r"\d[.eE]|\.\d", value.name):
         return False
     is_tried = isinstance(cast, exp.TryCast) and is_a(value, "text")
-    return is_tried and not _operand_is(cast, "has_no_fraction")
+    return is_tried and not _operand_has_flag(cast, "has_no_fraction")
 
 
 @rule(exp.DPipe)
 def _concatenation(node: exp.Expr, context: Context) -> None:
-    _as_text([node.this, node.expression], context)
+    _check_as_text([node.this, node.expression], context)
 
 
-def _as_text(values: list[exp.Expr], context: Context) -> None:
+def _check_as_text(values: list[exp.Expr], context: Context) -> None:
     """Note the values that become other text than in DuckDB."""
     for value in values:
         if is_a(value, "timestamp"):
@@ -245,23 +247,23 @@ def _as_text(values: list[exp.Expr], context: Context) -> None:
         elif is_a(value, "interval", "duration"):
             context.doubt(SPAN_TEXT)
         elif is_a(value, "floating"):
-            _inexact([value], context)
+            _check_float_literals([value], context)
         elif is_a(value, "decimal") and not is_whole(value):
-            _decimal_as_text(value, context)
+            _check_decimal_as_text(value, context)
         # DuckDB makes a timestamp of a date and any interval.
-        elif is_a(value, "date") and any(is_a(part, "interval") for part in _parts(value)):
+        elif is_a(value, "date") and any(is_a(part, "interval") for part in _type_sources(value)):
             context.doubt(DAY_TEXT)
 
 
-def _decimal_as_text(value: exp.Expr, context: Context) -> None:
-    for part in _parts(value):
+def _check_decimal_as_text(value: exp.Expr, context: Context) -> None:
+    for part in _type_sources(value):
         if is_call(part, "floor", "ceil", "trunc") and is_a(part, "decimal"):
             context.doubt(PLACES)
         elif isinstance(exact(part), Decimal) and type_of(value).scale >= _FLOAT_PLACES:
             context.doubt(PADDED)
 
 
-def _parts(value: exp.Expr) -> Iterator[exp.Expr]:
+def _type_sources(value: exp.Expr) -> Iterator[exp.Expr]:
     """Yield the nodes that determine the type of `value`, also those in subqueries."""
     sources = [value]
     # The list grows during the loop. An item that is reached twice is followed only once.
@@ -274,12 +276,12 @@ def _parts(value: exp.Expr) -> Iterator[exp.Expr]:
 
 @rule(exp.AtTimeZone)
 def _zone(node: exp.Expr, context: Context) -> None:
-    if _operand_is(node, "is_instant") and node.args["zone"].name not in UTC_NAMES:
+    if _operand_has_flag(node, "is_instant") and node.args["zone"].name not in UTC_NAMES:
         context.doubt(INSTANT)
 
 
 @rule(exp.Anonymous, exp.Extract, exp.Cast)
-def _field(node: exp.Expr, context: Context) -> None:
+def _calendar_field(node: exp.Expr, context: Context) -> None:
     """Note a field of a time that AT TIME ZONE has placed in a zone.
 
     Other engines give the field in the session's zone. `_zone` deals with an instant.
@@ -291,11 +293,11 @@ def _field(node: exp.Expr, context: Context) -> None:
     # The seconds since 1970 are the same in every zone.
     if any(each.name.lower() == "epoch" for each in node.iter_expressions()):
         return
-    if any(map(_is_placed, node.iter_expressions())):
+    if any(map(_is_given_a_zone, node.iter_expressions())):
         context.doubt(FIELDS)
 
 
-def _is_placed(node: exp.Expr) -> bool:
+def _is_given_a_zone(node: exp.Expr) -> bool:
     """Return whether `node` is a naive time to which AT TIME ZONE gave a zone other than UTC."""
     value = (item_behind(node) or node).unalias().unnest()
     # `timestamps.py` sets this flag to False where AT TIME ZONE got a time without a zone.
@@ -315,17 +317,17 @@ def _case(node: exp.Expr, context: Context) -> None:
 
 @rule(exp.Mod)
 def _remainder(node: exp.Expr, context: Context) -> None:
-    _inexact([node.this, node.expression], context)
+    _check_float_literals([node.this, node.expression], context)
 
 
 @rule(*COMPARISONS)
 def _comparison(node: exp.Expr, context: Context) -> None:
     for side in node.iter_expressions():
         if isinstance(side.unnest(), _COMPUTED) and is_a(side, "floating"):
-            _inexact([side], context)
+            _check_float_literals([side], context)
 
 
-def _inexact(values: list[exp.Expr], context: Context) -> None:
+def _check_float_literals(values: list[exp.Expr], context: Context) -> None:
     """Warn if `values` are computed in floats here, where DuckDB would use exact decimals.
 
     In `round(price * 0.35, 2)` with an integer `price`, only the literal makes the product a float.
@@ -369,7 +371,7 @@ def _numeric_call(node: exp.Expr, context: Context) -> None:
     first, *rest = node.expressions
     if is_call(node, *_ROUNDINGS):
         user_of(node).meta["has_no_fraction"] = not rest or exact(rest[0]) == 0
-        _inexact([first], context)
+        _check_float_literals([first], context)
         constant = exact(first)
         # A literal such as 2.675 is a tie as a decimal, but not as a float.
         if rest and str(constant).endswith("5") and float(constant or 0) != constant:
@@ -377,7 +379,7 @@ def _numeric_call(node: exp.Expr, context: Context) -> None:
     elif is_call(node, "avg", "mean") and not isinstance(first, exp.Order):
         value = first.expressions[0] if isinstance(first, exp.Distinct) else first
         if is_a(value, "decimal") and not is_whole(value):
-            _quotient(whole_call(node), (value,), context)
+            _check_decimal_quotient(whole_call(node), (value,), context)
 
 
 @rule(exp.Anonymous)
@@ -392,7 +394,7 @@ def _call(node: exp.Expr, context: Context) -> None:
         context.doubt(DIGEST)
     elif is_call(node, "concat", "concat_ws", "string_agg"):
         values = [each.this if isinstance(each, exp.Order) else each for each in arguments]
-        _as_text(values, context)
+        _check_as_text(values, context)
     elif is_call(node, "first", "last"):
         # Warn only if the call has neither an ORDER BY nor a clause such as OVER.
         if whole_call(node) is node and not isinstance(arguments[-1], exp.Order):

@@ -83,29 +83,29 @@ def _range_of_days(node: exp.Expr, context: Context) -> Replacement:
     days = list(node.iter_expressions())[1:3]
     if not casts or not is_a(node.this, "date") or node.args.get("symmetric") or is_volatile(node):
         return None
-    time = casts[0].this
+    instant = casts[0].this
     are_days = all(is_constant(each) and is_a(each, "date", "text") for each in days)
     in_filter = isinstance(node.find_ancestor(exp.Where, exp.Select), exp.Where)
-    if not in_filter or not are_days or not unit_of(time) or any(map(is_far_date, days)):
+    if not in_filter or not are_days or not unit_of(instant) or any(map(is_far_date, days)):
         return None
     # The bounds are midnights in UTC. Any zone is less than a day away from that, so for a column
     # in another zone, we widen the range by one day at each end.
-    unit = unit_of(time)
-    zone = zone_of(time)
-    margin = int(zone not in UTC_NAMES)
-    # Each bound is (a comparison of `time` with a midnight, a day, the days to add to that day).
+    unit = unit_of(instant)
+    zone = zone_of(instant)
+    margin_days = int(zone not in UTC_NAMES)
+    # Each bound is (a comparison of `instant` with a midnight, a day, the days to add to that day).
     bounds = []
     if not isinstance(node, exp.LT | exp.LTE):
-        bounds.append(("$1 >= $2", days[0], -margin))
+        bounds.append(("$1 >= $2", days[0], -margin_days))
     if not isinstance(node, exp.GT | exp.GTE):
-        bounds.append(("$1 < $2", days[-1], 1 + margin))
+        bounds.append(("$1 < $2", days[-1], 1 + margin_days))
     result = node
     for template, day, shift in bounds:
         midnight = timestamp(
             build("CAST($1 AS DATE) + $2", day.copy(), shift), unit, zone and "UTC"
         )
         result = build(
-            "$1 AND $2", result, build(template, time.copy(), timestamp(midnight, unit, zone))
+            "$1 AND $2", result, build(template, instant.copy(), timestamp(midnight, unit, zone))
         )
     return operand(result)
 

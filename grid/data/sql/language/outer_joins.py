@@ -90,7 +90,7 @@ def _padded_keys(node: exp.Expr, context: Context) -> None:
             continue
         seen.add(field)
         if field.is_padded and field.table:
-            _copy(field)
+            _add_opaque_copy(field)
         else:
             # The outer join may be in a subquery. Go on to the fields that this one passes on
             # (`inputs`), and to those read by the expression that computes it (`item`).
@@ -158,7 +158,7 @@ def _keys_of_grouping_sets(node: exp.Expr, context: Context) -> None:
     # 4. Copy the keys of step 2 in their tables. A copy is opaque too, but is a plain column.
     for field in dict.fromkeys(each.meta["field"] for each in keys_in_subqueries):
         if field.relation is not None:
-            _copy(field)
+            _add_opaque_copy(field)
 
 
 def _uses(node: exp.Expr, keys: set[exp.Expr]) -> Iterator[exp.Expr]:
@@ -206,7 +206,7 @@ def _fields(value: exp.Expr) -> Iterator[Field]:
             yield node.meta["field"]
 
 
-def _copy(field: Field) -> None:
+def _add_opaque_copy(field: Field) -> None:
     """Add a copy of `field` to its table, and use the copy in the clauses after WHERE."""
     table = field.relation
     assert table is not None, f"the column {field.name} of {field.table} has no relation"

@@ -93,7 +93,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
         for kind, text in (description | layout.doubts).items():
             yield Note(kind, chunk.file.name, text)
 
-    def marked(table: Any) -> Any:
+    def as_untyped_text(table: Any) -> Any:
         """Mark the columns as text to be typed, and drop those with neither a name nor values."""
         names = [n for n in kept_names if n not in unnamed or table[n].null_count < len(table)]
         names = names or kept_names
@@ -103,14 +103,14 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     # has enough rows. Only one note of each kind is printed.
     block = b""
     for block in csv_text.rows(lines, layout.syntax, tell, bool(chunk.first_line), verbatim):
-        rows = marked(_table(block, layout, kept_names, options, tell))
+        rows = as_untyped_text(_table(block, layout, kept_names, options, tell))
         if "joined" not in repair_examples and "quote" not in options:
             _check_joined(block, len(rows), layout, tell)
         yield from notes()
         yield rows
     # A file without rows still contributes its columns.
     if not block:
-        yield marked(pa.schema(map(columns.guessed, kept_names)).empty_table())
+        yield as_untyped_text(pa.schema(map(columns.guessed, kept_names)).empty_table())
     yield from notes()
     # 4. Report the layout once for each file, as the options that DESCRIBE prints.
     layout_options = {

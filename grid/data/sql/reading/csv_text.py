@@ -247,13 +247,13 @@ def _complete_rows(block: bytes, syntax: Syntax, tell: Tell, verbatim: bool) -> 
         # even number of quotes before it. If all is well up to there, only the tail needs the slow
         # repair.
         end = len(block)
-        count = block.count(quote)
-        while count % 2:
+        quote_count = block.count(quote)
+        while quote_count % 2:
             start = block.rfind(b"\n", 0, block.rfind(quote, 0, end)) + 1
-            end, count = start, count - block.count(quote, start, end)
+            end, quote_count = start, quote_count - block.count(quote, start, end)
         if _is_well_formed(block[:end], syntax):
-            last, rest = repaired(block[end:], syntax, tell, verbatim=verbatim)
-            return block[:end] + last, rest
+            repaired_tail, rest = repaired(block[end:], syntax, tell, verbatim=verbatim)
+            return block[:end] + repaired_tail, rest
     return repaired(block, syntax, tell, verbatim=verbatim)
 
 
@@ -273,7 +273,7 @@ def _has_standard_quotes(block: bytes, syntax: Syntax) -> bool:
     """
     if not block.endswith((b"\n", b"\r")):
         return False
-    codes = _codes(block)
+    codes = _byte_array(block)
     is_quote = positions(block, syntax.quote.encode())
 
     def neighbours(shifted: Any, mask: Any) -> bytes:
@@ -290,7 +290,7 @@ def _has_standard_quotes(block: bytes, syntax: Syntax) -> bool:
     return len(after) % 2 == 0 and not (before[::2] + after[1::2]).translate(None, allowed)
 
 
-def _codes(block: bytes) -> Any:
+def _byte_array(block: bytes) -> Any:
     return pa.Array.from_buffers(pa.uint8(), len(block), [None, pa.py_buffer(block)])
 
 
@@ -299,7 +299,7 @@ def positions(block: bytes, byte: bytes) -> Any:
 
     Counting its true values is several times faster than `bytes.count`.
     """
-    return pc.equal(_codes(block), pa.scalar(byte[0], pa.uint8()))
+    return pc.equal(_byte_array(block), pa.scalar(byte[0], pa.uint8()))
 
 
 def matches(block: bytes, pattern: bytes) -> bool:
@@ -327,9 +327,9 @@ def repaired(
     quote = syntax.quote.encode()
     if not quote:
         return block, b""
-    end = r" *(?=D|[\r\n]|\Z)"
-    standard = rf"Q(?P<standard>(?:[^Q]++|QQ)*+)Q{'' if verbatim else end}"
-    escaped = rf"Q(?P<escaped>(?:[^QE]++|E.)*+)Q{end}"
+    field_end = r" *(?=D|[\r\n]|\Z)"
+    standard = rf"Q(?P<standard>(?:[^Q]++|QQ)*+)Q{'' if verbatim else field_end}"
+    escaped = rf"Q(?P<escaped>(?:[^QE]++|E.)*+)Q{field_end}"
     unclosed = r"(?P<unclosed>Q(?:[^QE]++|QQ|E.)*+\Z)" if syntax.escape else ""
     # The first form that matches wins. Without a declared escape, `escaped` is only a fallback and
     # comes after `unclosed`, because the next block may complete a standard value.
@@ -337,15 +337,15 @@ def repaired(
     if not is_last:
         forms.insert(2 if syntax.escape else 1, unclosed or r"(?P<unclosed>Q(?:[^Q]++|QQ)*+\Z)")
     forms += [
-        rf"Q(?P<nested>(?:[^Q\n]*+Q[^\sQD][^Q\n]*+Q)+[^Q\n]*+)Q{end}",
-        r"(?P<stray>Q.*?)" + end,
+        rf"Q(?P<nested>(?:[^Q\n]*+Q[^\sQD][^Q\n]*+Q)+[^Q\n]*+)Q{field_end}",
+        r"(?P<stray>Q.*?)" + field_end,
     ]
-    start = rf"(?s)(?:(?<![^\r\n])|(?<=D)){'' if verbatim else ' *'}"
+    field_start = rf"(?s)(?:(?<![^\r\n])|(?<=D)){'' if verbatim else ' *'}"
     pieces: list[bytes] = []
     # `pieces` is the output for `block[:consumed]`. The current row begins at `block[row_start]`
     # and at `pieces[row_piece]`, so that an unclosed value can take back its whole row.
     consumed = row_start = row_piece = 0
-    for match in re.finditer(syntax.pattern(f"{start}(?:{'|'.join(forms)})"), block):
+    for match in re.finditer(syntax.pattern(f"{field_start}(?:{'|'.join(forms)})"), block):
         between = block[consumed : match.start()]
         if line_start := max(between.rfind(b"\n"), between.rfind(b"\r")) + 1:
             pieces.append(between[:line_start])

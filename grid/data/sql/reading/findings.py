@@ -9,7 +9,7 @@ The output consists of `Remark`s, which are sentences about the whole table. Thr
 is the SQL function to recommend, such as "read_csv".
 
 A *notation* is a way to write numbers or dates: `POINT` reads 1,234.5, `COMMA` reads 1.234,5, and
-`EITHER` takes both signs as decimal separators. `known` is always a column's `Evidence`. Its
+`EITHER` takes both signs as decimal separators. A column's `Evidence` has two key fields. Its
 `rivals` are notations that fit equally well but give different values, and its `culprit` is the
 cell that ruled out the last notation. The second argument of a `Remark`, such as "compared", says
 what a query must do with the column for the remark to be printed.
@@ -72,14 +72,14 @@ def explained(
     # the notes' text, because workers of earlier releases send it only there, and could not
     # unpickle a `Note` with another field.
     layouts = " ".join({note.text: None for note in notes if note.kind == "layout"})
-    has_commas = "delim = ';'" in layouts or any(
+    has_decimal_commas = "delim = ';'" in layouts or any(
         each.notation in (COMMA, EITHER) for each in readings.values()
     )
     for column, column_evidence in evidence.items():
         reading = readings[column]
         declared_type = rules[column].kind
         if declared_type not in (None, reading.kind):
-            reason = _reason(column, column_evidence, function)
+            reason = _why_no_type(column, column_evidence, function)
             raise SqlError(
                 f"the column {column} can't be {sql_type(declared_type)}, because {reason}"
             )
@@ -89,29 +89,35 @@ def explained(
         if reading.kind != pa.string():
             per_file = [file[column] for file in files if column in file]
             # The column was parsed. Report only the first doubt: that a file by itself would be
-            # read differently (`_alone`), or else that the notation may be wrong (`_doubt`).
-            # Without a doubt the remark is empty, and is dropped at the end. `comma_hints` are
-            # `has_commas` and `is_comma_separated` for `_doubt`.
-            comma_hints = has_commas or _has_other_decimals(per_file), "delim = ','" in layouts
+            # read differently, or else that the notation may be wrong. Without a doubt the remark
+            # is empty, and is dropped at the end. `comma_hints` are the arguments
+            # `has_decimal_commas` and `is_comma_separated` of `_doubt_about_notation`.
+            comma_hints = (
+                has_decimal_commas or _has_other_decimals(per_file),
+                "delim = ','" in layouts,
+            )
             doubts = itertools.chain(
                 (
-                    _alone(column, file, reading, rules, function)
+                    _doubt_about_file(column, file, reading, rules, function)
                     for file in files
                     if column in file
                 ),
                 (
-                    _doubt(column, each, reading, function, *comma_hints)
+                    _doubt_about_notation(column, each, reading, function, *comma_hints)
                     for each in (*per_file, column_evidence)
                 ),
             )
             remarks += [Remark(next(filter(None, doubts), ""), "used", column)]
-            remarks += _merged(column, name, column_evidence, reading, function)
-        elif rules[column].is_used_as_text and (why := _kept(column, column_evidence, function)):
+            remarks += _lossy_number_warnings(column, name, column_evidence, reading, function)
+        elif rules[column].is_used_as_text and (
+            why := _why_kept_as_text(column, column_evidence, function)
+        ):
             why_text[column] = why
             remarks.append(Remark(why, "unparsed", column))
         else:
             why = (
-                f"the column {column} is text, because {_reason(column, column_evidence, function)}"
+                f"the column {column} is text, because "
+                f"{_why_no_type(column, column_evidence, function)}"
             )
             why_text[column] = why
             # An ambiguous column deserves a warning on any use. One that merely looks like numbers
@@ -124,9 +130,9 @@ def explained(
                 )
             if column_evidence.invisible:
                 remarks.append(
-                    Remark(_invisible(column, column_evidence.invisible), "matched", column)
+                    Remark(_invisible_warning(column, column_evidence.invisible), "matched", column)
                 )
-    calls = _calls(function, name, evidence, readings, notes, options)
+    calls = _explicit_calls(function, name, evidence, readings, notes, options)
     remarks += [Remark(call, "described") for call in calls]
     return why_text, tuple(remark for remark in remarks if remark.text)
 
@@ -181,11 +187,11 @@ def of_folders(partitions: Partitions, spelled: Mapping[str, list[str]]) -> Iter
             )
 
 
-def _quoted(cell: Cell) -> str:
+def _cited(cell: Cell) -> str:
     return f"'{shown(cell.text)}' ({cell.file}{f', row {cell.row}' if cell.row else ''})"
 
 
-def _alone(
+def _doubt_about_file(
     column: str,
     file: TableEvidence,
     reading: Reading,
@@ -193,50 +199,58 @@ def _alone(
     function: str,
 ) -> str:
     """Return a sentence if the evidence of one `file` doesn't support `reading`, or else ""."""
-    known = file[column]
-    if known.rivals and columns.decided(file, rules)[column].notation != reading.notation:
+    evidence = file[column]
+    if evidence.rivals and columns.decided(file, rules)[column].notation != reading.notation:
         return (
             f"the column {column} was read as the table's other files suggest, but "
-            f"{_reason(column, known, function)}. If the files differ, give each kind its own call "
-            "and join the calls with UNION ALL"
+            f"{_why_no_type(column, evidence, function)}. If the files differ, give each kind "
+            "its own call and join the calls with UNION ALL"
         )
-    if known.best == EITHER and known.example:
+    if evidence.best == EITHER and evidence.example:
         return (
             f"the column {column} has both points and commas in one file, as in "
-            f"{_quoted(known.example)}, and both were read as decimal separators. "
-            f"{_keep(column, function)}, and otherwise the type DOUBLE"
+            f"{_cited(evidence.example)}, and both were read as decimal separators. "
+            f"{_keep_text_advice(column, function)}, and otherwise the type DOUBLE"
         )
     return ""
 
 
-def _merged(
-    column: str, table: str, known: Evidence, reading: Reading, function: str
+def _lossy_number_warnings(
+    column: str, table: str, evidence: Evidence, reading: Reading, function: str
 ) -> Iterator[Remark]:
     """Yield a warning if `reading` makes one number of distinct cells, or numbers of months."""
-    if reading.kind == pa.float64() and known.cells and all(map(_MONTH.fullmatch, known.cells)):
+    if (
+        reading.kind == pa.float64()
+        and evidence.cells
+        and all(map(_MONTH.fullmatch, evidence.cells))
+    ):
         # Prefer an example that visibly loses a digit, as 10.2020 does.
-        cell = max(known.cells, key=lambda each: each.endswith("0"))
+        cell = max(evidence.cells, key=lambda each: each.endswith("0"))
         yield Remark(
             f"the column {column} of {table} may hold months, but '{cell}' is read as the number "
-            f"{float(cell)}. {_as_months(cell, function)}. {_keep(column, function)}",
+            f"{float(cell)}. {_months_advice(cell, function)}. "
+            f"{_keep_text_advice(column, function)}",
             "used",
             column,
         )
-    if pair := notations.merged(pa.array(known.cells, pa.string()), reading.notation, reading.kind):
+    if pair := notations.merged(
+        pa.array(evidence.cells, pa.string()), reading.notation, reading.kind
+    ):
         yield Remark(
             f"in the column {column} of {table}, '{pair[0]}' and '{pair[1]}' are read as the same "
-            f"number. {_keep(column, function)}, and otherwise the type {sql_type(reading.kind)}",
+            f"number. {_keep_text_advice(column, function)}, "
+            f"and otherwise the type {sql_type(reading.kind)}",
             "identified",
             column,
         )
 
 
-def _as_months(cell: str, function: str) -> str:
+def _months_advice(cell: str, function: str) -> str:
     pattern = "%Y.%m" if cell.index(".") == 4 else "%m.%Y"
     return f"If all cells are months, write {function}(…, dateformat = '{pattern}')"
 
 
-def _keep(column: str, function: str) -> str:
+def _keep_text_advice(column: str, function: str) -> str:
     return f"To keep the text, write {function}(…, types = {literal({column: 'VARCHAR'})})"
 
 
@@ -246,32 +260,32 @@ def _has_other_decimals(files: Sequence[Evidence]) -> bool:
     return bool(re.search(r"\.\d\d0\b", cells) and re.search(r"\.(?!\d{3}\b)", cells))
 
 
-def _doubt(
+def _doubt_about_notation(
     column: str,
-    known: Evidence,
+    evidence: Evidence,
     reading: Reading,
     function: str,
-    has_commas: bool,
+    has_decimal_commas: bool,
     is_comma_separated: bool,
 ) -> str:
     """Return a sentence if a column's notation may be wrong although it fits, and otherwise "".
 
-    `has_commas` says that the table seems to come from a country with decimal commas.
+    `has_decimal_commas` says that the table seems to come from a country with decimal commas.
     """
     notation = reading.notation
-    example = known.example
-    keep = _keep(column, function)
-    if known.old_year:
+    example = evidence.example
+    keep = _keep_text_advice(column, function)
+    if evidence.old_year:
         return (
-            f"the column {column} has two-digit years, such as {_quoted(known.old_year)}. Years up "
-            f"to 68 were read as 20xx. {keep}"
+            f"the column {column} has two-digit years, such as {_cited(evidence.old_year)}. "
+            f"Years up to 68 were read as 20xx. {keep}"
         )
     if example is None:
         return ""
     if isinstance(notation, Calendar) and notation in ORDERS:
         pattern = times.pattern_of(example.text, notation.order)
         year_first_pattern = (
-            "" if known.has_year_last else times.year_first(example.text, notation.order)
+            "" if evidence.has_year_last else times.year_first(example.text, notation.order)
         )
         # Versions and part numbers look like this. Of such dates, only 25.12.23 is common.
         is_code = re.fullmatch(r"\d\d[-.]\d\d[-.]\d\d", example.text) and pattern != "%d.%m.%y"
@@ -283,15 +297,15 @@ def _doubt(
             else ""
         )
         return (
-            f"the column {column}, with {_quoted(example)}, was read as dates. {keep}, and "
+            f"the column {column}, with {_cited(example)}, was read as dates. {keep}, and "
             f"otherwise dateformat = {literal(pattern)}{choice}"
         )
-    kinds = known.kinds or {}
+    kinds = evidence.kinds or {}
     # All values are like `1.200`, which is either 1200 or 1.2.
-    if has_commas and kinds.get(COMMA) == pa.int64() and kinds.get(PLAIN) == pa.float64():
+    if has_decimal_commas and kinds.get(COMMA) == pa.int64() and kinds.get(PLAIN) == pa.float64():
         meaning = "thousands separators" if notation == COMMA else "decimal points"
         return (
-            f"the points in the column {column}, as in {_quoted(example)}, were read as {meaning}. "
+            f"the points in the column {column}, as in {_cited(example)}, were read as {meaning}. "
             f"To choose, write {function}(…, thousands = '.') or decimal_separator = '.'"
         )
     if not pa.types.is_floating(reading.kind):
@@ -299,13 +313,13 @@ def _doubt(
     # Files with decimal commas rarely use commas between fields too, so "3,5" may be a list.
     if notation == COMMA and is_comma_separated and re.fullmatch(r"\d+,\d+", example.text):
         return (
-            f"the column {column}, with {_quoted(example)}, was read as numbers rather than lists. "
+            f"the column {column}, with {_cited(example)}, was read as numbers rather than lists. "
             f"{keep}, and otherwise decimal_separator = ','"
         )
     return ""
 
 
-def _invisible(column: str, cell: Cell) -> str:
+def _invisible_warning(column: str, cell: Cell) -> str:
     """Return the sentence for a text that doesn't equal what a user would type."""
     name = _as_name(column)
     if "\u00a0" in cell.text:
@@ -318,7 +332,7 @@ def _invisible(column: str, cell: Cell) -> str:
         what = "accents apart from their letters"
         remedy = "Convert the file with: uconv -x nfc"
     return (
-        f"the column {column} has {what}, as in {_quoted(cell)}, so texts that look equal may "
+        f"the column {column} has {what}, as in {_cited(cell)}, so texts that look equal may "
         f"differ. {remedy}"
     )
 
@@ -327,33 +341,33 @@ def _as_name(column: str) -> str:
     return column if column.isidentifier() else quoted_name(column)
 
 
-def _kept(column: str, known: Evidence, function: str) -> str:
+def _why_kept_as_text(column: str, evidence: Evidence, function: str) -> str:
     """Return the sentence for a column that stayed text for the query's sake, or "" if its values
     would be text in any case.
     """
-    cell = known.culprit or known.example
-    if cell is None or known.is_quoted or not known.resembles_values:
+    cell = evidence.culprit or evidence.example
+    if cell is None or evidence.is_quoted or not evidence.resembles_values:
         return ""
-    candidates = notations.DATES + (notations.NUMBERS if known.has_unquoted else ())
+    candidates = notations.DATES + (notations.NUMBERS if evidence.has_unquoted else ())
     if not (parses := notations.parsed(pa.array([cell.text]), candidates)):
         return ""
     kind = next(iter(parses.values())).type
     choices = literal({column: "DOUBLE" if kind == pa.int64() else sql_type(kind)})
     return (
-        f"the column {column} is kept as text, such as {_quoted(cell)}, because the query "
+        f"the column {column} is kept as text, such as {_cited(cell)}, because the query "
         f"treats it as text. To choose, write {function}(…, types = {choices}) or "
         f"{literal({column: 'VARCHAR'})}"
     )
 
 
-def _reason(column: str, known: Evidence, function: str) -> str:
+def _why_no_type(column: str, evidence: Evidence, function: str) -> str:
     """Return why no type fits a column, and what to do about it."""
-    example = known.example
-    culprit = known.culprit
+    example = evidence.example
+    culprit = evidence.culprit
     typed_call = f"{function}(…, types = {literal({column: 'DOUBLE'})})"
     # Only text that was parsed leaves an example. Without one, either the values came with types
     # that conflict, or there were no values.
-    if known.kinds is not None and example is None:
+    if evidence.kinds is not None and example is None:
         return (
             "its values have different types. Give them one type in the files, "
             "or convert their text with try_cast in the query"
@@ -362,34 +376,34 @@ def _reason(column: str, known: Evidence, function: str) -> str:
         return (
             f"it has nothing but markers such as NA. If they stand for numbers, write {typed_call}"
         )
-    if known.is_quoted:
+    if evidence.is_quoted:
         typed_call = typed_call.replace(
-            "DOUBLE", sql_type(next(iter((known.kinds or {}).values())))
+            "DOUBLE", sql_type(next(iter((evidence.kinds or {}).values())))
         )
         return (
-            f"its values are strings, such as {_quoted(example)}. "
+            f"its values are strings, such as {_cited(example)}. "
             f"To convert them, write {typed_call}"
         )
-    if known.rivals[:1] == [POINT]:
-        gap = " " if " " in example.text else ","
+    if evidence.rivals[:1] == [POINT]:
+        thousands = " " if " " in example.text else ","
         return (
-            f"{_quoted(example)} may or may not have a thousands separator. Write "
-            f"{function}(…, thousands = '{gap}') or decimal_separator = ','"
+            f"{_cited(example)} may or may not have a thousands separator. Write "
+            f"{function}(…, thousands = '{thousands}') or decimal_separator = ','"
         )
-    if known.rivals:
-        orders = [each.order for each in known.rivals if isinstance(each, Calendar)]
+    if evidence.rivals:
+        orders = [each.order for each in evidence.rivals if isinstance(each, Calendar)]
         patterns = (times.pattern_of(example.text, order) for order in orders)
         choices = " or ".join(f"{function}(…, dateformat = {literal(each)})" for each in patterns)
-        doubt = f"day and month can't be told apart in {_quoted(example)}"
+        doubt = f"day and month can't be told apart in {_cited(example)}"
         return f"{doubt}. Write {choices}"
     # No notation fits. Quote the cell that is to blame, and choose the advice by its looks: months,
     # codes such as 007, dates, amounts with a symbol, or anything else.
     culprit = culprit or example
-    finding = f"it has {_quoted(culprit)}"
+    finding = f"it has {_cited(culprit)}"
     if example != culprit:
-        finding += f" beside {_quoted(example)}"
+        finding += f" beside {_cited(example)}"
     if _MONTH.fullmatch(example.text):
-        return f"{finding}. {_as_months(example.text, function)}"
+        return f"{finding}. {_months_advice(example.text, function)}"
     if re.fullmatch(r"[-+]?\d+", culprit.text) and not times.resembles(example.text):
         return f"{finding}, which a number would not keep as it is. For numbers, write {typed_call}"
     if times.resembles(culprit.text):
@@ -411,7 +425,7 @@ def _reason(column: str, known: Evidence, function: str) -> str:
     return remedy
 
 
-def _calls(
+def _explicit_calls(
     function: str,
     name: str,
     evidence: TableEvidence,

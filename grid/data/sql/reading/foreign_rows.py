@@ -50,8 +50,8 @@ UNITS = 10**6
 """Numbers are counted in millionths, so that their sums are exact."""
 _TOTAL = re.compile(r"(?i)(grand |sub)?(totals?|totale|totaal|sum|summe|gesamt(summe)?)( ?[:(].*)?")
 _NUMBER = re.compile(r"[-+]?[0-9]{1,15}(\.[0-9]+)?")
-_WITH_POINTS = str.maketrans("(\u2212", "--", f",) %$€£¥{GAPS}")
-_WITH_COMMAS = str.maketrans("(\u2212,", "--.", f".) %$€£¥{GAPS}")
+_PLAIN_FROM_POINTS = str.maketrans("(\u2212", "--", f",) %$€£¥{GAPS}")
+_PLAIN_FROM_COMMAS = str.maketrans("(\u2212,", "--.", f".) %$€£¥{GAPS}")
 Columns = list[list[str]]
 """The examined cells as text, indexed by column and then by row."""
 
@@ -75,12 +75,12 @@ def notes(chunk: Chunk, rows: Any, length: int) -> list[Note]:
     max_rows = min(END_ROWS, max(END_CELLS // rows.num_columns, 4 * GLANCE_ROWS))
     # Only the table's first CSV file and sheets have no `model` (see `GLANCE_ROWS`).
     skips_glance = chunk.model is None and not chunk.start
-    counts = [max_rows] if skips_glance else [GLANCE_ROWS, max_rows]
-    for count in counts:
-        cells = [_stripped(column) for column in _ends(rows, count).columns]
+    sample_sizes = [max_rows] if skips_glance else [GLANCE_ROWS, max_rows]
+    for end_rows in sample_sizes:
+        cells = [_stripped(column) for column in _ends(rows, end_rows).columns]
         # We see the whole file if its two ends meet, it wasn't split into chunks (`first_line`),
         # and the reader had no limit on its `rows`.
-        is_whole = length <= 2 * count and not chunk.first_line and chunk.rows is None
+        is_whole = length <= 2 * end_rows and not chunk.first_line and chunk.rows is None
         row_by_suspicion = {
             "be a further header": next(_headers(rows.column_names, cells, not chunk.start), None),
             "hold totals": next(_totals(cells, is_whole), None),
@@ -139,13 +139,13 @@ def _begins_with_units(cells: Columns) -> bool:
 
     The row and the columns may both be mostly empty.
     """
-    tops = []
-    for top, *below in filter(None, cells):
+    cells_above_values = []
+    for first, *below in filter(None, cells):
         filled = [cell for cell in below if cell not in MISSING][:20]
         if filled and all(map(resembles_value, filled)):
-            tops.append(top)
-    units = [top for top in tops if top.strip("-?.") and top not in MISSING]
-    return bool(units) and not any(resembles_value(top) or _is_null(top) for top in units)
+            cells_above_values.append(first)
+    units = [first for first in cells_above_values if first.strip("-?.") and first not in MISSING]
+    return bool(units) and not any(resembles_value(first) or _is_null(first) for first in units)
 
 
 def _is_null(cell: str) -> bool:
@@ -161,7 +161,7 @@ def _numbers(column: list[str]) -> list[int]:
     # Cells such as `1,5` or `1.234.567` show decimal commas. Both translations drop currencies and
     # thousands separators, and turn `(5)` into `-5`. They run once, on the joined cells.
     has_commas = re.search(r",\d\d?\b|\.\d{3}[.,]", " ".join(column))
-    plain = _WITH_COMMAS if has_commas else _WITH_POINTS
+    plain = _PLAIN_FROM_COMMAS if has_commas else _PLAIN_FROM_POINTS
     return [
         round(float(text) * UNITS) if _NUMBER.fullmatch(text) else 0
         for text in "\0".join(column).translate(plain).split("\0", len(column) - 1)
@@ -171,15 +171,15 @@ def _numbers(column: list[str]) -> list[int]:
 def _totals(cells: Columns, is_whole: bool) -> Iterator[int]:
     """Yield the indexes of rows that look like totals. `is_whole` is false for a sample."""
     # Convert only the columns that have a number in one of four cells near their ends.
-    numbers = [_numbers(each) for each in cells if any(_numbers(each[1:3] + each[-2:]))]
+    number_columns = [_numbers(each) for each in cells if any(_numbers(each[1:3] + each[-2:]))]
     # For each row that is a sum, this has the odds against chance in each column where it is.
-    odds: dict[int, list[float]] = {}
-    for column in numbers:
+    odds_by_row: dict[int, list[float]] = {}
+    for column in number_columns:
         for index, column_odds in (_subtotals(column) | _grand_total(column, is_whole)).items():
-            odds.setdefault(index, []).append(column_odds)
-    for index, each in odds.items():
+            odds_by_row.setdefault(index, []).append(column_odds)
+    for index, each in odds_by_row.items():
         # The numbers that are no sums, such as an id, suggest an ordinary row.
-        non_sum_count = sum(bool(column[index]) for column in numbers) - len(each)
+        non_sum_count = sum(bool(column[index]) for column in number_columns) - len(each)
         if index == len(cells[0]) - 1:
             each.append(max(map(_odds_of_last_label, cells)))
         # Standing out multiplies the odds by `ODDS_MIN`. Each of up to three numbers that are no
@@ -254,20 +254,20 @@ def _subtotals(column: list[int]) -> dict[int, float]:
     """
     # Numbers of both signs have small sums, which meet by chance far more often.
     min_subtotal = (1000 if min(column) < 0 < max(column) else 10) * math.gcd(*column, UNITS)
-    for order in () if _is_sorted(column) else (range(len(column)), range(len(column))[::-1]):
+    for indexes in () if _is_sorted(column) else (range(len(column)), range(len(column))[::-1]):
         # For each running sum after which a group may begin, this has the count of numbers so far,
         # and the subtotals of the groups before it.
-        starts: dict[int, tuple[int, list[int]]] = {0: (0, [])}
+        group_starts: dict[int, tuple[int, list[int]]] = {0: (0, [])}
         running_sum = 0
-        for count, index in enumerate(index for index in order if column[index]):
-            if start := starts.get(running_sum - column[index]):
-                first_count, earlier_rows = start
+        for count, index in enumerate(index for index in indexes if column[index]):
+            if start := group_starts.get(running_sum - column[index]):
+                count_at_start, earlier_subtotals = start
                 # A group with one term or a small sum continues the chain, but is no evidence.
-                is_sum = count - first_count > 1 and abs(column[index]) >= min_subtotal
-                subtotal_rows = [*earlier_rows, index] if is_sum else earlier_rows
-                starts[running_sum + column[index]] = count + 1, subtotal_rows
+                is_evidence = count - count_at_start > 1 and abs(column[index]) >= min_subtotal
+                subtotal_rows = [*earlier_subtotals, index] if is_evidence else earlier_subtotals
+                group_starts[running_sum + column[index]] = count + 1, subtotal_rows
                 # Two groups suffice only if nothing but a grand total follows.
-                if len(subtotal_rows) >= (2 if abs(index - order[-1]) <= 1 else 4):
+                if len(subtotal_rows) >= (2 if abs(index - indexes[-1]) <= 1 else 4):
                     return {subtotal_rows[0]: ODDS_MIN ** len(subtotal_rows)}
             running_sum += column[index]
     return {}

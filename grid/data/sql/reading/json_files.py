@@ -91,25 +91,29 @@ class _Parser:
     """Turns consecutive pieces of a file into tables.
 
     In the first pass, `schema` is None and the rows decide the types. In the second pass
-    (`_is_final`), every table must get the columns and types of `schema`.
+    (`_is_second_pass`), every table must get the columns and types of `schema`.
     """
 
     def __init__(self, chunk: Chunk, schema: Any, tell: Tell) -> None:
         self._options = chunk.options or {}
         self._tell = tell
         self.scanner = Scanner(tell, self._options.get("ignore_errors", False))
-        self._fields = {} if schema is None else {each.name: each for each in schema}
+        self._final_fields = {} if schema is None else {each.name: each for each in schema}
         # The columns from folder names (`constants`) are added by the caller.
-        self._fields = {n: each for n, each in self._fields.items() if n not in chunk.constants}
-        self._is_final = schema is not None
+        self._final_fields = {
+            n: each for n, each in self._final_fields.items() if n not in chunk.constants
+        }
+        self._is_second_pass = schema is not None
         # Errors cite line numbers, which are unknown if the chunk is only a part of its file.
         self._counts_lines = not chunk.first_line
-        self._names: list[str] = [*(self._fields or self._options.get("names", ()))]
+        self._fixed_names: list[str] = [*(self._final_fields or self._options.get("names", ()))]
         """The columns to yield. If there are none, the rows tell."""
-        self._wanted = {*map(folded, self._names or chunk.columns)}
+        self._query_names = {*map(folded, self._fixed_names or chunk.columns)}
         """The names that the query may need, `folded` to match in any case. Empty means all."""
-        self._typed = {*map(folded, self._options.get("types", ()))}
-        self._known = _without_times([*self._fields.values()]) if self._is_final else None
+        self._user_typed = {*map(folded, self._options.get("types", ()))}
+        self._expected_fields = (
+            _without_times([*self._final_fields.values()]) if self._is_second_pass else None
+        )
         """The fields with which Arrow's parser is tried first."""
 
     def table(self, piece: bytes) -> Any:
@@ -118,13 +122,13 @@ class _Parser:
             if self._counts_lines:
                 self.scanner.line += piece.count(b"\n") or piece.count(b"\r")
             count = len(table)
-            names = self._kept(table.schema.names)
+            names = self._output_names(table.schema.names)
             fields_and_values = [self._column(name, table[name].chunk(0), {str}) for name in names]
         elif rows := [*self.scanner.rows(piece.decode(), is_last=not piece)]:
             count = len(rows)
-            values = json_records.members(rows, self._names)
+            values = json_records.members(rows, self._fixed_names)
             fields_and_values = [
-                self._by_python(name, values[name]) for name in self._kept([*values])
+                self._by_python(name, values[name]) for name in self._output_names([*values])
             ]
         else:
             return None
@@ -136,15 +140,17 @@ class _Parser:
             pa.schema(field for field, _ in fields_and_values),
         )
 
-    def _kept(self, names: list[str]) -> list[str]:
+    def _output_names(self, names: list[str]) -> list[str]:
         """Return the columns to yield. The first pass keeps one even if none is wanted."""
-        wanted = [name for name in names if not self._wanted or folded(name) in self._wanted]
-        fallback = [] if self._is_final else names[:1]
-        return self._names or wanted or fallback
+        wanted = [
+            name for name in names if not self._query_names or folded(name) in self._query_names
+        ]
+        fallback = [] if self._is_second_pass else names[:1]
+        return self._fixed_names or wanted or fallback
 
-    def _is_typed(self, name: str) -> bool:
+    def _is_user_typed(self, name: str) -> bool:
         """Return whether the user has chosen the column's type. It is then parsed from text."""
-        return bool(self._options.get("all_varchar")) or folded(name) in self._typed
+        return bool(self._options.get("all_varchar")) or folded(name) in self._user_typed
 
     def _by_arrow(self, piece: bytes) -> Any:
         """Return the rows of `piece` with all strings unparsed, or None if that isn't safe."""
@@ -154,11 +160,11 @@ class _Parser:
             return None
         # 1. Parse with the types of the previous piece, or at first with those of a short probe. If
         # they don't fit, the first pass lets Arrow infer new ones.
-        if self._known is None:
+        if self._expected_fields is None:
             head = _parsed(piece[: piece.find(b"\n", PROBE_BYTES) + 1], None)
-            self._known = [] if head is None else _without_times([*head.schema])
-        table = _parsed(piece, self._known)
-        if table is None and self._known and not self._is_final:
+            self._expected_fields = [] if head is None else _without_times([*head.schema])
+        table = _parsed(piece, self._expected_fields)
+        if table is None and self._expected_fields and not self._is_second_pass:
             table = _parsed(piece, None)
         if table is None:
             return None
@@ -166,27 +172,27 @@ class _Parser:
         # those fields as text.
         if (fields := _without_times([*table.schema])) != [*table.schema]:
             table = _parsed(piece, fields)
-        if not self._is_final:
-            self._known = fields
+        if not self._is_second_pass:
+            self._expected_fields = fields
         # 3. Leave the piece to Python if a column is missing, doesn't have its final type, is
         # needed as text for a type that the user chose, or may have lost digits. Python also
         # handles keys that differ only in case.
-        if table is None or not {*self._names} <= {*table.schema.names}:
+        if table is None or not {*self._fixed_names} <= {*table.schema.names}:
             return None
-        for name in self._kept(table.schema.names):
+        for name in self._output_names(table.schema.names):
             kind = table[name].type
-            if self._is_final and pa.field(name, kind) not in (self._known or ()):
+            if self._is_second_pass and pa.field(name, kind) not in (self._expected_fields or ()):
                 return None
-            if self._is_typed(name) and kind not in (pa.string(), pa.null()):
+            if self._is_user_typed(name) and kind not in (pa.string(), pa.null()):
                 return None
-            if not _is_faithful(table[name].chunk(0), piece):
+            if not _is_lossless(table[name].chunk(0), piece):
                 return None
         return table if _are_distinct(table.schema.names) else None
 
     def _by_python(self, name: str, values: list[Any]) -> tuple[Any, Any]:
-        kind = pa.string() if self._is_typed(name) else None
-        if self._is_final:
-            (field,) = _without_times([self._fields[name]])
+        kind = pa.string() if self._is_user_typed(name) else None
+        if self._is_second_pass:
+            (field,) = _without_times([self._final_fields[name]])
             kind = field.type
         classes = {*map(type, values)} - {type(None)}
         return self._column(name, json_records.array(values, kind, self._tell), classes)
@@ -197,7 +203,7 @@ class _Parser:
         `classes` has the Python types of the JSON values. They show whether a column of text came
         from strings alone, or also from numbers, objects or arrays.
         """
-        field = self._fields.get(name)
+        field = self._final_fields.get(name)
         if pa.types.is_nested(values.type):
             if _depth(values.type) > DEPTH_MAX:
                 raise ValueError(
@@ -215,7 +221,7 @@ class _Parser:
         # parsed further.
         if field is not None:
             return field, values
-        if values.type != pa.string() or (classes & {dict, list} and not self._is_typed(name)):
+        if values.type != pa.string() or (classes & {dict, list} and not self._is_user_typed(name)):
             return columns.any_case(name, values.type), values
         return columns.guessed(name, classes == {str}, has_floats=Decimal in classes), values
 
@@ -245,13 +251,13 @@ def _are_distinct(names: list[str]) -> bool:
     return len({*map(folded, names)}) == len(names)
 
 
-def _is_faithful(values: Any, piece: bytes) -> bool:
+def _is_lossless(values: Any, piece: bytes) -> bool:
     """Return False if `values` may have a rounded integer, or keys that differ only in case."""
     if pa.types.is_struct(values.type):
         names = [each.name for each in values.type]
-        return _are_distinct(names) and all(_is_faithful(each, piece) for each in values.flatten())
+        return _are_distinct(names) and all(_is_lossless(each, piece) for each in values.flatten())
     if pa.types.is_list(values.type):
-        return _is_faithful(values.values, piece)
+        return _is_lossless(values.values, piece)
     # Floats are exact for integers below 2**53, which has 16 digits. A larger value is harmless
     # unless the text spells it as an integer.
     if values.type == pa.float64() and (pc.max(pc.abs(values)).as_py() or 0) >= 1 << 53:

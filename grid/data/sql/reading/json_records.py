@@ -44,7 +44,7 @@ class Scanner:
         """The number of the line in which the text that has not been parsed begins."""
         self.form = "newline_delimited"
         """The shape of the text so far, as the option `format` calls it."""
-        self._held: list[str] = []
+        self._unparsed: list[str] = []
         """The text that is not parsed yet: the start of an incomplete row, and the later pieces."""
         self._in_array = False
         self._skipped_indent = math.inf
@@ -58,20 +58,20 @@ class Scanner:
     @property
     def is_between_rows(self) -> bool:
         """True unless an object or an array is still open."""
-        return not self._held and not self._in_array
+        return not self._unparsed and not self._in_array
 
     def rows(self, piece: str, is_last: bool = False) -> Iterator[dict[str, Any]]:
         """Yield the rows that are complete. Invalid JSON raises ValueError, with its line."""
-        self._held.append(piece.replace("\r\n", "\n").replace("\r", "\n"))
+        self._unparsed.append(piece.replace("\r\n", "\n").replace("\r", "\n"))
         # An incomplete row is parsed again from its start. Waiting until its text has doubled keeps
         # the time linear.
         if (
-            len(self._held) > 1
+            len(self._unparsed) > 1
             and not is_last
-            and sum(map(len, self._held)) < 2 * len(self._held[0])
+            and sum(map(len, self._unparsed)) < 2 * len(self._unparsed[0])
         ):
             return
-        text = "".join(self._held)
+        text = "".join(self._unparsed)
         offset = 0
         # Each round consumes a bracket of the top-level array or a row. An incomplete row ends the
         # loop, and is held for the next piece. Anything else sets `fault`, which is raised or
@@ -85,14 +85,14 @@ class Scanner:
                 row, end = self._decode(text, offset)
             except json.JSONDecodeError as error:
                 # The json module tells its errors apart only by their text.
-                is_cut = error.msg.startswith("Unterminated")
-                if not is_last and (is_cut or error.pos > len(text) - TOKEN_CHARS_MAX):
+                is_open_string = error.msg.startswith("Unterminated")
+                if not is_last and (is_open_string or error.pos > len(text) - TOKEN_CHARS_MAX):
                     break
                 fault_offset, fault = (
                     error.pos,
                     f"is not valid JSON ({error.msg.removesuffix(' at')})",
                 )
-                if is_cut or (is_last and not text[fault_offset:].strip()):
+                if is_open_string or (is_last and not text[fault_offset:].strip()):
                     fault_offset = offset
                     fault = "begins a row that is cut off by the end of the file"
             except (RecursionError, ValueError, ArithmeticError):
@@ -103,7 +103,7 @@ class Scanner:
                     if self.form == "newline_delimited" and text.find("\n", offset, end) >= 0:
                         self.form = "unstructured"
                     if self._skipped_indent < math.inf:
-                        self._resume(text, offset)
+                        self._check_row_after_errors(text, offset)
                     yield row or {}
                     offset = end
                     continue
@@ -119,9 +119,9 @@ class Scanner:
                 "Get a complete copy, or add the final ]"
             )
         self.line += text.count("\n", 0, offset)
-        self._held = [text[offset:]] if offset < len(text) else []
+        self._unparsed = [text[offset:]] if offset < len(text) else []
 
-    def _resume(self, text: str, offset: int) -> None:
+    def _check_row_after_errors(self, text: str, offset: int) -> None:
         """Raise ValueError if the first object after invalid lines may be a part of them."""
         if _indent(text, offset) > self._skipped_indent:
             line = self.line + text.count("\n", 0, offset)

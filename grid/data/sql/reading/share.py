@@ -14,9 +14,9 @@ share again, with the types of the whole table. That second pass gathers no evid
 `_Reader` is a pipeline that Parquet's writer pulls:
 
 1. `_blocks` reads the chunks, and sets the readers' notes aside.
-2. `_runs` groups small blocks, so that they can be handled in one step.
-3. `_typed` adds the rows to the share's evidence, checks the guess, and parses them.
-4. `_review` records the spellings of numbers, and the evidence of each chunk by itself.
+2. `_block_groups` groups small blocks, so that they can be handled in one step.
+3. `_examine_and_parse` adds the rows to the share's evidence, checks the guess, and parses them.
+4. `_record_details` records the spellings of numbers, and the evidence of each chunk by itself.
 """
 
 from __future__ import annotations
@@ -100,28 +100,28 @@ class _Block(NamedTuple):
     """The index of its chunk in the share."""
 
 
-def _runs(blocks: Iterator[_Block]) -> Iterator[list[_Block]]:
+def _block_groups(blocks: Iterator[_Block]) -> Iterator[list[_Block]]:
     """Group consecutive blocks that have the same schema, until a group has `RUN_BYTES`.
 
     The first block stays alone. It always adds to the evidence, so `_Reader.tables` would have to
     process its group twice.
     """
     yield from ([first] for first in itertools.islice(blocks, 1))
-    run: list[_Block] = []
+    group: list[_Block] = []
     size = 0
     for block in blocks:
-        if run and not block.rows.schema.equals(run[0].rows.schema, check_metadata=True):
-            yield run
-            run = []
+        if group and not block.rows.schema.equals(group[0].rows.schema, check_metadata=True):
+            yield group
+            group = []
             size = 0
-        run.append(block)
+        group.append(block)
         size += block.rows.get_total_buffer_size()
         if size >= RUN_BYTES:
-            yield run
-            run = []
+            yield group
+            group = []
             size = 0
-    if run:
-        yield run
+    if group:
+        yield group
 
 
 class _Reader:
@@ -133,9 +133,9 @@ class _Reader:
         self.evidence: TableEvidence = {}
         self.notes: dict[tuple[str, str], Note] = {}
         """One note for each kind of note and file name."""
-        self._own: dict[tuple[str, int], Evidence] = {}
+        self._chunk_evidence: dict[tuple[str, int], Evidence] = {}
         """The evidence of single chunks, by the column's name and the chunk's index."""
-        self._cells: dict[str, Any] = {}
+        self._spellings: dict[str, Any] = {}
         """The distinct texts that were seen in each numeric column, up to a limit."""
         self.is_whole = True
         """True as long as `readings` suits all blocks, so that the written file is complete."""
@@ -143,8 +143,8 @@ class _Reader:
         self.file = first.file.name
         """The name of the file that is being parsed, for error messages."""
         self._chunks = chunks
-        self._given = given
-        self._is_final = decided is not None
+        self._input_schema = given
+        self._is_second_pass = decided is not None
         options = OPTIONS_0_1_0 if first.options is None else first.options
         # Release 0.1.0 keeps the keys `id` and `ID` of JSON apart.
         self._matches_names = first.options is not None or first.kind != "json"
@@ -152,22 +152,24 @@ class _Reader:
 
     def tables(self) -> Iterator[Any]:
         """Yield the typed rows. After a decision is overturned, only gather evidence."""
-        for run in _runs(self._blocks()):
+        for group in _block_groups(self._blocks()):
             # Typing a block has a high fixed cost, so the blocks of small files are typed together.
             # But new evidence quotes cells with their file and row, which the joined block doesn't
             # know. If the evidence changes, we therefore roll back and take the blocks one by one.
-            if len(run) > 1:
+            if len(group) > 1:
                 saved_state = dict(self.evidence), self.readings, self.is_whole
-                table = self._typed(run[0]._replace(rows=pa.concat_tables(b.rows for b in run)))
+                table = self._examine_and_parse(
+                    group[0]._replace(rows=pa.concat_tables(b.rows for b in group))
+                )
                 if self.evidence == saved_state[0]:
-                    self._review(run)
+                    self._record_details(group)
                     if self.is_whole:
                         yield table
                     continue
                 self.evidence, self.readings, self.is_whole = saved_state
-            for block in run:
-                table = self._typed(block)
-                self._review([block])
+            for block in group:
+                table = self._examine_and_parse(block)
+                self._record_details([block])
                 if self.is_whole:
                     yield table
 
@@ -177,41 +179,45 @@ class _Reader:
         nothing = Evidence()
         by_column = {}
         for name, evidence in self.evidence.items():
-            by_chunk = tuple(self._own.get((name, index), nothing) for index in chunks)
+            by_chunk = tuple(self._chunk_evidence.get((name, index), nothing) for index in chunks)
             cells: tuple[str, ...] = ()
-            if name in self._cells:
-                cells = columns.sampled(self._cells[name], evidence, self._rules(name))
+            if name in self._spellings:
+                cells = columns.sampled(self._spellings[name], evidence, self._rules(name))
             by_column[name] = replace(evidence, by_chunk=by_chunk, cells=cells)
         return by_column
 
-    def _review(self, run: list[_Block]) -> None:
-        """Update `_cells` and `_own` from blocks that `_typed` has added to the evidence.
+    def _record_details(self, group: list[_Block]) -> None:
+        """Update `_spellings` and `_chunk_evidence` from blocks that are already in `evidence`.
 
         They answer two questions that the share's combined evidence can't:
 
-        - `_cells`: would two different texts become one number, like the codes 250.1 and 250.10?
-        - `_own`: which notations does each file allow by itself? One file may have decimal commas
-          and another decimal points.
+        - `_spellings`: would two texts become one number, like the codes 250.1 and 250.10?
+        - `_chunk_evidence`: which notations does each file allow by itself? One file may have
+          decimal commas and another decimal points.
         """
-        rows = pa.concat_tables(block.rows for block in run)
+        rows = pa.concat_tables(block.rows for block in group)
         # These are the numbers of distinct cells to collect. Integers have few spellings, so we
         # keep only a small sample, in case later rows turn the column into floats.
         limits = {pa.int64(): columns.RETURNED_CELLS_MAX, pa.float64(): columns.CELLS_MAX}
         for index, (name, field) in enumerate(zip(self._names(rows), rows.schema, strict=True)):
             share_evidence = self.evidence.get(name) or Evidence()
-            cells = self._cells.get(name, pa.array([], pa.string()))
+            cells = self._spellings.get(name, pa.array([], pa.string()))
             limit = max(
                 (limits.get(kind, 0) for kind in (share_evidence.kinds or {}).values()), default=0
             )
             if columns.is_guessed(field) and len(cells) < limit:
-                self._cells[name] = pa.chunked_array([cells, *rows.column(index).chunks]).unique()
+                self._spellings[name] = pa.chunked_array(
+                    [cells, *rows.column(index).chunks]
+                ).unique()
             # A chunk needs its own evidence only if the column's spelling may vary by country.
-            for block, file, row, chunk in run if share_evidence.is_regional else ():
+            for block, file, row, chunk in group if share_evidence.is_regional else ():
                 # While the run ends in chunk 0, that chunk's evidence equals the share's.
                 chunk_evidence = (
-                    self._own.get((name, chunk), Evidence()) if run[-1].chunk else share_evidence
+                    self._chunk_evidence.get((name, chunk), Evidence())
+                    if group[-1].chunk
+                    else share_evidence
                 )
-                self._own[name, chunk] = columns.examined_alone(
+                self._chunk_evidence[name, chunk] = columns.examined_alone(
                     chunk_evidence,
                     share_evidence,
                     block.column(index),
@@ -234,7 +240,7 @@ class _Reader:
         ]
         for index, chunk in enumerate(self._chunks):
             row = 1
-            for block in blocks.read(chunk, self._given):
+            for block in blocks.read(chunk, self._input_schema):
                 if isinstance(block, Note):
                     self.notes.setdefault((block.kind, block.file), block)
                     continue
@@ -245,7 +251,7 @@ class _Reader:
             (n.kind, n.file): n for n in drift.notes(self._chunks[0].kind, files_and_columns)
         }
 
-    def _typed(self, source: _Block) -> Any:
+    def _examine_and_parse(self, source: _Block) -> Any:
         """Add a block to the evidence, and return its rows parsed by `readings`.
 
         If `is_whole` is false afterwards, the rows are returned unparsed and must not be written.
@@ -255,7 +261,7 @@ class _Reader:
         # Examining a column parses it. Keep the results, so that it needn't be parsed again below.
         parsed_values: dict[str, Any] = {}
         fields = [*zip(names, block.schema, block.columns, strict=True)]
-        if not self._is_final:
+        if not self._is_second_pass:
             for name, field, values in fields:
                 earlier_evidence = self.evidence.get(name) or Evidence()
                 self.evidence[name], parsed_values[name] = columns.examined(
@@ -269,7 +275,7 @@ class _Reader:
             self.readings = new_readings if self.readings is None else self.readings
             self.is_whole = self.is_whole and new_readings == self.readings
             self.is_whole = self.is_whole and not any(
-                _needs_reader(field, new_readings[name].kind) for name, field, _ in fields
+                _needs_rereading(field, new_readings[name].kind) for name, field, _ in fields
             )
         assert self.readings is not None
         self.is_whole = self.is_whole and self.readings.keys() >= {*names}
@@ -288,7 +294,7 @@ class _Reader:
         )
 
 
-def _needs_reader(field: Any, kind: Any) -> bool:
+def _needs_rereading(field: Any, kind: Any) -> bool:
     """Return whether a cast can't be trusted to give the values of `field` the type `kind`.
 
     A number or a time that is cast to text loses the file's spelling. A cast between structs drops

@@ -67,12 +67,12 @@ def to_iso(texts: Any, order: str, pattern: str = "") -> Any:
     # hour in the first, so a one-character mark (see `_iso_rest`) is carried over. For example,
     # "25 Dec 2023 1:30 PM" becomes "25 Dec 2023 1p" and ":30:00", and then "2023-12-25 13:30:00".
     parts = pc.split_pattern(pc.binary_join_element_wise(texts, "", ":"), ":", max_splits=1)
-    coded = pc.list_element(parts, 1).dictionary_encode()
-    rests = pa.array(map(_iso_rest, coded.dictionary.to_pylist()), pa.string())
-    marks = pc.utf8_slice_codeunits(rests, 0, 1).take(coded.indices)
+    encoded_rests = pc.list_element(parts, 1).dictionary_encode()
+    rests = pa.array(map(_iso_rest, encoded_rests.dictionary.to_pylist()), pa.string())
+    marks = pc.utf8_slice_codeunits(rests, 0, 1).take(encoded_rests.indices)
     starts = pc.binary_join_element_wise(pc.list_element(parts, 0), marks, "")
     starts = _mapped(starts, lambda text: _iso_start(text, order, pattern))
-    rests = pc.utf8_slice_codeunits(rests, 1).take(coded.indices)
+    rests = pc.utf8_slice_codeunits(rests, 1).take(encoded_rests.indices)
     return pc.binary_join_element_wise(starts, rests, "")
 
 
@@ -121,7 +121,7 @@ def _strptime(text: str, pattern: str) -> datetime.datetime:
 
 def _roles(match: re.Match[str], order: str) -> str:
     """Return the order of the three parts that `_DAY` has found, or "" if they are no date."""
-    first, gap, second, other_gap, third = match.group(2, 3, 4, 5, 6)
+    first, separator, second, other_separator, third = match.group(2, 3, 4, 5, 6)
     if not first.isdigit():
         return "mdy" if _month(first) and second.isdigit() else ""
     if not second.isdigit():
@@ -129,13 +129,17 @@ def _roles(match: re.Match[str], order: str) -> str:
             return ""
         return "ymd" if len(first) == 4 else "dmy"
     # Values such as 1.2.10 and 2024.1.3 are versions or codes, rather than dates.
-    is_code = gap != "/" and len(third) != 4 and min(map(len, (first, second, third))) < 2
-    if gap != other_gap or gap == " " or (is_code and (gap == "." or len(first) != 4)):
+    is_code = separator != "/" and len(third) != 4 and min(map(len, (first, second, third))) < 2
+    if (
+        separator != other_separator
+        or separator == " "
+        or (is_code and (separator == "." or len(first) != 4))
+    ):
         return ""
     if len(first) == 4:
         return "ymd"
     # People put a two-digit year first only where they shorten an ISO date.
-    return "" if order == "ymd" and gap != "-" else order
+    return "" if order == "ymd" and separator != "-" else order
 
 
 def _month(name: str) -> int:
@@ -185,8 +189,8 @@ def _iso_rest(text: str) -> str:
         return "-"
     if not (match := _AFTER_HOUR.fullmatch(text)):
         raise ValueError(text)
-    minute, second, half, zone = match.groups("")
-    return f"{half.lower() or 'h'}:{minute}{second.replace(',', '.') or ':00'}{_iso_zone(zone)}"
+    minute, second, am_pm, zone = match.groups("")
+    return f"{am_pm.lower() or 'h'}:{minute}{second.replace(',', '.') or ':00'}{_iso_zone(zone)}"
 
 
 def _iso_zone(text: str) -> str:

@@ -35,7 +35,7 @@ MICROSECONDS = {
 """The length of each unit that has a fixed length."""
 MONTHS = {"month": 1, "quarter": 3, "year": 12, "decade": 120, "century": 1200, "millennium": 12000}
 """The length of each other unit."""
-_DAYS = frozenset({"day", "week", *MONTHS})
+_WHOLE_DAY_UNITS = frozenset({"day", "week", *MONTHS})
 _SPELLINGS = {
     "microsecond": "us usec",
     "millisecond": "ms msec",
@@ -84,7 +84,7 @@ def interval(count: exp.Expr, unit: str, size: int = 1) -> exp.Expr:
     is_whole_count = is_a(count, "integer") or (
         count.is_string and count.name.lstrip("-").isdigit()
     )
-    span.meta["is_whole_days"] = unit in _DAYS and is_whole_count
+    span.meta["is_whole_days"] = unit in _WHOLE_DAY_UNITS and is_whole_count
     return span
 
 
@@ -101,7 +101,9 @@ def is_whole_days(span: exp.Expr | Field) -> bool:
         # "." and ":" count as words that are no unit, which rules out '1.5 days' and '01:30'.
         words = re.findall(r"[a-zA-Z]+|[.:]", " ".join(texts))
         is_whole_count = all(is_a(each, "integer") for each in span.find_all(exp.Column))
-        return bool(words) and is_whole_count and _DAYS.issuperset(map(unit_named, words))
+        return (
+            bool(words) and is_whole_count and _WHOLE_DAY_UNITS.issuperset(map(unit_named, words))
+        )
     else:
         # The conditions of a CASE don't matter.
         values = (each.args.get("true", each) for each in span.iter_expressions())
@@ -114,8 +116,8 @@ def seconds(span: exp.Expr) -> exp.Expr:
     if not is_a(span, "duration"):
         return build("date_part('epoch', $1)", span)
     # For a duration, `date_part` drops the fraction, and returns null beyond 68 years.
-    ticks = 1000 ** ("s", "ms", "us", "ns").index(type_of(span).unit)
-    return build("CAST(arrow_cast($1, 'Int64') AS DOUBLE) / $2", span, ticks)
+    ticks_per_second = 1000 ** ("s", "ms", "us", "ns").index(type_of(span).unit)
+    return build("CAST(arrow_cast($1, 'Int64') AS DOUBLE) / $2", span, ticks_per_second)
 
 
 @rule(exp.Interval)
