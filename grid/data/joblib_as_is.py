@@ -36,7 +36,12 @@ from grid.data.joblib import AHEAD_CALLS, Callback, _Run, _RunOwner
 
 
 class AsIsBackend(_RunOwner, LokyBackend):  # type: ignore[misc]
-    """joblib's default backend, which starts its own processes only for calls that stay local."""
+    """joblib's default backend, which starts its own processes only for calls that stay local.
+
+    `submit` offers each batch to `_send`, and falls back to loky if that raises. `_run` submits the
+    batches of one invocation of `Parallel` as tasks, and calls joblib back as they finish (see
+    `joblib.py`). It is None until the first batch, and again once the invocation has ended.
+    """
 
     _is_local = False
     """True once a batch could not be sent. All later batches of this `Parallel` then stay local."""
@@ -48,6 +53,7 @@ class AsIsBackend(_RunOwner, LokyBackend):  # type: ignore[misc]
         self._initializer = options.get("initializer"), options.get("initargs", ())
         self._calls_per_machine = n_jobs if n_jobs > 0 else None
         self._shares_arrays = options.get("mmap_mode") in ("r+", "w+")
+        # joblib's default queues only two calls for each local process, too few to fill a grid.
         if str(parallel.pre_dispatch).replace(" ", "") == "2*n_jobs":
             parallel.pre_dispatch = AHEAD_CALLS
         parallel._backend = copy.copy(self)
@@ -82,7 +88,8 @@ class AsIsBackend(_RunOwner, LokyBackend):  # type: ignore[misc]
         if self._run is None:
             if self._shares_arrays:
                 raise StaysLocal("its calls share arrays through mmap_mode")
-            # Bring the record of the script's changes to its modules up to date, and ask for it.
+            # `check_tracked` looks for changes within large values, which `capture` doesn't read.
+            # `capture` then returns the script's changes to its modules, or None if there are none.
             MODULES.check_tracked()
             if MODULES.capture() is not None:
                 raise StaysLocal("the script has changed a module that its processes import afresh")
@@ -95,7 +102,8 @@ class AsIsBackend(_RunOwner, LokyBackend):  # type: ignore[misc]
             )
             self._run = _Run(calls, None, self.inner_max_num_threads)
         self._scan.collect(batch.items)
-        # The full check is repeated only if this batch reaches code that no earlier one did.
+        # The full check examines the variables that the collected code uses. It is repeated only if
+        # this batch reaches code that no earlier one did.
         if len(self._scan.code) > self._checked_count:
             self._checked_count = len(self._scan.code)
             self._scan.collect_call(batch.items)

@@ -45,7 +45,11 @@ class Written(list[tuple[int, str, int]]):
 
 
 class _Partd:
-    """An in-memory substitute for a partd, with the methods that Dask's shuffle tasks call."""
+    """An in-memory substitute for a partd, with the methods that Dask's shuffle tasks call.
+
+    A writer's partd collects `_shares` through `append`. A reader's partd is made with that
+    reader's rows as its `content`, which `get` returns.
+    """
 
     def __init__(self, content: Any = None) -> None:
         self._content = content
@@ -78,7 +82,12 @@ class _Partd:
 
 
 def _write(write: Any, first: Any, second: Any, readers: Any, _folder: None, *more: Any) -> Written:
-    """Run Dask's function `write` on an in-memory partd, and store the shares that it appends."""
+    """Run Dask's function `write` on an in-memory partd, and store the shares that it appends.
+
+    `first`, `second` and `readers` are passed through. They are `(df, col, _filter)` for a data
+    frame, and `(grouper, sequence, npartitions)` for a bag. `_folder` takes the place of Dask's
+    partd.
+    """
     partd = _Partd()
     write(first, second, readers, partd, *more)
     return partd.store()
@@ -98,6 +107,7 @@ def _pieces(writers: list[Written], reader: int, copy: bool) -> Iterator[Any]:
     Unless `copy` is true, the pieces may be shared with other tasks and must not be modified.
     """
     for blobs in writers:
+        # Each entry begins with its last reader, so the first that reaches `reader` has its share.
         index = bisect.bisect_left(blobs, reader, key=lambda blob: blob[0])
         if index < len(blobs):
             ref: grid.Ref[dict[int, list[Any]]] = grid.Ref(*blobs[index][1:])

@@ -178,6 +178,7 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
     )
     # One file may have decimal commas and the next one points, so `for_file` adapts the readings to
     # each file. A task reads all its chunks alike, so a share is split where the readings change.
+    # If a.csv and b.csv have commas and c.csv has points, their share becomes [a, b] and [c].
     # Each part is (its chunks, their readings, the share's first result, the whole share).
     parts = [
         ([chunk for chunk, _ in part], wanted_readings, result, whole_share)
@@ -198,7 +199,7 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
         or len(part) < len(whole_share)
         or [*result.readings.items()] != [*wanted_readings.items()]
     }
-    # 5. Run the second round.
+    # 5. Run the second round. Each call is `read_share(chunks, readings, input_schema)`.
     new_results = grid.map(
         read_task,
         [shares[index] for index in to_repeat],
@@ -235,8 +236,13 @@ def _by_file(
     """Return the evidence of whole files: `result[i][j]` is for the file of chunk j of share i.
 
     A large file spans several shares, but must be read in one notation. Its chunks therefore all
-    get the same dict, to which each adds its evidence. The dict covers only columns whose notation
-    differs between countries. `names` has the table's spelling of each column.
+    get the same dict, to which each adds its evidence. For example:
+
+        shares:  [a.csv, start of b.csv]  [end of b.csv]
+        result:  [A, B]                   [B]              (both B are one object)
+
+    The dict covers only columns whose notation differs between countries. `names` has the table's
+    spelling of each column.
     """
     by_share = []
     current_file: TableEvidence = {}

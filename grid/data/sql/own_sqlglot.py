@@ -5,8 +5,12 @@ version, and must go on doing so. peergrid's own copy can still be reached in a 
 under `grid run`, behind the script's packages. In this case we import that copy under the name
 `ALIAS`, and make the modules of `grid.data.sql` import it instead.
 
-peergrid may itself be installed beside another version. The peer then gives a job a private copy,
-and a user's own process fetches one into the user's cache when it first parses a query.
+If peergrid itself is installed beside another version, there is no own copy to reach. The peer then
+gives a job a private copy, and a user's own process fetches one into the user's cache when it first
+parses a query.
+
+`install` adds an import hook, `_Finder`. With it, `from sqlglot import exp` in one of our modules
+is compiled as `from _grid_sqlglot import exp`, and that name leads to the suitable copy.
 
 sqlglot refers to itself by name, in imports and in strings, so the name is replaced in the source
 text. A sandbox can't cache the bytecode of such modules, which costs each process about a second.
@@ -30,6 +34,7 @@ from grid.api.extension import sql_parser
 
 ALIAS = "_grid_sqlglot"
 FETCHER = "grid.worker.private_sqlglot"
+"""The module that is run as a program to fetch a private copy into a folder."""
 CACHED = "*/lib/*/site-packages/sqlglot"
 """Matches the copies in the cache. An unfinished one lies a level deeper."""
 
@@ -45,6 +50,7 @@ def install() -> None:
 def _copies() -> Iterator[Path]:
     """Yield the folder of each sqlglot within reach, first the one that `import` would take."""
     for finder in [each for each in sys.meta_path if hasattr(each, "find_spec")]:
+        # Ask about each entry of `sys.path` by itself, or the first copy would hide the others.
         for path in ([entry] for entry in sys.path) if finder is PathFinder else [None]:
             if (spec := finder.find_spec("sqlglot", path)) and spec.origin:
                 yield Path(spec.origin).parent
@@ -55,6 +61,7 @@ def _is_compiled(folder: Path) -> bool:
 
 
 def _tested(folders: Iterator[Path]) -> Path | None:
+    """Return the first of `folders` that has the version of sqlglot that we support, or None."""
     return next(filter(sql_parser.is_tested, folders), None)
 
 
@@ -88,6 +95,7 @@ class _Finder:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
+        # `stem` is the module's path without a suffix, which is a folder for a package.
         if name == ALIAS:
             stem = _tested(_copies()) or _private_copy()
         elif path and name.startswith((f"{ALIAS}.", "grid.data.sql.")):

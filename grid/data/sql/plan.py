@@ -6,6 +6,13 @@ separate tasks instead. The plan is cut into stages. A stage's tasks run indepen
 their output to files for later stages. The planner decodes the plan from protobuf, and each task
 encodes its part of the plan again. This module does no I/O.
 
+For example, `SELECT k, count(*) FROM t GROUP BY k` has roughly this tree, root first:
+
+    AGGREGATE (final) <- REPARTITION (by the hash of k) <- AGGREGATE (partial) <- PARQUET_SCAN
+
+A `Node` decodes only an operator's inputs and files. All else stays in `settings` as protobuf
+bytes, which `get(message, number)` reads and `field(number, value)` writes (`protobuf.py`).
+
 The field numbers come from `datafusion.proto`. If a plan has an operator that `Kind` doesn't list,
 the whole query runs in one task. The code assumes that a listed operator computes its partition i
 only from partition i of its inputs. If you add an operator for which that is false, describe it in
@@ -302,6 +309,7 @@ def decode(data: bytes, plan: Any, source_of: Callable[[str], Any]) -> Node:
     `source_of` turns the path of a scanned file into its `Split.source`. Raises Unsplittable if the
     plan has an operator that we can't distribute.
     """
+    # The message has exactly one field, whose number tells the kind of operator.
     ((number, body, _),) = fields(data)
     text = plan.display().strip()
     if number not in _INPUTS:

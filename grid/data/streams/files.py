@@ -5,11 +5,16 @@ the new lines with the next position. If the stream waits for new data (`follow=
 returned only once its newline has been written. Warnings are printed by the task, and so appear
 once, with the task's result.
 
-Logs are rotated, so a position doesn't refer to files but to generations, which are the texts
-written between two rotations. `generations.py` explains this, and `log_files.py` lists and reads
-the files. For the source `app.log`, that file is `named`, because the source matches its name.
-`app.log.1` is not, but it is `wanted` as a rotated version. A stream starts with the named files,
-and skips the text that was rotated out of them before it began.
+Logs are rotated, so a position doesn't refer to files but to *generations*. A generation is the
+text that was written between two rotations, and has one offset up to which it has been read. Say
+that the stream has read 100 bytes of `app.log` when that is renamed to `app.log.1`. The next poll
+finds the old generation in `app.log.1`, and reads on from byte 100. It then reads the new `app.log`
+from its start, as a new generation. `generations.py` recognises a generation by its *sightings*,
+which record the name, inode and fingerprint of each file that held it at the last poll.
+
+`log_files.py` lists and reads the files. For the source `app.log`, that file is `named`, because
+the source matches its name. `app.log.1` is not, but it is `wanted` as a rotated version. A stream
+starts with the named files, and skips the text that was rotated out of them before it began.
 
 Lines are grouped into partitions, and are in order within each partition. If the source is a single
 file, all its generations form one partition. Otherwise each generation is a partition.
@@ -60,6 +65,7 @@ class Mark(NamedTuple):
     path: str
     offset: int
     fingerprint: bytes
+    """A hash of the text that has been read, which tells whether the file still has that text."""
     stamp: tuple[int, int] | None
     """The file's size and modification time when it was last read, or None if that read stopped
     before the end of the file.
@@ -106,6 +112,7 @@ def read(source: str, follow: bool, position: Position | None) -> Batch:
     deadline_s = time.monotonic() + WAIT_S
     failed_polls = 0
     while failed_polls < SPOILED_POLLS_MAX:
+        # A poll counts as failed until it has returned without a MovedError.
         failed_polls += 1
         with contextlib.suppress(MovedError):
             batch = poll(source, follow, position)
@@ -266,6 +273,7 @@ class _Poll:
                 self._state.partitions += 1
                 generation.partition = -self._state.partitions
                 if self._predates_stream(file, cutoff_ns):
+                    # Start at its end, so that none of its old lines is read.
                     generation.offset = SKIPPED if file.compressed else file.size
             partition = self._source if self._is_single_file else generation.partition
             # Read only if lines were left over, or if the file may have changed.
@@ -325,8 +333,10 @@ class _Poll:
     def _skip_before_ns(self, holders: Holders) -> float:
         """Return the modification time up to which a newly found rotated file is skipped as old.
 
-        The first poll skips all such files, and later polls skip none. A poll by release 0.1.0
-        doesn't list all rotated files, so after one the time is estimated from those it listed.
+        - The first poll skips all such files, because their text is older than the stream.
+        - A later poll skips none, because the previous poll has listed all old files.
+        - That is not so if release 0.1.0 did the previous poll, which leaves no `STATE_KEY`. The
+          time is then the newest one in its marks, or else that of the oldest file that it knew.
         """
         if self._before is None:
             return math.inf
@@ -364,6 +374,8 @@ class _Poll:
                     f"{sighting.path} was removed before the stream had read all of it: "
                     "keep the source's files for longer"
                 )
+            # A file had been rotated if it was compressed, or if its original is still there, as
+            # `app.log` is for `app.log.7`.
             if sighting.compressed or not paths.isdisjoint(
                 log_files.originals(sighting.path, follow=True)
             ):

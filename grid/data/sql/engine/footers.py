@@ -2,7 +2,8 @@
 
 `catalog.py` uses the answers to estimate a query's size and to avoid wrong results: sums that
 overflow, NaNs that go unnoticed, and casts that lose digits. Each `footer` is a
-`pyarrow.parquet.FileMetaData`.
+`pyarrow.parquet.FileMetaData`. Statistics are kept for each *chunk*, which is the part of one
+column in one row group.
 """
 
 from __future__ import annotations

@@ -6,7 +6,16 @@ reach from 1677 to 2262. If a file's statistics don't prove that its values fit,
 for rewriting, which checks each value.
 
 Such a file is *unfit* for that column. So is a file that spells the column's name differently, or
-stores it in a type that DataFusion can't convert while it scans.
+stores it in a type that DataFusion can't convert while it scans. For example:
+
+    a.parquet     b.parquet      the table's column
+    n: int32      n: int64       int64
+    n: int64      n: float64     float64; a.parquet is unfit unless its values are within 2**53
+    n: int64      N: int64       int64, named n; b.parquet is unfit
+    n: int64      n: a list      a conflict: no query can read it
+
+A `kind` is an Arrow type, and `types.queried` gives the type that a query sees for a stored one. A
+*partition column* has one value for each file, such as that from the folder name `year=2024`.
 
 A *declared* table already has a schema, for example from a Delta log or because `refit.py` has
 rewritten its files. Its names and types are kept, and its values are trusted to fit.
@@ -72,6 +81,7 @@ def of_table(
         names |= {
             name: None
             for name in file_columns
+            # `match` finds the table's spelling of a name, so None means a new column.
             if types.match(name, file_columns, table_columns) is None
         }
     # 2. Collect the spellings and types that each column has in the files.

@@ -4,8 +4,9 @@ A pattern such as `*.csv` takes every file that it matches. A folder, or a bare 
 things that are not data: `_SUCCESS`, `_temporary/`, checksums or a README. These are skipped, with
 a warning if one of them could be data.
 
-The command line makes paths absolute. It puts `TYPED` between the working folder and the part that
-the user typed, so that a query gives the same result as in a script.
+The path as the user typed it matters too: it appears in messages, and its folders such as
+`year=2024` may become columns. The command line makes paths absolute, so it puts `TYPED` before the
+typed part. `sales` becomes `/home/me/./sales`, and the query gives the same result as in a script.
 """
 
 from __future__ import annotations
@@ -135,7 +136,8 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
         Found(file, "/".join([*fixed_parts, *tail]), (*fixed_partitions, *tail[:-1]))
         for file, tail in zip(files, tails, strict=True)
     ]
-    # 2. Decide which files are data.
+    # 2. Decide which files are data. Two kinds of name are suspicious: hidden ones, which begin
+    # with `_`, and those of documentation. The first rule in the loop below that applies decides.
     is_match = matcher("/".join(wildcard_parts) or "/", whole=True)
     is_bare = not wildcard_parts or not wildcard_parts[-1].strip("*")
 
@@ -163,6 +165,7 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
         if file.name.startswith("~$") and formats.of_path(file, "") == "xlsx":
             continue
         has_data_suffix = file.suffix in data_suffixes or not data_suffixes
+        # A list of checksums is data only if it is alone, or if the pattern picks files by name.
         if is_bare and _CHECKSUMS.fullmatch(file.name) and len(files) > 1:
             is_data = False
         elif is_asked_for(tail) and (has_data_suffix or not is_bare):

@@ -15,8 +15,16 @@ for the cast then knows that no fraction is dropped. There are two flags:
 - "has_no_fraction": the operand is a whole number, whatever its type.
 - "is_instant": the operand is an absolute time, such as `to_timestamp(n)`.
 
-Two helpers occur throughout. `exact` gives the value of a numeric constant, or None. `item_behind`
-leads from a column of a subquery to the expression that computes it.
+These helpers occur throughout:
+
+- `exact` gives the value of a numeric constant, or None. For a literal with a fraction, such as
+  0.35, that is a `Decimal`.
+- `is_whole` is true for an integer, and for a decimal that was computed from integers alone.
+- `is_a` tests an expression's type.
+- `item_behind` leads from a column of a subquery to the expression that computes it.
+
+In sqlglot's tree, `node.this` is the first operand, `node.expression` is the second, and a function
+call is an `exp.Anonymous`. The *places* of a decimal are its digits after the point.
 
 The rules for string functions are in `ambiguous_text.py`.
 """
@@ -186,6 +194,10 @@ def _bit_operator(node: exp.Expr, context: Context) -> None:
 
 @rule(exp.Cast, exp.TryCast)
 def _cast(node: exp.Expr, context: Context) -> None:
+    """Note a cast whose result differs between engines.
+
+    The first tests go by the target type, and the last two by how the user has spelled it.
+    """
     value = node.this
     kind = node.args["to"]
     if kind.is_type(*exp.DataType.INTEGER_TYPES) and _has_fraction(node):
@@ -256,6 +268,7 @@ def _check_as_text(values: list[exp.Expr], context: Context) -> None:
 
 
 def _check_decimal_as_text(value: exp.Expr, context: Context) -> None:
+    """Note a decimal whose text has more trailing zeros here than in DuckDB."""
     for part in _type_sources(value):
         if is_call(part, "floor", "ceil", "trunc") and is_a(part, "decimal"):
             context.doubt(PLACES)
@@ -276,15 +289,17 @@ def _type_sources(value: exp.Expr) -> Iterator[exp.Expr]:
 
 @rule(exp.AtTimeZone)
 def _zone(node: exp.Expr, context: Context) -> None:
+    """Note AT TIME ZONE on an absolute time, which DuckDB converts to the zone's local time."""
     if _operand_has_flag(node, "is_instant") and node.args["zone"].name not in UTC_NAMES:
         context.doubt(INSTANT)
 
 
 @rule(exp.Anonymous, exp.Extract, exp.Cast)
 def _calendar_field(node: exp.Expr, context: Context) -> None:
-    """Note a field of a time that AT TIME ZONE has placed in a zone.
+    """Note a calendar field of a time in a zone, as in `hour(t AT TIME ZONE 'Asia/Tokyo')`.
 
-    Other engines give the field in the session's zone. `_zone` deals with an instant.
+    That is the hour in Tokyo here, and the hour in the session's zone in other engines. If `t` is
+    an absolute time, `_zone` warns instead.
     """
     is_day = isinstance(node, exp.Cast) and node.to.is_type("date")
     is_calendar = isinstance(node, exp.Anonymous) and _CALENDAR.search(node.name)
@@ -366,6 +381,7 @@ def _check_float_literals(values: list[exp.Expr], context: Context) -> None:
 
 @rule(exp.Anonymous)
 def _numeric_call(node: exp.Expr, context: Context) -> None:
+    """Note the doubts about rounding and averages, and flag a value that is rounded to a whole."""
     if not node.expressions:
         return
     first, *rest = node.expressions

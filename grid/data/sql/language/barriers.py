@@ -3,13 +3,18 @@
 None of these optimizations has a setting that turns it off. But the optimizer knows nothing about
 the result of `greatest(x)`, which is simply `x`. Such a barrier changes no value and no type.
 
+For example, `WHERE x::INT = 2` on a column of floats becomes `WHERE greatest(x::INT) = 2`. The
+optimizer then can't move the comparison from the cast to `x` itself, which would lose x = 2.5.
+
 `hidden(x)` adds a barrier. Numbers such as (24246) below are issues of apache/datafusion.
 `tests/data/sql/test_engine_bugs.py` has a query for each, and fails as soon as DataFusion answers
 it correctly without our help.
 
 A `@rule` is called for each node of its kinds in the query's sqlglot tree, and returns a
 replacement or None (`rules.py`). `build` parses a SQL template and puts nodes in place of $1, $2
-etc. `is_a` tests an expression's type.
+etc. `is_a` tests an expression's type, and `SCALARS` are the types that can take a barrier. In
+sqlglot, `node.this` is the first operand, `node.expression` is the second, and `unnest()` strips
+brackets.
 """
 
 from __future__ import annotations
@@ -63,6 +68,7 @@ def _lossy_cast(node: exp.Expr, context: Context) -> Replacement:
     value = node.this
     if is_constant(value) or not is_a(node, *SCALARS) or type_of(node) == type_of(value):
         return None
+    # A cast that keeps every value needs no barrier. A TRY_CAST may turn values into null.
     is_exact = (is_a(value, "integer") and is_a(node, "integer", "decimal")) or (
         is_a(value, "text") and is_a(node, "text")
     )
@@ -77,7 +83,8 @@ def _range_of_days(node: exp.Expr, context: Context) -> Replacement:
 
     The example gets `AND ts >= '2024-03-02' AND ts < '2024-03-03'`.
     """
-    # `_lossy_cast` has already turned the cast into `greatest(ts::DATE)`.
+    # `_lossy_cast` has already turned the cast into `greatest(ts::DATE)`. `casts` has that cast, or
+    # is empty if the left side is no barrier.
     casts = node.this.unnest().expressions[:1] if node.this.unnest().meta.get("is_hidden") else ()
     # BETWEEN has two days, and the other comparisons have one.
     days = list(node.iter_expressions())[1:3]
@@ -86,6 +93,7 @@ def _range_of_days(node: exp.Expr, context: Context) -> Replacement:
     instant = casts[0].this
     are_days = all(is_constant(each) and is_a(each, "date", "text") for each in days)
     in_filter = isinstance(node.find_ancestor(exp.Where, exp.Select), exp.Where)
+    # The rule needs a timestamp (`unit_of`), and constant days that nanoseconds can hold.
     if not in_filter or not are_days or not unit_of(instant) or any(map(is_far_date, days)):
         return None
     # The bounds are midnights in UTC. Any zone is less than a day away from that, so for a column
@@ -101,6 +109,7 @@ def _range_of_days(node: exp.Expr, context: Context) -> Replacement:
         bounds.append(("$1 < $2", days[-1], 1 + margin_days))
     result = node
     for template, day, shift in bounds:
+        # Make the midnight in UTC, and then give it the column's own unit and zone.
         midnight = timestamp(
             build("CAST($1 AS DATE) + $2", day.copy(), shift), unit, zone and "UTC"
         )
@@ -144,7 +153,10 @@ def _searched_list(node: exp.Expr, context: Context) -> Replacement:
 
 @rule(exp.Literal)
 def _any_text(node: exp.Expr, context: Context) -> Replacement:
-    """Keep a match with `.*` from becoming IS NOT NULL, which is false for null (24379)."""
+    """Keep a match with `.*` from becoming IS NOT NULL, which is false for null (24379).
+
+    The optimizer knows only that very spelling, so the equivalent `(?:.*)` serves as a barrier.
+    """
     if node.name != ".*" or node.parent is None or node is node.parent.this:
         return None
     is_operator = isinstance(node.parent, exp.RegexpLike | exp.RegexpILike)
@@ -186,6 +198,7 @@ def _skipped_nulls(node: exp.Expr, context: Context) -> None:
             key.set("nulls_first", not key.args.get("nulls_first"))
         # Both functions return their only argument, but the optimizer takes them for unrelated.
         key.set("this", call("least" if key.args.get("desc") else "greatest", key.this))
+    # Drop the frame, such as ROWS BETWEEN, which has no effect on `lag`.
     node.set("spec", None)
 
 

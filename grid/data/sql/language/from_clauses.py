@@ -6,6 +6,10 @@ that result are added to the query's `Scope`.
 A scope has two lists. `fields` is what `*` and bare names see, and `qualified` is what `t.name`
 sees. After `a JOIN b USING (id)`, the first has one `id`, and the second has both `a.id` and
 `b.id`.
+
+A `Field` is a column. `Fields` is a list of them, or None if they are unknown. `ctes` are the WITH
+queries that are visible. In sqlglot's tree, `node.this` is the main part of a node, such as the
+table of a join, and `node.args` has all parts by name.
 """
 
 from __future__ import annotations
@@ -22,7 +26,13 @@ from grid.data.sql.language.scopes import Ctes, Field, Fields, Scope, matching, 
 
 
 class Resolver(Protocol):
-    """The parts of `names.Resolver` that a FROM clause needs. They are documented there."""
+    """The parts of `names.Resolver` that a FROM clause needs.
+
+    - `query` resolves a subquery and returns its columns. `expression` resolves an expression.
+    - `ask` has DataFusion find the columns of an item of FROM.
+    - `renamed` applies the column names in an alias such as `t(a, b)`.
+    - `one` returns the only match for a name, and otherwise raises an error.
+    """
 
     text: str
     tables: dict[str, Fields]
@@ -55,7 +65,16 @@ class FromClauses:
         """The path or name of each table that the statement reads, for `tidied`."""
 
     def add(self, first: exp.Expr, joins: list[exp.Join], scope: Scope, ctes: Ctes) -> None:
-        """Add the columns of `first` and of the tables that are joined to it to `scope`."""
+        """Add the columns of `first` and of the tables that are joined to it to `scope`.
+
+        Each table appends its columns to the scope's two lists, so the sides of a join are slices
+        of those. For the last join of `FROM a, b JOIN c USING (id)`:
+
+            scope.fields:   a.x            b.id  b.y    c.id  c.z
+                            clause_start   left_start   right_start
+
+        The join then rewrites the lists from `left_start` on. Here it drops `c.id` from `fields`.
+        """
         # A comma binds less tightly than JOIN. The left side of a join therefore consists of the
         # columns since the last comma.
         clause_start = left_start = _Start(len(scope.fields), len(scope.qualified))
@@ -70,6 +89,7 @@ class FromClauses:
             right = scope.fields[right_start.fields :]
             left_qualified = scope.qualified[left_start.qualified : right_start.qualified]
             right_qualified = scope.qualified[right_start.qualified :]
+            # Resolve the join's condition. That of an ASOF JOIN is called MATCH_CONDITION.
             for key in ("on", "match_condition"):
                 if condition := join.args.get(key):
                     # A join in brackets doesn't see the tables before the brackets.

@@ -125,6 +125,7 @@ def in_aggregate(node: exp.Expr) -> bool:
 
 def is_volatile(node: exp.Expr) -> bool:
     """Return whether evaluating `node` twice may give two values."""
+    # `outer_joins.py` marks its own calls of `random()` as inert, since they can't change a value.
     calls = node.find_all(exp.Anonymous)
     return any(each.name.lower() in VOLATILE and "is_inert" not in each.meta for each in calls)
 

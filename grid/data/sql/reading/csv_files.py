@@ -4,6 +4,11 @@
 parses. Empty rows and repetitions of the header are left out, and an empty field is null. Whatever
 was left out or repaired is reported in a `Note`.
 
+A `Chunk` is a file or a range of its lines. Its `start` is 0 if it begins with the file, and it has
+a `first_line` if it is only a part. A `Layout` has a file's delimiter and quote (`syntax`), its
+header and its column names. A chunk's `model` is the layout of the table's first file. Types are
+decided later, for the whole table (`columns.py`). `tell(kind, row)` records one of the `WARNINGS`.
+
 In the regular expressions, D is the delimiter and Q is the quote (`Syntax.pattern`). The internal
 option `verbatim` turns off all repairs, to read a file as release 0.1.0 does.
 """
@@ -129,7 +134,11 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
 
 
 def _table(block: bytes, layout: Layout, kept: list[str], options: Options, tell: Tell) -> Any:
-    """Parse the columns `kept` of the well-formed rows in `block`."""
+    """Parse the columns `kept` of the well-formed rows in `block`.
+
+    If the block may have empty rows or repetitions of the header, those are removed from its text,
+    and it is parsed again.
+    """
     syntax = layout.syntax
     width = len(layout.names)
     if options.get("null_padding"):
@@ -162,12 +171,18 @@ def _table(block: bytes, layout: Layout, kept: list[str], options: Options, tell
 
 
 def _padded(row: bytes, layout: Layout) -> bytes:
+    """Append delimiters to a short row, so that its missing fields are read as null."""
     lacking = len(layout.names) - len(layout.syntax.fields(row)) if row.strip() else 0
     return row.rstrip(b"\r\n") + layout.syntax.delim.encode() * lacking + b"\n"
 
 
 def _check_joined(block: bytes, rows: int, layout: Layout, tell: Tell) -> None:
     """Report two stray quotes, such as ditto marks, that may have joined lines into one value.
+
+    These two lines are valid CSV for a single row, but each has as many delimiters as a whole row:
+
+        1,",x
+        2,",y
 
     `rows` is the number of rows that `block` has given.
     """

@@ -5,9 +5,18 @@ next quote, wherever that is, so one stray quote silently swallows rows. Each bl
 is therefore checked first, with Arrow's functions: a closing quote must end its field. Only a block
 that fails this check is repaired, field by field, in Python.
 
+There are two steps. `lines` decodes the file, and yields blocks that end at line ends. A quoted
+value may span lines, so `rows` regroups those into blocks that end at row ends, and repairs them.
+For example, `1,"a "b" c"` becomes `1,"a ""b"" c"`. Repairs are reported through `tell`.
+
 With `verbatim`, nothing is repaired. That is how release 0.1.0 reads a file (`options.py`).
 
 In the regular expressions, D is the delimiter, Q the quote and E the escape (`Syntax.pattern`).
+Three idioms recur:
+
+    Q(?:[^Q]++|QQ)*+Q   a quoted value, in which QQ is a quote; `++` and `*+` never backtrack
+    (?<![^D…])          the start of a field: after a delimiter, a line end or nothing at all
+    (?=D|…)             the end of a field
 """
 
 from __future__ import annotations
@@ -66,6 +75,7 @@ class Syntax(NamedTuple):
         quote = self.quote.encode()
         if not quote or quote not in row:
             return row.split(self.delim.encode())
+        # A field is an optional quoted value, and then any text up to the delimiter.
         field = self.pattern(r"(?s)(?:Q((?:[^Q]++|QQ)*+)Q)?(.*?)D")
         found = re.findall(field, row + self.delim.encode())
         return [quoted.replace(quote * 2, quote) + bare for quoted, bare in found]
@@ -87,6 +97,7 @@ def encoding_of(head: bytes) -> str:
     # In UTF-16, every other byte of ASCII text is zero.
     even = head[0:200:2].count(0)
     odd = head[1:200:2].count(0)
+    # More than half of the even or of the odd bytes must be zero, and far fewer of the others.
     if max(even, odd) > max(len(head[:200]) // 4, 4 * min(even, odd)):
         return "utf-16-be" if even > odd else "utf-16-le"
     return ""
@@ -136,7 +147,8 @@ def lines(
                 f"it is not {encoding} near '{shown(near)}'. Name its encoding with an option such "
                 "as encoding = 'windows-1252'"
             ) from None
-        # A CR at the very end may be the first half of a CRLF.
+        # Cut after the last line end, and keep what follows for the next round. If there is none,
+        # keep the whole block. A CR at the very end may be the first half of a CRLF.
         end = block.rfind(b"\n") + 1 or block.rfind(b"\r", 0, -1) + 1
         if end or is_last:
             block, rest = b"".join([rest, memoryview(block)[:end]]), block[end:]
@@ -157,6 +169,8 @@ def lines(
 
 
 def _as_utf8(block: bytes, tell: Tell) -> bytes:
+    """Return `block` with each line that is not UTF-8 converted from Windows-1252."""
+
     def converted(line: bytes) -> bytes:
         try:
             line.decode()
@@ -200,6 +214,7 @@ def rows(
     of a file, an open quote at their end raises CutInQuotes.
     """
     rest = b""
+    # `rest` is the last row so far, if it ends within a quoted value that the next block may close.
     for lines in blocks:
         block, rest = _complete_rows(rest + lines, syntax, tell, verbatim)
         if len(rest) > ROW_BYTES_MAX:
@@ -240,6 +255,7 @@ def _complete_rows(block: bytes, syntax: Syntax, tell: Tell, verbatim: bool) -> 
     quote = syntax.quote.encode()
     if not quote or quote not in block:
         return block, b""
+    # The fast checks know only delimiters of one byte, and no escape character.
     if len(syntax.delim.encode()) == 1 and not (syntax.escape and syntax.escape.encode() in block):
         if _is_well_formed(block, syntax):
             return block, b""
@@ -259,6 +275,7 @@ def _complete_rows(block: bytes, syntax: Syntax, tell: Tell, verbatim: bool) -> 
 
 def _is_well_formed(block: bytes, syntax: Syntax) -> bool:
     """Return whether `block` consists of complete rows that Arrow would parse correctly."""
+    # A field is either quoted as a whole, or doesn't begin with a quote, even after spaces.
     field = r"(?:Q(?:[^Q]|QQ)*Q| *(?:[^QD\r\n ][^D\r\n]*)?)"
     rows = syntax.pattern(rf"\A(?:{field}[D\r\n])*{field}\z")
     return _has_standard_quotes(block, syntax) or matches(block, rows)
@@ -280,7 +297,8 @@ def _has_standard_quotes(block: bytes, syntax: Syntax) -> bool:
         selected = shifted.filter(mask)
         return bytes(selected.buffers()[1][: len(selected)])
 
-    # A quote at the start of the block follows the end of the previous line.
+    # `before` and `after` have one byte for each quote: the byte before it and the byte after it. A
+    # quote at the start of the block follows the end of the previous line.
     before = b"\n" if is_quote[0].as_py() else b""
     before += neighbours(codes[:-1], is_quote[1:])
     after = neighbours(codes[1:], is_quote[:-1])

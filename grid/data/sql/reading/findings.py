@@ -1,18 +1,29 @@
 """Writes the warnings about types and layouts that were inferred from a table's files.
 
-Each sentence names the column or the file, quotes a cell, and gives the option that settles the
-matter. `advice.py` prints those that concern a query.
+CSV files and sheets declare no types, so `columns.py` guesses them. A wrong guess can give a wrong
+answer without any error. This module words each doubtful guess as a sentence that names the column
+or the file, quotes a cell, and gives the option that settles the matter. For example:
 
-The input comes from `columns.py`: a column's `Evidence` says which types and notations fit its
-cells, and its `Reading` is the one that was chosen. A `Note` is a reader's warning about one file.
-The output consists of `Remark`s, which are sentences about the whole table. Throughout, `function`
-is the SQL function to recommend, such as "read_csv".
+    the column day is text, because day and month can't be told apart in '01/02/2024'
+    (a.csv, row 1). Write read_csv(…, dateformat = '%d/%m/%Y') or …
 
-A *notation* is a way to write numbers or dates: `POINT` reads 1,234.5, `COMMA` reads 1.234,5, and
-`EITHER` takes both signs as decimal separators. A column's `Evidence` has two key fields. Its
-`rivals` are notations that fit equally well but give different values, and its `culprit` is the
-cell that ruled out the last notation. The second argument of a `Remark`, such as "compared", says
-what a query must do with the column for the remark to be printed.
+`explained` is the entry point. Its input is:
+
+- Each column's `Evidence`, which sums up its cells. `kinds` has the *notations* that fit all cells,
+  each with its Arrow type. A notation is a way to write numbers or dates: `PLAIN` reads 1234.5,
+  `POINT` reads 1,234.5, `COMMA` reads 1.234,5, and `EITHER` takes both signs as decimal separators.
+  `rivals` are notations that fit equally well but give different values. `example` is a cell to
+  quote, and `culprit` is the cell that ruled out the last notation.
+- Each column's `Reading`, which is the type and the notation that were chosen.
+- Each column's `Rules`, which are the choices that the user's options and query leave.
+- `Note`s, which are the readers' warnings about single files. A note of the kind "layout" is no
+  warning, but has the options with which a file was read, such as `delim = ';'`.
+
+The output consists of `Remark(text, when, column)`s. `advice.py` prints one only if the query does
+with the column what `when` says: it is "used" at all, "compared" by order, "matched" for equality,
+"identified" (taken as a key), or used "unparsed". A "described" remark is only for DESCRIBE.
+
+Throughout, `function` is the SQL function to recommend, such as "read_csv".
 """
 
 from __future__ import annotations
@@ -78,6 +89,7 @@ def explained(
     for column, column_evidence in evidence.items():
         reading = readings[column]
         declared_type = rules[column].kind
+        # The column did not get the type that the user demanded, so some cell does not fit it.
         if declared_type not in (None, reading.kind):
             reason = _why_no_type(column, column_evidence, function)
             raise SqlError(
@@ -112,9 +124,11 @@ def explained(
         elif rules[column].is_used_as_text and (
             why := _why_kept_as_text(column, column_evidence, function)
         ):
+            # The column stayed text because the query parses it by itself.
             why_text[column] = why
             remarks.append(Remark(why, "unparsed", column))
         else:
+            # The column stayed text because no notation fits, or because several disagree.
             why = (
                 f"the column {column} is text, because "
                 f"{_why_no_type(column, column_evidence, function)}"
@@ -188,6 +202,7 @@ def of_folders(partitions: Partitions, spelled: Mapping[str, list[str]]) -> Iter
 
 
 def _cited(cell: Cell) -> str:
+    """Return a cell with its place, as in `'1,5' (a.csv, row 3)`."""
     return f"'{shown(cell.text)}' ({cell.file}{f', row {cell.row}' if cell.row else ''})"
 
 
@@ -198,7 +213,11 @@ def _doubt_about_file(
     rules: Mapping[str, Rules],
     function: str,
 ) -> str:
-    """Return a sentence if the evidence of one `file` doesn't support `reading`, or else ""."""
+    """Return a warning if one `file` by itself doesn't support `reading`, or else "".
+
+    For example, a file with only `01/02/2024` is read day first because another file has
+    `25/12/2024`, but it may come from another country.
+    """
     evidence = file[column]
     if evidence.rivals and columns.decided(file, rules)[column].notation != reading.notation:
         return (
@@ -255,7 +274,11 @@ def _keep_text_advice(column: str, function: str) -> str:
 
 
 def _has_other_decimals(files: Sequence[Evidence]) -> bool:
-    """Return whether one file has `45.000` and another `19.5`, as no one program writes them."""
+    """Return whether one file has `45.000` and another `19.5`.
+
+    A program that writes `19.5` would write 45 as `45.0`. The point in `45.000` may thus be a
+    thousands separator from another program.
+    """
     cells = " ".join(each.example.text for each in files if each.example)
     return bool(re.search(r"\.\d\d0\b", cells) and re.search(r"\.(?!\d{3}\b)", cells))
 
@@ -268,9 +291,13 @@ def _doubt_about_notation(
     has_decimal_commas: bool,
     is_comma_separated: bool,
 ) -> str:
-    """Return a sentence if a column's notation may be wrong although it fits, and otherwise "".
+    """Return a warning if a column's notation may be wrong although it fits, and otherwise "".
+
+    Four cases are tested in turn: the century of a two-digit year, dates that may be codes or begin
+    with the year, points that may separate thousands, and commas that may separate a list.
 
     `has_decimal_commas` says that the table seems to come from a country with decimal commas.
+    `is_comma_separated` says that some file has commas between its fields.
     """
     notation = reading.notation
     example = evidence.example
@@ -342,8 +369,8 @@ def _as_name(column: str) -> str:
 
 
 def _why_kept_as_text(column: str, evidence: Evidence, function: str) -> str:
-    """Return the sentence for a column that stayed text for the query's sake, or "" if its values
-    would be text in any case.
+    """Return the sentence for a column that stayed text only because the query treats it as text,
+    as in `replace(n, '.', '')`. Return "" if its values would be text in any case.
     """
     cell = evidence.culprit or evidence.example
     if cell is None or evidence.is_quoted or not evidence.resembles_values:
@@ -376,6 +403,7 @@ def _why_no_type(column: str, evidence: Evidence, function: str) -> str:
         return (
             f"it has nothing but markers such as NA. If they stand for numbers, write {typed_call}"
         )
+    # The values are JSON strings such as "12", which never become numbers unasked.
     if evidence.is_quoted:
         typed_call = typed_call.replace(
             "DOUBLE", sql_type(next(iter((evidence.kinds or {}).values())))
@@ -384,6 +412,7 @@ def _why_no_type(column: str, evidence: Evidence, function: str) -> str:
             f"its values are strings, such as {_cited(example)}. "
             f"To convert them, write {typed_call}"
         )
+    # The rivals are either the two meanings of `1,500`, or orders of day, month and year.
     if evidence.rivals[:1] == [POINT]:
         thousands = " " if " " in example.text else ","
         return (
@@ -433,7 +462,11 @@ def _explicit_calls(
     notes: Sequence[Note],
     options: Options,
 ) -> Iterator[str]:
-    """Yield the call of `function`, such as `read_csv`, that would leave nothing to guess."""
+    """Yield the call of `function`, such as `read_csv`, that would leave nothing to guess.
+
+    DESCRIBE prints it. It has the files' layout, followed by the date formats, separators and types
+    that were chosen. Files with different layouts get a call for each layout.
+    """
     parsed = {column: each for column, each in readings.items() if evidence[column].is_text}
     explicit_options: dict[str, Any] = {}
     patterns = {

@@ -14,11 +14,20 @@ unlikely cause, or if the row also differs from the others, for example by an em
 To keep the cost independent of a file's size, only its first and last rows are examined. Their sum
 is not that of the file, so a long file's total is recognised by dwarfing all of them.
 
-The *odds* of a row are a heuristic score, not a probability. They grow with the size of the sum and
-the number of its terms, are multiplied over the columns, and must reach `ODDS_MIN`.
+The *odds* of a row are a heuristic score, not a probability. A row is reported as a total if the
+product of these factors reaches `ODDS_MIN`, which is 15. The figures are not derived from a model.
 
-`blocks.read` collects those rows with `ends` while it reads a chunk, which is a file or a range of
-its lines. It then calls `notes` for the warnings.
+- Each column in which the row is a sum gives a factor, which grows with the size of the sum and the
+  number of its terms (`_grand_total`, `_subtotals`).
+- An unusual label in the last row gives 4 or 15 (`_odds_of_last_label`).
+- An empty cell or a word where other rows have none gives 15 (`_stands_out`).
+- Each of up to three numbers in the row that are no sums, such as an id, divides by 15.
+
+For example, 60 below 10, 20 and 30 scores 18, and is reported. 3 below 1 and 2 scores 1, and is
+reported only if something else sets its row apart.
+
+`blocks.read` collects the first and last rows with `ends` while it reads a chunk, which is a file
+or a range of its lines. It then calls `notes` for the warnings.
 """
 
 from __future__ import annotations
@@ -73,7 +82,8 @@ def _ends(rows: Any, count: int) -> Any:
 def notes(chunk: Chunk, rows: Any, length: int) -> list[Note]:
     """Return the warnings about `chunk`, which has `length` rows. `rows` comes from `ends`."""
     max_rows = min(END_ROWS, max(END_CELLS // rows.num_columns, 4 * GLANCE_ROWS))
-    # Only the table's first CSV file and sheets have no `model` (see `GLANCE_ROWS`).
+    # Most chunks get a quick check of a few rows, and the full check only if that finds something.
+    # `model` is the layout of the table's first CSV file, so that file and all sheets lack one.
     skips_glance = chunk.model is None and not chunk.start
     sample_sizes = [max_rows] if skips_glance else [GLANCE_ROWS, max_rows]
     for end_rows in sample_sizes:
@@ -81,6 +91,8 @@ def notes(chunk: Chunk, rows: Any, length: int) -> list[Note]:
         # We see the whole file if its two ends meet, it wasn't split into chunks (`first_line`),
         # and the reader had no limit on its `rows`.
         is_whole = length <= 2 * end_rows and not chunk.first_line and chunk.rows is None
+        # Each key completes the message below. Its value is the index of the first such row, or
+        # None.
         row_by_suspicion = {
             "be a further header": next(_headers(rows.column_names, cells, not chunk.start), None),
             "hold totals": next(_totals(cells, is_whole), None),
@@ -107,7 +119,12 @@ def _stripped(column: Any) -> list[str]:
 
 
 def _headers(names: list[str], cells: Columns, is_start: bool) -> Iterator[int]:
-    """Yield the indexes of the rows that look like headers."""
+    """Yield the indexes of the rows that look like headers.
+
+    `names` are the columns' names, and `is_start` says that row 0 is the file's first row of data.
+    A header has units below the names, has words in columns of numbers or dates, or repeats the
+    names.
+    """
     if is_start and _begins_with_units(cells):
         yield 0
     # A column counts as numbers or dates if at least two of its last four cells look so.
@@ -135,15 +152,16 @@ def _headers(names: list[str], cells: Columns, is_start: bool) -> Iterator[int]:
 
 
 def _begins_with_units(cells: Columns) -> bool:
-    """Return whether the first row has units such as `%` or `1/s`, and no values, above values.
+    """Return whether the first row has units such as `%` or `1/s` above columns of values.
 
-    The row and the columns may both be mostly empty.
+    A value is a number or a date. Empty cells are ignored, both in the row and in the columns.
     """
     cells_above_values = []
     for first, *below in filter(None, cells):
         filled = [cell for cell in below if cell not in MISSING][:20]
         if filled and all(map(resembles_value, filled)):
             cells_above_values.append(first)
+    # Placeholders such as `-` and `NA` say nothing. Of the other cells, none may be a value.
     units = [first for first in cells_above_values if first.strip("-?.") and first not in MISSING]
     return bool(units) and not any(resembles_value(first) or _is_null(first) for first in units)
 
@@ -193,7 +211,11 @@ def _totals(cells: Columns, is_whole: bool) -> Iterator[int]:
 
 
 def _odds_of_last_label(column: list[str]) -> int:
-    """Weigh a last label that is longer than those above it, or out of their alphabetical order."""
+    """Return the factor by which the last cell of `column` suggests a total, or 1 if it doesn't.
+
+    A label such as "All regions" below "East" and "West" is new in its column. It is also longer
+    than those above it, or the column is not in alphabetical order.
+    """
     *above, last = (cell.encode() for cell in column)
     longest = max(map(len, above))
     if not _is_word(column[-1]) or last in above:
@@ -204,7 +226,11 @@ def _odds_of_last_label(column: list[str]) -> int:
 
 
 def _stands_out(cells: Columns, index: int) -> bool:
-    """Return whether a row has a label, or an empty cell, that ordinary rows wouldn't have."""
+    """Return whether a row has a cell that ordinary rows wouldn't have.
+
+    That is a word such as "Total", an empty cell in a column that is mostly filled, or a word in a
+    column that begins mostly with numbers or dates.
+    """
     return any(
         _TOTAL.fullmatch(column[index])
         or (not column[index] and 2 * column.count("") < len(column))
@@ -214,7 +240,7 @@ def _stands_out(cells: Columns, index: int) -> bool:
 
 
 def _grand_total(column: list[int], is_whole: bool) -> dict[int, float]:
-    """Return the index of the sum of all other numbers, with the odds against chance."""
+    """Return `{row: odds}` if a row holds the sum of all other numbers in `column`, or else {}."""
     # A column that includes its own total adds up to twice that total.
     total = sum(column) // 2
     term_count = len(column) - column.count(0) - 1
@@ -243,20 +269,29 @@ def _grand_total(column: list[int], is_whole: bool) -> dict[int, float]:
 
 
 def _subtotals(column: list[int]) -> dict[int, float]:
-    """Return the index of a subtotal, with the odds against chance, if groups follow each other.
+    """Return `{row: odds}` for one subtotal if `column` is a series of groups and their sums.
 
-    The groups must begin at an end of the file. Each ends with its sum, as seen from that end.
+    The groups must begin at an end of the file. The column is scanned from both ends, because each
+    sum may stand below or above its group. A sorted column is taken to have no subtotals.
 
-    A number closes a group if it equals the growth of the running sum since the group began. Take
-    10, 20, 30, 5, 7, 12. The sum before 30 is 30, and 30 - 30 = 0 is where the first group begins.
-    The next group may thus begin at the sum 60. The sum before 12 is 72, and 72 - 12 = 60, so 12
-    closes that group. Earlier beginnings are kept, since any match may be a coincidence.
+    A number closes a group if it equals the growth of the running sum since the group began. That
+    holds if `sum before - number` is a running sum at which a group may begin:
+
+        number  sum before  sum before - number  outcome
+        10       0          -10                  (a group begins at 0)
+        20      10          -10
+        30      30            0                  closes it; the next may begin at 60
+         5      60           55
+         7      65           58
+        12      72           60                  closes that one
+
+    Earlier beginnings are kept, since any match may be a coincidence.
     """
     # Numbers of both signs have small sums, which meet by chance far more often.
     min_subtotal = (1000 if min(column) < 0 < max(column) else 10) * math.gcd(*column, UNITS)
     for indexes in () if _is_sorted(column) else (range(len(column)), range(len(column))[::-1]):
-        # For each running sum after which a group may begin, this has the count of numbers so far,
-        # and the subtotals of the groups before it.
+        # For each running sum at which a group may begin, this has the count of non-zero numbers
+        # up to there, and the rows of the subtotals that led there.
         group_starts: dict[int, tuple[int, list[int]]] = {0: (0, [])}
         running_sum = 0
         for count, index in enumerate(index for index in indexes if column[index]):
@@ -266,7 +301,7 @@ def _subtotals(column: list[int]) -> dict[int, float]:
                 is_evidence = count - count_at_start > 1 and abs(column[index]) >= min_subtotal
                 subtotal_rows = [*earlier_subtotals, index] if is_evidence else earlier_subtotals
                 group_starts[running_sum + column[index]] = count + 1, subtotal_rows
-                # Two groups suffice only if nothing but a grand total follows.
+                # Four groups are needed. Two suffice if at most one row, a grand total, follows.
                 if len(subtotal_rows) >= (2 if abs(index - indexes[-1]) <= 1 else 4):
                     return {subtotal_rows[0]: ODDS_MIN ** len(subtotal_rows)}
             running_sum += column[index]

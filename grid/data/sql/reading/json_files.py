@@ -1,12 +1,21 @@
 """Reads JSON Lines files, and files of JSON arrays or of objects that span several lines.
 
+A file is read in *pieces* of a few megabytes, and the rows that end in a piece become one table.
 Arrow's parser is fast, but it rejects a field whose type changes, and rounds large integers. Each
-block is given to Arrow first. If that fails or may have lost something, `json_records.py` parses
-the block instead. Both ways give the same values.
+piece is given to Arrow first (`_by_arrow`). If that fails or may have lost something, Python parses
+the piece instead (`_by_python`, with `json_records.py`). Both ways give the same values.
 
-A string never becomes a number on its own, but strings may become dates or times. For a top-level
-column, `columns.py` decides that. Within an object or an array, each block gets the type that fits
-its strings, and blocks that disagree are read again with the type of the whole table.
+Several tasks read one table, each some *chunks*, which are files or ranges of their lines. A chunk
+may be read twice. In the *first pass*, its own rows decide the types. If those are not the types of
+the whole table, a *second pass* is given the table's schema. For example, if one file has
+`{"a": 1}` and another `{"a": "x"}`, the first is read again with `a` as text.
+
+A string never becomes a number on its own, but strings may become dates or times. Both parsers
+leave them as text at first. For a top-level column, `columns.py` decides later. Within an object or
+an array, `_with_times` gives each piece the type that fits its strings, and the second pass settles
+any disagreement.
+
+Throughout, `kind` is an Arrow type, and `tell(warning, example)` records one of the `WARNINGS`.
 """
 
 from __future__ import annotations
@@ -60,6 +69,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     Raises ValueError for invalid JSON. A part of a file raises CutInQuotes instead, because it may
     have been cut within a row, and because only the whole file tells the number of a line.
     """
+    # Only release 0.1.0 sends chunks without options.
     if chunk.options is None:
         yield from _blocks_as_in_0_1_0(chunk, data, schema)
         return
@@ -79,9 +89,11 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     except RecursionError:
         raise ValueError("its values are nested too deeply. Flatten them in the file") from None
     except ValueError:
+        # Only a part of a file has a `first_line`. `convert.py` then retries with whole files.
         if chunk.first_line:
             raise CutInQuotes from None
         raise
+    # Report once for each file how it was read, as the options that DESCRIBE prints.
     if not chunk.start:
         encoding_option = f", encoding = {literal(encoding)}" if encoding else ""
         yield Note("layout", chunk.file.name, f"format = '{parser.scanner.form}'{encoding_option}")
@@ -90,8 +102,12 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
 class _Parser:
     """Turns consecutive pieces of a file into tables.
 
-    In the first pass, `schema` is None and the rows decide the types. In the second pass
-    (`_is_second_pass`), every table must get the columns and types of `schema`.
+    In the first pass, `schema` is None. The rows decide the types, and `_expected_fields` follows
+    the last piece that Arrow has parsed. In the second pass, every table must get the columns and
+    types of `schema`, which are kept in `_final_fields`.
+
+    The columns to yield are `_fixed_names`, if the schema or the user gives any. Otherwise they are
+    those keys of the rows that are among `_query_names`.
     """
 
     def __init__(self, chunk: Chunk, schema: Any, tell: Tell) -> None:
@@ -126,6 +142,7 @@ class _Parser:
             fields_and_values = [self._column(name, table[name].chunk(0), {str}) for name in names]
         elif rows := [*self.scanner.rows(piece.decode(), is_last=not piece)]:
             count = len(rows)
+            # This turns the rows into a list of values for each column.
             values = json_records.members(rows, self._fixed_names)
             fields_and_values = [
                 self._by_python(name, values[name]) for name in self._output_names([*values])
@@ -190,6 +207,7 @@ class _Parser:
         return table if _are_distinct(table.schema.names) else None
 
     def _by_python(self, name: str, values: list[Any]) -> tuple[Any, Any]:
+        """Return the Arrow field and array for the Python `values` of the column `name`."""
         kind = pa.string() if self._is_user_typed(name) else None
         if self._is_second_pass:
             (field,) = _without_times([self._final_fields[name]])
@@ -248,6 +266,7 @@ def _depth(kind: Any) -> int:
 
 
 def _are_distinct(names: list[str]) -> bool:
+    """Return whether `names` still differ if they are `folded`, which ignores case."""
     return len({*map(folded, names)}) == len(names)
 
 
@@ -297,6 +316,7 @@ def _with_times(values: Any, kind: Any, notation: notations.Calendar) -> Any:
         return values
     if values.null_count == len(values):
         return pa.nulls(len(values), kind)
+    # The first string that is not null rules out ordinary text cheaply.
     first = values[pc.index(values.is_valid(), True).as_py()].as_py()
     if not notation.pattern and not times.resembles(first):
         return values

@@ -84,7 +84,8 @@ class Scanner:
             try:
                 row, end = self._decode(text, offset)
             except json.JSONDecodeError as error:
-                # The json module tells its errors apart only by their text.
+                # An open string, or an error near the end, may only mean that the row continues in
+                # the next piece. The json module tells its errors apart only by their text.
                 is_open_string = error.msg.startswith("Unterminated")
                 if not is_last and (is_open_string or error.pos > len(text) - TOKEN_CHARS_MAX):
                     break
@@ -99,6 +100,7 @@ class Scanner:
                 fault_offset = offset
                 fault = "is nested too deeply, or has a number that is too long"
             else:
+                # A `null` counts as a row without values.
                 if isinstance(row, dict | None):
                     if self.form == "newline_delimited" and text.find("\n", offset, end) >= 0:
                         self.form = "unstructured"
@@ -109,6 +111,8 @@ class Scanner:
                     continue
                 fault_offset = offset
                 fault = 'has a row that is not an object such as {"a": 1}'
+            # Only a fault leads here. Within an array, a line need not be a row, so none is
+            # skipped.
             if not self._ignore_errors or self._in_array:
                 raise self._error(text, offset, fault_offset, fault)
             self._skipped_indent = min(self._skipped_indent, _indent(text, offset))
@@ -122,7 +126,12 @@ class Scanner:
         self._unparsed = [text[offset:]] if offset < len(text) else []
 
     def _check_row_after_errors(self, text: str, offset: int) -> None:
-        """Raise ValueError if the first object after invalid lines may be a part of them."""
+        """Raise ValueError if the first object after invalid lines may be a part of them.
+
+        Suppose that an indented object of many lines has a mistake. Skipping line by line would
+        reach an object that is nested in it, and take that for a row. Its deeper indentation
+        reveals it.
+        """
         if _indent(text, offset) > self._skipped_indent:
             line = self.line + text.count("\n", 0, offset)
             raise ValueError(
@@ -201,7 +210,11 @@ def members(objects: Sequence[Any], names: Sequence[str] = ()) -> dict[str, list
 
 
 def array(values: list[Any], kind: Any, tell: Tell) -> Any:
-    """Return `values` as an Arrow array of the type `kind`, or by default of the narrowest type."""
+    """Return `values` as an Arrow array of the type `kind`, or by default of the narrowest type.
+
+    If all values are lists, or all are dicts, their items or members are converted recursively.
+    `tell` is told of each integer that a float rounds.
+    """
     classes = {*map(type, values)} - {type(None)}
     if kind is not None and not classes:
         return pa.nulls(len(values), kind)

@@ -7,6 +7,8 @@ fits all notations of numbers. `columns.py` finds the notations that fit a whole
 Arrow can parse only the plain notation. Every notation therefore has two methods: `to_plain`
 respells its text for Arrow, and `keeps` says whether text that is already plain means the same in
 it. For example, the decimal comma keeps integers such as `15`, but not floats such as `1.500`.
+
+Throughout, `texts` is an Arrow array of strings, and `kind` is an Arrow type.
 """
 
 from __future__ import annotations
@@ -69,6 +71,7 @@ class Digits:
         def matches(pattern: str) -> Any:
             return pc.match_substring_regex(texts, pattern)
 
+        # A number is bare digits or groups such as 1,234,567, then a fraction and an exponent.
         groups = rf"|[1-9]\d?\d?([{self.thousands}]\d\d\d)+" if self.thousands else ""
         number = rf"(\d*{groups})([{self.decimal}]\d+)?(e[-+]?\d+)?"
         if not pc.all(matches(rf"(?i)^[-+\x{{2212}}]?({number}|nan|inf|infinity)$")).as_py():
@@ -78,6 +81,8 @@ class Digits:
         ambiguous_pattern = {",": _IP_ADDRESS, ".,": r"^\D?[1-9]\d?\d?,\d\d\d$"}.get(self.decimal)
         if ambiguous_pattern and pc.any(matches(ambiguous_pattern)).as_py():
             raise ValueError("a value may mean something else")
+        # Drop the thousands separators, and write the decimal comma and the typographic minus
+        # (U+2212) plainly. One search of all text saves the replacements that would change nothing.
         all_text = _as_one_string(texts).to_pylist()[0]
         for old, new in (*((gap, "") for gap in self.thousands), (",", "."), ("\u2212", "-")):
             if old in all_text:
@@ -152,6 +157,7 @@ def merged(texts: Any, notation: Notation, kind: Any) -> tuple[str, ...]:
     if not len(texts := pc.unique(texts)) or kind not in (pa.int64(), pa.float64()):
         return ()
     values = parsed(texts, [notation], kind).get(notation, texts)
+    # Fewer distinct values than texts means that two have merged. Spellings of NaN are harmless.
     if len(pc.unique(values)) < len(texts):
         text_by_value: dict[str, str] = {}
         for text, value in zip(texts.to_pylist(), map(repr, values.to_pylist()), strict=True):
@@ -197,6 +203,7 @@ def _cast(texts: Any, kind: Any) -> Any:
             with contextlib.suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError):
                 return None if pa.types.is_boolean(kind) else values.cast(kind)
         return None
+    # No type is given, so try them from the narrowest on.
     moments = [pa.timestamp(unit, zone) for unit in ("us", "ns") for zone in (None, "UTC")]
     # Each type is paired with a pattern. Values that match the pattern must remain text, even if
     # they could be cast to the type.

@@ -1,19 +1,23 @@
 """Converts a share of a table's files, which is the input of one task, to a Parquet file.
 
-`convert.py` submits `read_share` as a task. Each task also reports which types fit its columns
-(`columns.Evidence`), so that the script can choose one schema for the whole table.
+Text files declare no types, and no task sees all rows of a table. `convert.py` therefore submits
+`read_share` as a task for each share, and chooses one schema from what the tasks report.
 
-A share is a list of chunks, which are whole files or ranges of lines. A reader yields each chunk as
-blocks, which are Arrow tables whose text has not been parsed yet.
+- A *share* is a list of *chunks*, which are whole files or ranges of lines. The reader of a format
+  yields a chunk as *blocks*, which are Arrow tables whose text has not been parsed yet, and as
+  `Note`s, which are warnings.
+- A column's *evidence* says which types and notations fit all cells so far. A notation is a way to
+  write values, such as with a decimal comma.
+- A column's *reading* is the type and the notation that are chosen from its evidence.
 
-To read most data only once, the task guesses the types from its first block and starts writing.
+To read most data only once, the task guesses the readings from its first block and starts writing.
 Suppose that `price` has only integers there, and a later block has `2.5`. That *overturns* the
 guess. The task reads on to complete its evidence, but returns no file. The script then submits the
-share again, with the types of the whole table. That second pass gathers no evidence.
+share again, with the readings of the whole table. That second pass adds nothing to the evidence.
 
-`_Reader` is a pipeline that Parquet's writer pulls:
+`_Reader.tables` is a pipeline that Parquet's writer pulls:
 
-1. `_blocks` reads the chunks, and sets the readers' notes aside.
+1. `_blocks` reads the chunks, and sets their notes aside.
 2. `_block_groups` groups small blocks, so that they can be handled in one step.
 3. `_examine_and_parse` adds the rows to the share's evidence, checks the guess, and parses them.
 4. `_record_details` records the spellings of numbers, and the evidence of each chunk by itself.
@@ -125,7 +129,12 @@ def _block_groups(blocks: Iterator[_Block]) -> Iterator[list[_Block]]:
 
 
 class _Reader:
-    """Gathers the evidence of a share's blocks, and parses them while one decision suits all."""
+    """Gathers the evidence of a share's blocks, and parses them until the guess is overturned.
+
+    `evidence` changes with the blocks, whereas `readings` is fixed by the first block, or given in
+    the second pass. `is_whole` turns false for good once the two disagree. `_chunk_evidence` and
+    `_spellings` don't affect the file. They are only reported to the script, by `outcome`.
+    """
 
     def __init__(self, chunks: list[Chunk], decided: Readings | None, given: Any) -> None:
         self.readings = decided
@@ -148,6 +157,7 @@ class _Reader:
         options = OPTIONS_0_1_0 if first.options is None else first.options
         # Release 0.1.0 keeps the keys `id` and `ID` of JSON apart.
         self._matches_names = first.options is not None or first.kind != "json"
+        # `_rules(name)` gives the types and notations that the user's options allow for a column.
         self._rules = functools.cache(functools.partial(columns.rules_of, options=options))
 
     def tables(self) -> Iterator[Any]:
@@ -161,6 +171,7 @@ class _Reader:
                 table = self._examine_and_parse(
                     group[0]._replace(rows=pa.concat_tables(b.rows for b in group))
                 )
+                # The evidence is unchanged, so the result for the joined block stands.
                 if self.evidence == saved_state[0]:
                     self._record_details(group)
                     if self.is_whole:
@@ -202,6 +213,7 @@ class _Reader:
         for index, (name, field) in enumerate(zip(self._names(rows), rows.schema, strict=True)):
             share_evidence = self.evidence.get(name) or Evidence()
             cells = self._spellings.get(name, pa.array([], pa.string()))
+            # The limit is 0 for a column that can't be numeric.
             limit = max(
                 (limits.get(kind, 0) for kind in (share_evidence.kinds or {}).values()), default=0
             )
@@ -211,7 +223,8 @@ class _Reader:
                 ).unique()
             # A chunk needs its own evidence only if the column's spelling may vary by country.
             for block, file, row, chunk in group if share_evidence.is_regional else ():
-                # While the run ends in chunk 0, that chunk's evidence equals the share's.
+                # Take the chunk's evidence so far. If the group ends in chunk 0, no other chunk
+                # has been read yet, so that is the share's evidence.
                 chunk_evidence = (
                     self._chunk_evidence.get((name, chunk), Evidence())
                     if group[-1].chunk
@@ -278,6 +291,7 @@ class _Reader:
                 _needs_rereading(field, new_readings[name].kind) for name, field, _ in fields
             )
         assert self.readings is not None
+        # A column that first appears in a later block is not in the file's schema.
         self.is_whole = self.is_whole and self.readings.keys() >= {*names}
         if not self.is_whole or not names:
             return block

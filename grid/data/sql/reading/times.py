@@ -1,7 +1,17 @@
 """Rewrites dates and times from their usual spellings into ISO 8601, which Arrow can parse.
 
-A value is split at its first colon, into the day with the hour, and the rest. Few of those parts
-are distinct, even in a column whose values all are, so Python translates each distinct part once.
+Parsing each value in Python would be slow. A value is therefore split at its first colon, into a
+*start* (the day and the hour) and a *rest*. Few of those parts are distinct, even in a column whose
+values all are. Python translates each distinct part once, and Arrow joins the results.
+
+AM or PM stands in the rest, but changes the hour in the start. The rest is therefore translated
+first, and hands a one-letter *mark* to the start. For "25 Dec 2023 1:30 PM":
+
+    1. split             "25 Dec 2023 1"     "30 PM:"
+    2. `_iso_rest`                           "p:30:00"
+    3. move the mark     "25 Dec 2023 1p"    ":30:00"
+    4. `_iso_start`      "2023-12-25 13"
+    5. join              "2023-12-25 13:30:00"
 
 An *order* says how to read a day that consists of three numbers. It is "dmy", "mdy" or "ymd", or ""
 to accept only days that need no order, such as `2023/12/25` and `25 Dec 2023`.
@@ -57,15 +67,16 @@ def to_iso(texts: Any, order: str, pattern: str = "") -> Any:
     `pattern` is a format for `strptime` that describes whole values or their days. It is tried
     before the usual spellings.
     """
+    # A pattern with a time describes whole values. If it fails, it is of no use for days either.
     if re.search("%[HIMS]", pattern):
         with contextlib.suppress(ValueError):
             return _mapped(texts, lambda text: _strptime(text, pattern).isoformat())
         pattern = ""
+    # Buffer 2 has the bytes of all strings. Without any colon, the values are bare days.
     if b":" not in bytes(texts.buffers()[2]):
         return _mapped(texts, lambda text: _iso_day(text, order, pattern))
-    # The appended colon gives every value two parts. AM or PM stands in the second but changes the
-    # hour in the first, so a one-character mark (see `_iso_rest`) is carried over. For example,
-    # "25 Dec 2023 1:30 PM" becomes "25 Dec 2023 1p" and ":30:00", and then "2023-12-25 13:30:00".
+    # These are the five steps shown at the top. The appended colon gives every value two parts,
+    # even one without a time. `take` expands the results for distinct rests to one for each row.
     parts = pc.split_pattern(pc.binary_join_element_wise(texts, "", ":"), ":", max_splits=1)
     encoded_rests = pc.list_element(parts, 1).dictionary_encode()
     rests = pa.array(map(_iso_rest, encoded_rests.dictionary.to_pylist()), pa.string())
@@ -120,7 +131,10 @@ def _strptime(text: str, pattern: str) -> datetime.datetime:
 
 
 def _roles(match: re.Match[str], order: str) -> str:
-    """Return the order of the three parts that `_DAY` has found, or "" if they are no date."""
+    """Return the order of the three parts that `_DAY` has found, or "" if they are no date.
+
+    A month's name or a leading four-digit year decides by itself. Otherwise `order` does.
+    """
     first, separator, second, other_separator, third = match.group(2, 3, 4, 5, 6)
     if not first.isdigit():
         return "mdy" if _month(first) and second.isdigit() else ""
@@ -158,6 +172,7 @@ def _iso_day(text: str, order: str, pattern: str) -> str:
         raise ValueError(text)
     century = 0
     if len(year) == 2:
+        # As in `strptime`, 00 to 68 mean 20xx, and 69 to 99 mean 19xx.
         century = 2000 if year < "69" else 1900
     number = int(month) if month.isdigit() else _month(month)
     return datetime.date(century + int(year), number, int(day)).isoformat()

@@ -65,6 +65,7 @@ def _sum(call: Call) -> Replacement:
     field = value.meta.get("field") if isinstance(value, exp.Column) else None
     origins = [field, *field.inputs] if field else []
     names = {each.name for each in origins}
+    # `huge` has the columns whose sums may exceed 64 bits, by their statistics.
     is_huge = not names.isdisjoint(call.context.huge or ())
     return None if is_huge else cast(call.whole, kind)
 
@@ -149,6 +150,7 @@ def _approx_count(call: Call) -> Replacement:
 @aggregate("max_by", "arg_max", "argmax", "min_by", "arg_min", "argmin")
 def _extreme(call: Call) -> Replacement:
     """Return the value in the row with the greatest or least key, among rows that have both."""
+    # This makes the key's NaNs and zeros compare alike, whatever their signs (`floats.py`).
     floats.normalize(call.arguments[1:], call.context)
     value, key = call.counted(2)
     is_max = "max" in call.name
@@ -212,6 +214,7 @@ def _sorted_values(call: Call, others: int) -> tuple[exp.Expr, list[exp.Expr]]:
 
 @aggregate("mode")
 def _mode(call: Call) -> Replacement:
+    # `mode_position` is our own function, and finds the most frequent value in a list (`udfs.py`).
     values, _ = _sorted_values(call, 0)
     return build("array_element($1, mode_position(CAST($1 AS VARCHAR[])))", values)
 

@@ -144,7 +144,8 @@ def _call(whole: exp.Expr, context: Context) -> Replacement:
     call = Call(node, whole, context)
     translation = TRANSLATIONS.get(call.name)
     replacement = (translation(call) if translation else None) or _from_template(call)
-    # No rule sees a replacement, so a cast or a quotient in it needs its barrier here.
+    # DataFusion's optimizer reasons wrongly about casts and quotients, so `hidden` wraps them in
+    # `greatest(…)` (`barriers.py`). No rule sees a replacement, so that must be done here.
     is_lossy = isinstance(replacement, exp.Cast | exp.Div) and not is_constant(replacement)
     return (
         hidden(replacement)

@@ -74,7 +74,10 @@ def written(node: exp.Expr) -> tuple[int, str] | None:
 
 
 def interval(count: exp.Expr, unit: str, size: int = 1) -> exp.Expr:
-    """Return an interval of `count` times `size` units."""
+    """Return an expression for an interval of `count` times `size` units.
+
+    It builds text such as '30 minute' and casts that. `count` is SQL, and may have a fraction.
+    """
     if unit in MONTHS:
         unit, size = "month", size * MONTHS[unit]
     amount = "CAST($1 AS BIGINT) * $2"
@@ -89,7 +92,13 @@ def interval(count: exp.Expr, unit: str, size: int = 1) -> exp.Expr:
 
 
 def is_whole_days(span: exp.Expr | Field) -> bool:
-    """Return True if an interval certainly has no time part."""
+    """Return True if an interval certainly has no time part, so that adding it to a date is exact.
+
+    The value is traced to its sources. A column leads to its `Field`, and that to the expression
+    (`item`) or the columns (`inputs`) that supply it. An interval that we built has the answer in
+    its `meta`, and a literal is judged by its units. Any other expression needs all its spans to
+    qualify.
+    """
     if isinstance(span, Field):
         parts: list[exp.Expr | Field] = [span.item] if span.item else [*span.inputs]
     elif "is_whole_days" in span.meta:
@@ -147,7 +156,9 @@ def _scaled(node: exp.Expr, context: Context) -> Replacement:
     # This form is faster than the general one, and evaluates a random factor only once.
     if constant and is_product and (is_a(factor, "integer") or is_volatile(factor)):
         return interval(factor, constant[1], constant[0])
-    # The fraction of a month is carried into days, and that of a day into microseconds.
+    # The fraction of a month is carried into days, and that of a day into microseconds. Half of
+    # '1 month 1 day' is thus 0 months, 15 days and 12 hours. The casts to BIGINT drop the fractions
+    # that were carried. $1 is the span and $2 the factor.
     months = f"(date_part('year', $1) * 12 + date_part('month', $1)) {by_factor}"
     days = f"date_part('day', $1) {by_factor} + round({months} % 1 * 30, 9)"
     clock = "date_part('hour', $1) * 3600e6 + date_part('minute', $1) * 60e6"
@@ -177,6 +188,7 @@ def _date_and_span(node: exp.Expr, context: Context) -> None:
 def _comparison(node: exp.Expr, context: Context) -> None:
     """Compare spans by their length in seconds."""
     sides = list(node.iter_expressions())
+    # An IN list may be very long, so only the first sides are tested before giving up.
     if not any(is_a(side, "interval", "duration") for side in sides[:3]):
         return
     if node.args.get("query") or not all(

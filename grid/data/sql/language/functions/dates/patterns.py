@@ -4,6 +4,10 @@ DataFusion knows only the `%` directives of the Rust library chrono, and copies 
 its output. We split a pattern of any dialect into pieces, each of which is such a directive or
 literal text. For example, 'FMDD.MM' and 'd.MM' both become `%-d`, `.` and `%m`.
 
+Where chrono has no equivalent, a piece also has SQL that adjusts the output. PostgreSQL's 'MON' is
+`%b` within `upper(…)`. `duckdb`, `postgres` and `spark` make the pieces, and `write` and `read`
+turn them into SQL. `build` parses a SQL template and puts its arguments in place of $1, $2 etc.
+
 Reading doesn't use chrono, which can't return null for a mismatch, needs all fields and ends in the
 year 2262. A regular expression finds the fields instead, and they are joined into ISO 8601 text.
 """
@@ -34,6 +38,7 @@ class Piece(NamedTuple):
 
 
 def _table(pairs: str) -> dict[str, str]:
+    """Turn "a=1 b=2" into a dict. The tables below map a dialect's keys to chrono's directives."""
     return dict(pair.split("=") for pair in pairs.split())
 
 
@@ -93,6 +98,7 @@ def postgres(pattern: str) -> Iterator[Piece]:
         # PostgreSQL pads full names to the length of the longest, September and Wednesday.
         if directive in ("%B", "%A") and not no_padding:
             wrapper = f"rpad({wrapper}, 9)"
+        # For a number, chrono drops the leading zeros itself, as in `%-d`.
         if no_padding and directive[1] in "YymVjdHIMS" and wrapper == "$1":
             directive = f"%-{directive[1]}"
         yield _SHORT_OFFSET if directive == "%z" else Piece(directive, wrapper)
