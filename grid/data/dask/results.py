@@ -32,33 +32,36 @@ class Results(dict[Any, Any]):
     """
 
     def __init__(self) -> None:
-        # `_keys` maps the `id` of each `Ref` to the number of keys that share the `Ref`. A key that
-        # is an alias of another key shares that key's `Ref`. An unrelated result with equal content
-        # has its own `Ref`, and is counted separately.
-        self._keys: Counter[int] = Counter()
-        # `load` adds a count to `_keys` that is never taken back. `_loaded` only keeps those `Ref`s
-        # alive, so that no new `Ref` can get the same `id` and inherit the count.
+        # `_ref_counts` maps the `id` of each `Ref` to the number of keys that share the `Ref`. A
+        # key that is an alias of another key shares that key's `Ref`. An unrelated result with
+        # equal content has its own `Ref`, and is counted separately.
+        self._ref_counts: Counter[int] = Counter()
+        # `load` adds a count to `_ref_counts` that is never taken back. `_loaded` only keeps those
+        # `Ref`s alive, so that no new `Ref` can get the same `id` and inherit the count.
         self._loaded: list[grid.Ref[Any]] = []
-        self._free: list[grid.Ref[Any]] = []
+        self._unused_refs: list[grid.Ref[Any]] = []
         """The `Ref`s that no key has any more, and that wait to be discarded in a batch."""
-        self._shuffled: dict[int, Written] = {}
+        self._shuffle_outputs: dict[int, Written] = {}
         """The blobs of each writer of a shuffle, by the list's `id`. Only `close` discards them."""
 
     def __setitem__(self, key: Any, value: Any) -> None:
         super().__setitem__(key, value)
-        self._keys.update(map(id, _refs(value)))
+        self._ref_counts.update(map(id, _refs(value)))
         if type(value) is Written:
-            self._shuffled[id(value)] = value
+            self._shuffle_outputs[id(value)] = value
 
     def __delitem__(self, key: Any) -> None:
         for ref in _refs(self.pop(key)):
-            self._keys[id(ref)] -= 1
-            if not self._keys[id(ref)]:
-                del self._keys[id(ref)]
-                self._free.append(ref)
-        if sum(ref.size for ref in self._free) >= FREE_BYTES or len(self._free) >= FREE_BLOBS:
-            grid.discard(*self._free)
-            self._free.clear()
+            self._ref_counts[id(ref)] -= 1
+            if not self._ref_counts[id(ref)]:
+                del self._ref_counts[id(ref)]
+                self._unused_refs.append(ref)
+        if (
+            sum(ref.size for ref in self._unused_refs) >= FREE_BYTES
+            or len(self._unused_refs) >= FREE_BLOBS
+        ):
+            grid.discard(*self._unused_refs)
+            self._unused_refs.clear()
 
     def load(self, value: Any) -> Any:
         """Load a result into the script, and keep its stored copy for the rest of the job.
@@ -67,7 +70,7 @@ class Results(dict[Any, Any]):
         again.
         """
         self._loaded += _refs(value)
-        self._keys.update(map(id, _refs(value)))
+        self._ref_counts.update(map(id, _refs(value)))
         return load(value)
 
     def close(self) -> None:
@@ -76,10 +79,12 @@ class Results(dict[Any, Any]):
         """
         for key in list(self):
             del self[key]
-        self._free += (
-            grid.Ref(name, size) for written in self._shuffled.values() for _, name, size in written
+        self._unused_refs += (
+            grid.Ref(name, size)
+            for written in self._shuffle_outputs.values()
+            for _, name, size in written
         )
-        grid.discard(*self._free)
+        grid.discard(*self._unused_refs)
 
 
 def _refs(value: Any) -> Iterator[grid.Ref[Any]]:

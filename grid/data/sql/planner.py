@@ -51,7 +51,7 @@ ROW_BYTES = 32
 """The assumed size of a row. It is used if DataFusion estimates an input's number of rows but not
 its size.
 """
-_DERIVED = re.compile(
+_INPUT_DEPENDENT = re.compile(
     r"file_groups=\{.*?\]\}"
     r"|, (ordering_mode=\w+(\(.*?\))?|input_partitions=\d+|sort_prefix=\[.*\])"
     r"|nullable |non-null "
@@ -86,18 +86,23 @@ def plan_query(query: str, tables: Tables, partitions: int, frugal: bool, explai
         context = session.open_session(folder, frugal=frugal)
         paths = local.footers(files_of(tables), folder)
         size, huge, check = catalog.register(context, tables, paths, folder, query)
-        session.configure(context, _sizes(size, partitions, frugal) | session.SPLIT)
+        session.configure(context, _partition_settings(size, partitions, frugal) | session.SPLIT)
         # 2. Translate the query, under settings that allow stages (`SPLIT`). Only record the call
         # of `check` for now, so that the user isn't warned twice (see step 4).
-        checks: list[tuple[Any, ...]] = []
+        deferred_checks: list[tuple[Any, ...]] = []
         frame = session.frame_of(
-            context, query, tables, huge, lambda *arguments: checks.append(arguments), frugal
+            context,
+            query,
+            tables,
+            huge,
+            lambda *arguments: deferred_checks.append(arguments),
+            frugal,
         )
         session.configure(context, {"optimizer.enable_physical_uncorrelated_scalar_subquery": True})
         # `SPLIT` has turned the scalar subqueries of `frame` into joins, and the line above undoes
-        # that setting. `whole` thus plans the query with its subqueries intact. It serves to find
-        # them, and to describe a query that runs in one task.
-        whole = functools.cache(
+        # that setting. `single_task_plan` thus plans the query with its subqueries intact. It
+        # serves to find them, and to describe a query that runs in one task.
+        single_task_plan = functools.cache(
             lambda: session.frame_of(context, query, tables, huge, frugal=frugal).execution_plan()
         )
         schema = result_schema(session.schema_of(context, frame), tables)
@@ -106,12 +111,12 @@ def plan_query(query: str, tables: Tables, partitions: int, frugal: bool, explai
         try:
             if not paths:
                 raise Unsplittable("it reads no files")
-            scalars = (
-                list(_scalars(whole()))
+            subquery_plans = (
+                list(_multirow_subqueries(single_task_plan()))
                 if _may_need_row_check(frame.logical_plan().display_indent())
                 else []
             )
-            stages = _stages(context, frame.execution_plan(), scalars)
+            stages = _stages(context, frame.execution_plan(), subquery_plans)
             texts = [_describe(context, number, stage) for number, stage in enumerate(stages)]
         except Exception as error:
             # The reason completes a sentence, as in "One task runs this query: it reads no files."
@@ -120,22 +125,30 @@ def plan_query(query: str, tables: Tables, partitions: int, frugal: bool, explai
                 if isinstance(error, Unsplittable)
                 else f"its plan can't be sent to workers ({str(error)[:100].splitlines()[0]})"
             )
-            stages, texts = [], [f"One task runs this query: {reason}.", whole().display_indent()]
+            stages, texts = (
+                [],
+                [f"One task runs this query: {reason}.", single_task_plan().display_indent()],
+            )
         # 4. Print the warnings, unless one task will run the query. That task translates the query
         # again, and prints them itself.
-        if checks and (stages or explain):
-            check(*checks[0])
+        if deferred_checks and (stages or explain):
+            check(*deferred_checks[0])
         return Plan(schema, stages, _tidied("\n".join(texts), list(tables)) if explain else "")
 
 
-def _sizes(size: int, partitions: int, frugal: bool) -> dict[str, object]:
+def _partition_settings(size: int, partitions: int, frugal: bool) -> dict[str, object]:
     """Return DataFusion's settings for partitioning and broadcasting tables of `size` bytes."""
-    pool = resources.pool_bytes()
+    core_memory_bytes = resources.pool_bytes()
     slots = partitions or grid.slots()
-    # Each slot processes `rounds` partitions in turn, so that one partition fits into `pool`, the
-    # memory of one core. A multiple of the slots keeps all of them busy in the last round.
-    rounds = 1 if partitions else max(1, math.ceil(size / min(pool, PARTITION_BYTES) / slots))
-    broadcast = 0 if frugal else min(BROADCAST_BYTES_MAX, pool // 16)
+    # Each slot processes `rounds` partitions in turn, so that one partition fits into
+    # `core_memory_bytes`, the memory of one core. A multiple of the slots keeps all of them busy in
+    # the last round.
+    rounds = (
+        1
+        if partitions
+        else max(1, math.ceil(size / min(core_memory_bytes, PARTITION_BYTES) / slots))
+    )
+    broadcast_bytes = 0 if frugal else min(BROADCAST_BYTES_MAX, core_memory_bytes // 16)
     target = slots * rounds * (FRUGAL_FACTOR if frugal else 1)
     settings: dict[str, object] = {}
     # DataFusion doesn't split a file that has fewer rows than a batch. To honour an explicit number
@@ -145,8 +158,8 @@ def _sizes(size: int, partitions: int, frugal: bool) -> dict[str, object]:
     return settings | {
         "execution.target_partitions": min(PARTITIONS_MAX, target),
         "optimizer.repartition_file_min_size": 1 if partitions else SPLIT_BYTES_MIN,
-        "optimizer.hash_join_single_partition_threshold": broadcast,
-        "optimizer.hash_join_single_partition_threshold_rows": broadcast // ROW_BYTES,
+        "optimizer.hash_join_single_partition_threshold": broadcast_bytes,
+        "optimizer.hash_join_single_partition_threshold_rows": broadcast_bytes // ROW_BYTES,
     }
 
 
@@ -176,8 +189,8 @@ def result_schema(schema: Any, tables: Tables) -> bytes:
 def _may_need_row_check(logical: str) -> bool:
     """Return whether this logical plan may have a scalar subquery that can return several rows.
 
-    This is a cheap test on the plan's text. The exact test, `_scalars`, needs a second physical
-    plan.
+    This is a cheap test on the plan's text. The exact test, `_multirow_subqueries`, needs a second
+    physical plan.
     """
     # A subquery is scalar unless it follows IN or EXISTS. `totals` are the subqueries that
     # aggregate without keys, and so return at most one row. If all do, no check is needed.
@@ -188,7 +201,7 @@ def _may_need_row_check(logical: str) -> bool:
     return bool(is_value) and len(totals) < logical.count("Subquery:\n")
 
 
-def _scalars(physical: Any) -> Iterator[Any]:
+def _multirow_subqueries(physical: Any) -> Iterator[Any]:
     """Yield the plans of the scalar subqueries that may return several rows.
 
     SQL requires an error if a scalar subquery returns several rows. A distributed plan turns these
@@ -204,15 +217,15 @@ def _scalars(physical: Any) -> Iterator[Any]:
                 child.display_indent(),
             )
             yield from () if is_one_row else (child,)
-        yield from _scalars(child)
+        yield from _multirow_subqueries(child)
 
 
-def _stages(context: Any, physical: Any, scalars: list[Any]) -> list[Stage]:
+def _stages(context: Any, physical: Any, subquery_plans: list[Any]) -> list[Stage]:
     """Divide the query's plan, `physical`, into stages. The stages of the subquery plans in
-    `scalars` come first in the result.
+    `subquery_plans` come first in the result.
     """
     cutter = Cutter(functools.partial(_reader, context))
-    for root in (*scalars, physical):
+    for root in (*subquery_plans, physical):
         # `catalog.register` has named each file after its index among the query's files.
         cutter.add(
             plan.decode(root.to_bytes(), root, lambda path: int(Path(path).stem)),
@@ -249,14 +262,16 @@ def _schema(context: Any, root: Node) -> Any:
     one row of nulls with the plan's columns.
     """
     no_columns = field(1, b"")
-    idle = Node(Kind.COALESCE, inputs=(root.with_files(lambda scan: ((),) * scan.partitions),))
-    no_rows = Node(Kind.CROSS_JOIN, inputs=(Node(Kind.EMPTY, no_columns), idle))
-    nulls = Node(
+    without_files = Node(
+        Kind.COALESCE, inputs=(root.with_files(lambda scan: ((),) * scan.partitions),)
+    )
+    no_rows = Node(Kind.CROSS_JOIN, inputs=(Node(Kind.EMPTY, no_columns), without_files))
+    row_of_nulls = Node(
         Kind.LOOP_JOIN,
         field(plan.LOOP_JOIN_TYPE, plan.RIGHT),
         (no_rows, Node(Kind.ONE_ROW, no_columns)),
     )
-    return next(context.execute(_load(context, nulls), 0)).to_pyarrow().schema
+    return next(context.execute(_load(context, row_of_nulls), 0)).to_pyarrow().schema
 
 
 def _describe(context: Any, number: int, stage: Stage) -> str:
@@ -268,7 +283,7 @@ def _describe(context: Any, number: int, stage: Stage) -> str:
     def lines(node: Node, loaded: Any, indent: str) -> Iterator[str]:
         text = loaded.display().strip()
         if loaded.partition_count != node.partitions or (
-            node.text and _DERIVED.sub("", text) != _DERIVED.sub("", node.text)
+            node.text and _INPUT_DEPENDENT.sub("", text) != _INPUT_DEPENDENT.sub("", node.text)
         ):
             raise Unsplittable(
                 f"the query's {text.partition(':')[0]} operator changes when it is sent to workers"

@@ -105,7 +105,8 @@ class _Placer:
     """Inserts filters into its own copy of the list of stages.
 
     1. `add` checks that a join qualifies, and builds a plan for the small side's distinct keys.
-    2. `_sink` follows the large side's key column upstream, stage by stage, to choose a stage.
+    2. `_push_into_stage` follows the large side's key column upstream, stage by stage, to choose a
+       stage.
     3. `_filtered` follows it down that stage's plan, and inserts the semi join where it stops.
     """
 
@@ -120,7 +121,7 @@ class _Placer:
         scan = _stage_scan(join.inputs[0])
         if scan is None or scan.stage is None or join.join_type not in _DROPS_UNMATCHED:
             return
-        small_side_stages = self._lineage(scan.stage)
+        small_side_stages = self._with_ancestors(scan.stage)
         has_condition = any(
             node.kind == Kind.FILTER
             for number in small_side_stages
@@ -136,10 +137,10 @@ class _Placer:
             right = _column(get(pair, 2))
             if left is not None and right is not None and _types(scan)[left.at] in _EXACT_TYPES:
                 keys = _Keys(_distinct(scan, left.at), get(join.settings, plan.JOIN_NULL_EQUALITY))
-                if self._sink(join.inputs[1], right, keys, small_side_stages):
+                if self._push_into_stage(join.inputs[1], right, keys, small_side_stages):
                     return
 
-    def _lineage(self, number: int) -> set[int]:
+    def _with_ancestors(self, number: int) -> set[int]:
         """Return `number` and the numbers of all stages on which that stage depends."""
         lineage: set[int] = set()
         frontier = {number}
@@ -148,12 +149,14 @@ class _Placer:
             frontier = {need for each in frontier for need in self.stages[each].needs} - lineage
         return lineage
 
-    def _sink(self, node: Node, column: _Column, keys: _Keys, barred: set[int]) -> bool:
+    def _push_into_stage(
+        self, node: Node, column: _Column, keys: _Keys, small_side_stages: set[int]
+    ) -> bool:
         """Trace `column` of `node` back to the earliest stage that allows a filter. Add the filter
         there.
 
-        `barred` has the stages that produce the small side, which must not wait for it. Return
-        whether some stage upstream of `node` now filters the rows.
+        `small_side_stages` has the stages that produce the small side, which must not wait for it.
+        Return whether some stage upstream of `node` now filters the rows.
         """
         while origin := _origin(node, column):
             node = node.inputs[origin[0]]
@@ -162,7 +165,7 @@ class _Placer:
             column = origin[1] if node.stage is None else column
         # The column can't be followed further in this plan. Unless we have reached the scan of an
         # earlier stage's output, there is no stage to enter.
-        if node.stage is None or node.stage in barred or self._readers[node.stage] > 1:
+        if node.stage is None or node.stage in small_side_stages or self._readers[node.stage] > 1:
             return False
         stage = self.stages[node.stage]
         # `stages.Cutter` may have ended the stage with a semi join of its own, which already drops
@@ -173,7 +176,9 @@ class _Placer:
             and not stage.body.is_runtime_filter
         )
         # Try the stages further upstream first. This stage gets the filter only if none takes it.
-        if not is_filtered and not self._sink(stage.root, column, keys, barred):
+        if not is_filtered and not self._push_into_stage(
+            stage.root, column, keys, small_side_stages
+        ):
             self.stages[node.stage] = replace(stage, root=_filtered(stage.root, column, keys))
         return True
 

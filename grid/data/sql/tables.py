@@ -53,12 +53,12 @@ def resolve(name: str, source: Any, query: str = "", reader: Reader | None = Non
     if isinstance(source, Result):
         return Table(source.files())
     if hasattr(source, "__arrow_c_stream__") or isinstance(source, dict):
-        return _of_frame(source)
+        return _table_of_frame(source)
     items = [source] if isinstance(source, str) or not hasattr(source, "__iter__") else list(source)
     # A list of dicts is a list of rows.
     if items and all(isinstance(item, dict) for item in items):
         keys = dict.fromkeys(key for row in items for key in row)
-        return _of_frame({key: [row.get(key) for row in items] for key in keys})
+        return _table_of_frame({key: [row.get(key) for row in items] for key in keys})
     if not all(isinstance(item, str | os.PathLike) for item in items):
         raise TypeError(
             f"the table {name} is a {type(source).__name__}: give a path, files, "
@@ -78,13 +78,13 @@ def shared(file: grid.File) -> grid.File:
     if isinstance(file, StoredFile) or not is_session(setup):
         return file
     status = os.stat(file)
-    return _copy(
+    return _upload(
         setup.job, os.path.abspath(file), (status.st_ino, status.st_size, status.st_ctime_ns)
     )
 
 
 @functools.lru_cache(COPIES_KNOWN_MAX)
-def _copy(job: str, path: str, version: tuple[int, ...]) -> grid.File:
+def _upload(job: str, path: str, version: tuple[int, ...]) -> grid.File:
     """Upload a file. `job` and `version` are unused here, but are part of the cache's key."""
     return grid.store(path)
 
@@ -112,7 +112,7 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
     paths = [entry.path for entry in found]
     union_by_name = flags.get("union_by_name", False)
     if remarks and kind == "parquet":
-        remarks = _unless_typed(remarks, files[0])
+        remarks = _without_declared_partitions(remarks, files[0])
     remarks += copies.remarks(kind, files, paths, constant_columns)
     if kind != "parquet":
         table = convert.to_table(
@@ -134,7 +134,9 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
     )
 
 
-def _unless_typed(remarks: tuple[Remark, ...], file: grid.File) -> tuple[Remark, ...]:
+def _without_declared_partitions(
+    remarks: tuple[Remark, ...], file: grid.File
+) -> tuple[Remark, ...]:
     """Drop the remarks on partitions that `file` declares as floats or times."""
     with contextlib.suppress(OSError, pa.ArrowException), file.open("rb") as data:
         kinds = partitions.declared_types(pq.read_metadata(data))
@@ -190,7 +192,7 @@ def identify(files: list[grid.File]) -> list[tuple[str, grid.File]]:
     return list(map(signatures.identified, files))
 
 
-def _of_frame(frame: Any) -> Table:
+def _table_of_frame(frame: Any) -> Table:
     """Store a data frame, an Arrow table or a dict of columns as a table of one Parquet file."""
     if "pandas" in sys.modules and isinstance(frame, sys.modules["pandas"].DataFrame):
         frame = pa.Table.from_pandas(frame, preserve_index=any(frame.index.names))

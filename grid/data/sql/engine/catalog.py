@@ -101,46 +101,51 @@ def register(
     layouts: _Layouts = {}
     # This maps the marks of all tables to the columns that they stand for.
     marks: dict[str, _Column] = {}
-    for index, (name, table) in enumerate(tables.items()):
+    for table_index, (name, table) in enumerate(tables.items()):
         if table.view:
             continue
         # 1. Link each file into the folder of its partition, and gather facts from its footer.
-        root = folder / f"table{index}"
+        root = folder / f"table{table_index}"
         root.mkdir()
         table = _as_declared(table, paths[first_file:])
         first_file += len(table.files)
-        folder_names = {key: _pieces(key, values) for key, values in table.partitions.items()}
+        levels_by_partition = {
+            key: _folder_levels(key, values) for key, values in table.partitions.items()
+        }
         links: list[Path] = []
-        # Files are listed by `position` within the table, whereas `number` is an index of `paths`.
+        # Files are listed by `position` within the table, whereas `path_index` is an index of
+        # `paths`.
         files_by_schema: dict[Any, list[int]] = {}
-        # Each entry is (Parquet schema, Arrow schema, stored schema). `_stored` fills it.
+        # Each entry is (Parquet schema, Arrow schema, stored schema). `_stored_schema` fills it.
         schema_cache: list[tuple[Any, Any, Any]] = []
-        for position, (number, path) in enumerate(
+        for position, (path_index, path) in enumerate(
             itertools.islice(numbered_paths, len(table.files))
         ):
             link_folder = root.joinpath(
                 *(
                     f"{key}={values[position]}"
-                    for each in folder_names.values()
+                    for each in levels_by_partition.values()
                     for key, values in each.items()
                 )
             )
             link_folder.mkdir(parents=True, exist_ok=True)
-            links.append(link_folder / f"{number:08}.parquet")
+            links.append(link_folder / f"{path_index:08}.parquet")
             links[position].symlink_to(path)
             footer = _footer(table, links, position)
             size += footers.memory_bytes(footer, read_columns)
             sum_bounds.update(footers.sum_bounds(footer, summed_columns))
             has_bad_stats = has_bad_stats or footers.has_constant_floats(footer, read_columns)
             has_bad_stats = has_bad_stats or footers.has_partial_statistics(footer, read_columns)
-            files_by_schema.setdefault(_stored(footer, schema_cache, table), []).append(position)
+            files_by_schema.setdefault(_stored_schema(footer, schema_cache, table), []).append(
+                position
+            )
         # 2. Merge the files' schemas into one, and mark the columns that can't be scanned.
         table_layout = layouts[name] = layout.of_table(
             table, list(files_by_schema.items()), functools.partial(_footer, table, links)
         )
         drift.warn_of_parquet(table, files_by_schema, read_columns)
         mark_by_column = {
-            column: f"grid_unfit_{index}_{position}_"
+            column: f"grid_unfit_{table_index}_{position}_"
             for position, column in enumerate(table_layout.schema.names)
             if column in table_layout.unfit or column in table_layout.conflicts
         }
@@ -148,23 +153,27 @@ def register(
         # 3. Register the scan. DataFusion can infer the schema by itself if all files have exactly
         # the table's schema. The exception is an ENUM in the Parquet schema, which it would take
         # for bytes.
-        is_plain = (
+        can_infer_schema = (
             list(files_by_schema) == [table_layout.schema]
             and not mark_by_column
-            and not folder_names
+            and not levels_by_partition
         )
-        is_plain = is_plain and all(each.converted_type != "ENUM" for each in schema_cache[0][0])
+        can_infer_schema = can_infer_schema and all(
+            each.converted_type != "ENUM" for each in schema_cache[0][0]
+        )
         # With nested columns, reading only the needed fields saves more than string views do.
-        uses_views = bool(query) and not any(map(pa.types.is_nested, table_layout.schema.types))
+        uses_string_views = bool(query) and not any(
+            map(pa.types.is_nested, table_layout.schema.types)
+        )
         frame = _scan(
             session,
             root,
             table,
             table_layout.schema,
-            folder_names,
+            levels_by_partition,
             mark_by_column,
-            is_plain,
-            uses_views,
+            can_infer_schema,
+            uses_string_views,
         )
         session.register_view(text.quoted(name), frame)
     # DataFusion answers from a file's statistics where it can, so it must not see misleading ones.
@@ -174,7 +183,9 @@ def register(
     huge_columns = {name for name, bound in sum_bounds.items() if bound >= 1 << 63}
     check = Checker(lambda name, column: sample(tables[name], column)).check
     # 4. Now that all tables exist, add the SQL views, and search the query's plan for marks.
-    _add_views(session, tables, query, Registered(size, huge_columns, check), layouts, marks)
+    _add_views_and_check_marks(
+        session, tables, query, Registered(size, huge_columns, check), layouts, marks
+    )
     return Registered(size, huge_columns, check)
 
 
@@ -228,7 +239,7 @@ def sample(table: Table, column: str) -> list[str]:
     return [each for each in dict.fromkeys(values) if isinstance(each, str)]
 
 
-def _add_views(
+def _add_views_and_check_marks(
     session: Any,
     tables: Tables,
     query: str,
@@ -252,7 +263,7 @@ def _add_views(
         raise
     if used_columns := [each for mark, each in marks.items() if mark in plan_text]:
         _refuse_conflicts(layouts, used_columns)
-        raise _needed(tables, layouts, used_columns, queries_of(query, tables))
+        raise _rewrite_request(tables, layouts, used_columns, queries_of(query, tables))
 
 
 def _footer(table: Table, links: Sequence[Path], index: int) -> Any:
@@ -269,7 +280,7 @@ def _footer(table: Table, links: Sequence[Path], index: int) -> Any:
         ) from None
 
 
-def _stored(footer: Any, cache: list[tuple[Any, Any, Any]], table: Table) -> Any:
+def _stored_schema(footer: Any, cache: list[tuple[Any, Any, Any]], table: Table) -> Any:
     """Return the Arrow schema that describes how a file stores its columns.
 
     It can tell more than the schema that Arrow itself derives, for example that some bytes are an
@@ -283,7 +294,7 @@ def _stored(footer: Any, cache: list[tuple[Any, Any, Any]], table: Table) -> Any
     return cache[-1][2]
 
 
-def _pieces(key: str, values: Sequence[Any]) -> dict[str, list[str]]:
+def _folder_levels(key: str, values: Sequence[Any]) -> dict[str, list[str]]:
     """Map the key of each folder level of a partition column to its text for each file.
 
     Most columns need one level, as in `{"year": ["2023", "2024"]}`. If a value is too long for a
@@ -310,52 +321,57 @@ def _scan(
     root: Path,
     table: Table,
     schema: Any,
-    keys: Mapping[str, Collection[str]],
-    absent: Mapping[str, str],
-    is_plain: bool,
-    uses_views: bool,
+    levels_by_partition: Mapping[str, Collection[str]],
+    mark_by_column: Mapping[str, str],
+    can_infer_schema: bool,
+    uses_string_views: bool,
 ) -> Any:
     """Return a `DataFrame` of the Parquet files below `root`, with its partition columns typed.
 
-    `keys` maps each partition column to the keys of its folder levels (see `_pieces`). `absent`
-    maps each unfit or conflicting column to its mark. No file has a column with the mark's name,
-    so DataFusion doesn't touch the real column.
+    `levels_by_partition` maps each partition column to the keys of its folder levels (see
+    `_folder_levels`). `mark_by_column` maps each unfit or conflicting column to its mark. No file
+    has a column with the mark's name, so DataFusion doesn't touch the real column.
 
-    `is_plain` says that DataFusion would infer `schema` by itself. With `uses_views`, text is read
-    as Arrow's string views (not SQL views), and then cast back to ordinary strings.
+    `can_infer_schema` says that DataFusion would infer `schema` by itself. With
+    `uses_string_views`, text is read as Arrow's string views (not SQL views), and then cast back to
+    ordinary strings.
     """
     from datafusion import column, functions, literal
 
-    view_columns = {each.name for each in schema if uses_views and each.type == pa.string()} - {
-        *absent
-    }
+    string_view_columns = {
+        each.name for each in schema if uses_string_views and each.type == pa.string()
+    } - {*mark_by_column}
 
     def as_scanned(field: Any) -> Any:
-        if field.name in absent:
-            return pa.field(absent[field.name], field.type)
-        return field.with_type(pa.string_view()) if field.name in view_columns else field
+        if field.name in mark_by_column:
+            return pa.field(mark_by_column[field.name], field.type)
+        return field.with_type(pa.string_view()) if field.name in string_view_columns else field
 
     # First read the raw columns. Each folder level is one column of text.
-    scan_schema = pa.schema(as_scanned(each) for each in schema if each.name not in keys)
-    partition_columns = [(key, pa.string()) for each in keys.values() for key in each]
+    scan_schema = pa.schema(
+        as_scanned(each) for each in schema if each.name not in levels_by_partition
+    )
+    partition_columns = [
+        (key, pa.string()) for each in levels_by_partition.values() for key in each
+    ]
     frame = session.read_parquet(
         f"{root}/",
         table_partition_cols=partition_columns,
-        schema=None if is_plain and not view_columns else scan_schema,
+        schema=None if can_infer_schema and not string_view_columns else scan_schema,
     )
-    if not keys and not absent and not view_columns:
+    if not levels_by_partition and not mark_by_column and not string_view_columns:
         return frame
 
-    def folder(name: str) -> Any:
+    def partition_text(name: str) -> Any:
         """Return the expression for the text of the partition column `name`."""
-        first, *rest = (column(text.quoted(key)) for key in keys[name])
+        first, *rest = (column(text.quoted(key)) for key in levels_by_partition[name])
         return functions.concat(first, *rest) if rest else first
 
-    def value(name: str, nulls: Collection[str]) -> Any:
+    def output_column(name: str, nulls: Collection[str]) -> Any:
         """Return the expression for a column, in files whose partitions `nulls` are null."""
-        if name not in keys:
-            stored = column(text.quoted(absent.get(name, name)))
-            return stored.cast(pa.string()) if name in view_columns else stored
+        if name not in levels_by_partition:
+            stored = column(text.quoted(mark_by_column.get(name, name)))
+            return stored.cast(pa.string()) if name in string_view_columns else stored
         # Prefer the schema's type, then that of the values, and use text if both are the null type.
         kinds = [each.type for each in schema if each.name == name]
         kinds += [pa.array(table.partitions[name]).type, pa.string()]
@@ -363,19 +379,23 @@ def _scan(
         if name in nulls:
             return literal(pa.scalar(None, pa.string())).cast(kind)
         # `nullif` also hides the column's statistics, which are in text order: "10" < "9".
-        return functions.nullif(folder(name), null).cast(kind)
+        return functions.nullif(partition_text(name), null_text).cast(kind)
 
     # Then give the columns their real names and types. The result is a union with one scan for each
     # set of partition columns that are null together (`_null_patterns` says why).
-    null, patterns = literal(pa.scalar(NULL_PARTITION)), _null_patterns(table)
-    names = dict.fromkeys([*schema.names, *keys])
+    null_text, patterns = literal(pa.scalar(NULL_PARTITION)), _null_patterns(table)
+    names = dict.fromkeys([*schema.names, *levels_by_partition])
     scans = []
     for nulls in sorted(patterns) or [()]:
         scan = frame
         # If there are other scans, restrict this one to its own files.
-        for name in keys if patterns - {nulls} else ():
-            scan = scan.filter(folder(name) == null if name in nulls else folder(name) != null)
-        scans.append(scan.select(*(value(name, nulls).alias(name) for name in names)))
+        for name in levels_by_partition if patterns - {nulls} else ():
+            scan = scan.filter(
+                partition_text(name) == null_text
+                if name in nulls
+                else partition_text(name) != null_text
+            )
+        scans.append(scan.select(*(output_column(name, nulls).alias(name) for name in names)))
     return functools.reduce(lambda one, other: one.union(other), scans)
 
 
@@ -403,7 +423,7 @@ def _refuse_conflicts(layouts: _Layouts, used: list[_Column]) -> None:
             ) from None
 
 
-def _needed(
+def _rewrite_request(
     tables: Tables,
     layouts: _Layouts,
     used: list[_Column],

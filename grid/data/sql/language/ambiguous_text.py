@@ -49,24 +49,24 @@ OFFSET: Final = (
 _WIDE_SPACE: Final = "[\xa0\u1680\u2000-\u200a\u202f\u205f\u3000]"
 _PADDED: Final = f"^ *{_WIDE_SPACE}|{_WIDE_SPACE} *$"
 _WITH_OFFSET: Final = r":\d\d(\.\d+)? ?[+-](?!00(:?00)?$)\d\d"
-_RARE_VALUES: Final = {
+_CHECKS_BY_FUNCTION: Final = {
     **dict.fromkeys(("upper", "ucase"), (LETTERS, "[ßŉǰΐΰև\ufb00-\ufb17]")),
     **dict.fromkeys(("lower", "lcase"), (LETTERS, r"İ|\wΣ\b")),
     "date": (OFFSET, _WITH_OFFSET),
     **dict.fromkeys(("trim", "ltrim", "rtrim"), (SPACES, _PADDED)),
 }
 """Each function of one argument maps to its finding, and to a pattern for the affected values."""
-_ODD_DAY: Final = r"(?i)^ *(\d\d?[-/]\d\d?[-/]\d\d?\b|-?inf(inity)?$|epoch$)"
-_RARE_SPELLINGS: Final = {
+_UNUSUAL_DATE: Final = r"(?i)^ *(\d\d?[-/]\d\d?[-/]\d\d?\b|-?inf(inity)?$|epoch$)"
+_CHECKS_BY_CAST_TYPE: Final = {
     ("date",): (
         "try_cast to a date reads '20240105', but no year of two digits. "
         "Write arrow_try_cast(s, 'Date32') for that, or try_strptime with your pattern",
-        rf"{_ODD_DAY}|^ *\d{{8}} *$",
+        rf"{_UNUSUAL_DATE}|^ *\d{{8}} *$",
     ),
     ("timestamp", "timestampntz", "timestamptz", "datetime"): (
         "try_cast to a timestamp gives null for '24-01-05', '2024-1-5T9:30', PM and the hour 24. "
         "Write arrow_try_cast(s, 'Timestamp(us)') for that, or try_strptime with your pattern",
-        rf"{_ODD_DAY}|[ T]24:00|-\dT|^ *\d{{4}}[-/].*\d [AP]M *$",
+        rf"{_UNUSUAL_DATE}|[ T]24:00|-\dT|^ *\d{{4}}[-/].*\d [AP]M *$",
     ),
     ("time",): (
         "try_cast to a time reads '2:30 PM', takes '0930' as nanoseconds, and accepts no date. "
@@ -104,29 +104,31 @@ Where only one engine can read a text, a plain CAST fails in the other, and so n
 
 @rule(exp.Anonymous)
 def _call(node: exp.Expr, context: Context) -> None:
-    if node.name.lower() in _RARE_VALUES and len(node.expressions) == 1:
-        _suspect(node.expressions[0], *_RARE_VALUES[node.name.lower()], context)
+    if node.name.lower() in _CHECKS_BY_FUNCTION and len(node.expressions) == 1:
+        _warn_if_sample_matches(
+            node.expressions[0], *_CHECKS_BY_FUNCTION[node.name.lower()], context
+        )
 
 
 @rule(exp.Trim)
 def _trim(node: exp.Expr, context: Context) -> None:
     if not node.expression:
-        _suspect(node.this, SPACES, _PADDED, context)
+        _warn_if_sample_matches(node.this, SPACES, _PADDED, context)
 
 
 @rule(exp.Cast, exp.TryCast)
 def _cast(node: exp.Expr, context: Context) -> None:
     kind = node.args["to"]
     if kind.is_type(*exp.DataType.TEMPORAL_TYPES) and not kind.is_type("timestamptz"):
-        _suspect(node.this, OFFSET, _WITH_OFFSET, context)
+        _warn_if_sample_matches(node.this, OFFSET, _WITH_OFFSET, context)
     # Both engines read '90' as an interval, so there even a plain CAST differs without an error.
     is_silent = isinstance(node, exp.TryCast) or kind.is_type("interval")
-    for types, (finding, pattern) in _RARE_SPELLINGS.items():
+    for types, (finding, pattern) in _CHECKS_BY_CAST_TYPE.items():
         if is_silent and kind.is_type(*types):
-            _suspect(node.this, finding, pattern, context)
+            _warn_if_sample_matches(node.this, finding, pattern, context)
 
 
-def _suspect(value: exp.Expr, finding: str, pattern: str, context: Context) -> None:
+def _warn_if_sample_matches(value: exp.Expr, finding: str, pattern: str, context: Context) -> None:
     """Have `finding` printed if a sample of the text `value` matches `pattern`."""
     if is_a(value, "text"):
         context.suspicions.append(Suspicion(finding, value, pattern))
@@ -141,10 +143,12 @@ def _regular_expression(node: exp.Expr, context: Context) -> None:
     if is_call(node, "regexp_extract"):
         user_of(node).meta["has_no_fraction"] = "." not in pattern.name
     if is_call(node, "regexp_replace"):
-        has_names = _has([pattern], r"\(\?P?<", escape=r"\\.")
-        if _has(rest[:1], r"\$[\w{]" if has_names else r"\$[\d{]", escape=r"\$\$|\$\{\}"):
+        has_names = _literal_matches([pattern], r"\(\?P?<", ignored=r"\\.")
+        if _literal_matches(
+            rest[:1], r"\$[\w{]" if has_names else r"\$[\d{]", ignored=r"\$\$|\$\{\}"
+        ):
             context.doubt(DOLLAR)
-        if _has(rest[:1], r"(?<!\\)\\\\\d"):
+        if _literal_matches(rest[:1], r"(?<!\\)\\\\\d"):
             context.doubt(DOUBLED)
 
 
@@ -154,16 +158,16 @@ def _match(node: exp.Expr, context: Context) -> None:
 
 
 def _check_character_classes(node: exp.Expr, context: Context) -> None:
-    if _has([node], r"\\[wWbB]", escape=r"\\\\|\(\?-?u:\\.\)"):
+    if _literal_matches([node], r"\\[wWbB]", ignored=r"\\\\|\(\?-?u:\\.\)"):
         context.doubt(WORDS)
-    if _has([node], r"\\[dDsS]", escape=r"\\\\"):
+    if _literal_matches([node], r"\\[dDsS]", ignored=r"\\\\"):
         context.doubt(DIGITS)
 
 
-def _has(nodes: list[exp.Expr], pattern: str, escape: str = "") -> bool:
-    """Return whether a string among `nodes` matches `pattern`, outside the matches of `escape`."""
+def _literal_matches(nodes: list[exp.Expr], pattern: str, ignored: str = "") -> bool:
+    """Return whether a string among `nodes` matches `pattern`, outside the matches of `ignored`."""
     return any(
-        re.search(pattern, re.sub(escape, "", each.name)) for each in nodes if each.is_string
+        re.search(pattern, re.sub(ignored, "", each.name)) for each in nodes if each.is_string
     )
 
 

@@ -72,7 +72,7 @@ class Resolver:
         self._columns = [each.name for fields in self.tables.values() for each in fields or ()]
         self._from = FromClauses(self)
         # The offsets of the words that follow AS. The tree doesn't record whether an alias had it.
-        self._after_as = {
+        self._offsets_after_as = {
             token.start
             for previous, token in itertools.pairwise(parsing.tokens(text))
             if previous.text.lower() == "as"
@@ -132,12 +132,12 @@ class Resolver:
                 "Remove the extra names"
             )
             raise self.error(message, alias)
-        names = [*map(self._spelled, alias.columns)]
+        names = [*map(self._alias_spelling, alias.columns)]
         names += [each.name for each in fields[len(names) :]]
         alias.set("columns", list(map(identifier, names)))
         return [Field(name, [each]) for name, each in zip(names, fields, strict=True)]
 
-    def _spelled(self, alias: exp.Expr) -> str:
+    def _alias_spelling(self, alias: exp.Expr) -> str:
         """Return the name that `alias` gives to a column.
 
         An unquoted alias takes the spelling of a table's column with the same name. Otherwise it
@@ -146,7 +146,7 @@ class Resolver:
         if not isinstance(alias, exp.Identifier) or alias.quoted:
             return alias.name
         default_name = (
-            alias.name if alias.meta.get("start") in self._after_as else alias.name.lower()
+            alias.name if alias.meta.get("start") in self._offsets_after_as else alias.name.lower()
         )
         return next(iter(matching(alias.name, self._columns)), default_name)
 
@@ -204,7 +204,7 @@ class Resolver:
             yield from self._star(item, scope, ctes) if scope.is_known else [item]
             return
         select = item.parent
-        name = self._spelled(item.args["alias"]) if isinstance(item, exp.Alias) else ""
+        name = self._alias_spelling(item.args["alias"]) if isinstance(item, exp.Alias) else ""
         # The holder lets `expression` replace the item's root, and tells `_column` that it is in an
         # item.
         holder = exp.Alias(this=item.unalias())
@@ -329,15 +329,20 @@ class Resolver:
                         part.replace(identifier(part.name.lower()))
 
     def _column(
-        self, node: exp.Column, clause: exp.Expr, scope: Scope, ctes: Ctes, results: list[Field]
+        self,
+        node: exp.Column,
+        clause: exp.Expr,
+        scope: Scope,
+        ctes: Ctes,
+        select_items: list[Field],
     ) -> exp.Expr:
         """Return the expression for which the column `node` stands in `clause`.
 
         The name may mean a column of this query's tables, a column of an outer query, or one of the
-        items `results`. `clause` is an `exp.Alias` if `node` is itself within an item.
+        items `select_items`. `clause` is an `exp.Alias` if `node` is itself within an item.
         """
         parts = [part.name for part in node.parts]
-        select_item = next(iter(named(parts[0], results)), None) if len(parts) == 1 else None
+        select_item = next(iter(named(parts[0], select_items)), None) if len(parts) == 1 else None
         matches: list[Field] = []
         # Search outwards. A scope with unknown columns ends the search, since it may have the name.
         for searched_scope in (scopes := scope.chain()):
@@ -356,7 +361,9 @@ class Resolver:
                 break
         depth = scopes.index(searched_scope)
         if select_item and (not matches or _prefers_alias(node, clause, matches[0], depth)):
-            value = self._aliased(node, clause, select_item, results.index(select_item) + 1)
+            value = self._expand_alias(
+                node, clause, select_item, select_items.index(select_item) + 1
+            )
             # Tell `ambiguities.py` of a case like `SELECT -x AS x … ORDER BY x + 1`.
             if matches and not depth and isinstance(clause, exp.Order) and select_item.item:
                 is_renamed = select_item.item.this.meta.get("field") is not matches[0]
@@ -364,7 +371,7 @@ class Resolver:
             return value
         if not matches and not searched_scope.is_known:
             return node
-        field = self.one(matches, node, [*scope.fields, *results])
+        field = self.one(matches, node, [*scope.fields, *select_items])
         # Each query between here and the column's own one depends on an outer row.
         for inner in scopes[:depth]:
             inner.is_correlated = True
@@ -386,29 +393,29 @@ class Resolver:
         fields = self.ask(exp.select(column.reference()).from_(column.relation.copy()), ctes)
         return fields is not None and not isinstance(fields[0].type, pa.StructType | pa.MapType)
 
-    def _aliased(
-        self, node: exp.Column, clause: exp.Expr, result: Field, position: int
+    def _expand_alias(
+        self, node: exp.Column, clause: exp.Expr, select_item: Field, position: int
     ) -> exp.Expr:
-        """Return the expression for `node`, which names the item `result` of its own query."""
+        """Return the expression for `node`, which names the item `select_item` of its own query."""
         if isinstance(clause, exp.Order):
             # ORDER BY sees the result's columns, so the item need not be copied. `ORDER BY b`
             # becomes a position, and `ORDER BY b + 1` refers to the item by name.
             is_whole = isinstance(node.parent, exp.Ordered) and node.parent.parent is clause
-            return exp.Literal.number(position) if is_whole else result.reference()
-        assert result.item is not None
-        value: exp.Expr = result.item.this
+            return exp.Literal.number(position) if is_whole else select_item.reference()
+        assert select_item.item is not None
+        value: exp.Expr = select_item.item.this
         # Other clauses get a copy of the expression, but a copy of `random()` has another value.
         if is_volatile(value):
             if isinstance(clause, exp.Alias | exp.Where):
                 message = f"{node.name} is random, so its alias can't be used here. Use a subquery"
                 raise self.error(message, node)
-            return result.reference()
+            return select_item.reference()
         if sum(1 for _ in value.walk()) > ALIAS_NODES_MAX:
             raise self.error(f"{node.name} is too complex to be used again. Use a subquery", node)
         copy = value.copy()
         # A bare number in GROUP BY would mean a position.
         copy = operand(copy) if not copy.is_int else exp.cast(copy, "BIGINT")
-        copy.unnest().meta["name"] = result.name
+        copy.unnest().meta["name"] = select_item.name
         return copy
 
     def one(self, found: list[Field], word: exp.Expr, known: list[Field]) -> Field:

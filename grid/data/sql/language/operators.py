@@ -127,8 +127,8 @@ def _checked(node: exp.Expr) -> exp.Expr:
     if not is_a(node, "integer"):
         return node
     kind = "BIGINT UNSIGNED" if is_a(node, "uint64") else "BIGINT"
-    left = _unchecked(node.this)
-    right = _unchecked(node.expression)
+    left = _decimal_within(node.this)
+    right = _decimal_within(node.expression)
     wide = type(node)(
         this=left or cast(node.this, f"DECIMAL({DIGITS_MAX}, 0)"),
         expression=right or node.expression,
@@ -142,7 +142,7 @@ def _checked(node: exp.Expr) -> exp.Expr:
     return checked
 
 
-def _unchecked(node: exp.Expr) -> exp.Expr | None:
+def _decimal_within(node: exp.Expr) -> exp.Expr | None:
     """Return the decimal within an operand that `_checked` has made, or None for other operands.
 
     This lets `a + b + c` be cast back only once. Also return None if the operand may be a key of
@@ -179,7 +179,7 @@ def _division(node: exp.Expr, context: Context) -> Replacement:
 
 
 @rule(exp.Cast, exp.TryCast)
-def _to_decimal(node: exp.Expr, context: Context) -> None:
+def _mark_decimal_cast(node: exp.Expr, context: Context) -> None:
     """Tell the user's casts to a decimal from those that the rules add."""
     node.meta["is_decimal"] = node.args["to"].is_type("decimal")
 
@@ -193,7 +193,7 @@ def _uuid(node: exp.Expr, context: Context) -> Replacement:
 
 
 @rule(exp.Dot)
-def _member(node: exp.Expr, context: Context) -> Replacement:
+def _struct_member(node: exp.Expr, context: Context) -> Replacement:
     """Find the member of a struct in any case."""
     if not isinstance(node.expression, exp.Identifier) or type_of(node.this) is None:
         return None

@@ -66,10 +66,10 @@ class Samples:
         returned. That suffices to look for rare characters.
         """
         texts: list[str] = []
-        waiting: list[exp.Expr | Field] = [root]
+        queue: list[exp.Expr | Field] = [root]
         # Walk from `root` towards the origins of its values. Each node either adds to `texts`, or
-        # appends its own sources to `waiting`. A field's sources are not appended a second time.
-        for node in waiting:
+        # appends its own sources to `queue`. A field's sources are not appended a second time.
+        for node in queue:
             if isinstance(node, Field):
                 # A stored table's column is sampled. A view's column leads to that view's result.
                 # Others lead to the expression that computes them (`item`), or else to the fields
@@ -78,18 +78,18 @@ class Samples:
                 if table and table not in self._views and not is_constant:
                     texts += self._sample(table, node.name)
                 view_fields = named(node.name, self._views.get(table, ()))
-                parts: list[exp.Expr | Field] = [*node.inputs, *view_fields]
+                sources: list[exp.Expr | Field] = [*node.inputs, *view_fields]
                 if node.item:
-                    parts = [node.item]
-                waiting += [each for each in parts if each not in waiting]
+                    sources = [node.item]
+                queue += [each for each in sources if each not in queue]
             elif node.is_string:
                 texts.append(node.name)
             elif isinstance(node, exp.Column | exp.SetOperation):
                 # The resolver has noted the "fields" of a UNION's result, and a column's "field".
-                waiting += node.meta.get("fields") or filter(None, [node.meta.get("field")])
+                queue += node.meta.get("fields") or filter(None, [node.meta.get("field")])
             # The rules put `greatest` around some operands, and it returns one of its arguments.
             elif isinstance(node, _WRAPPERS) or node.name == "greatest":
-                waiting += node.expressions or node.iter_expressions()
+                queue += node.expressions or node.iter_expressions()
             elif not is_constant:
                 texts += self._computed(node, is_loose)
         return [*filter(None, dict.fromkeys(texts))]

@@ -46,7 +46,7 @@ from grid.data.sql.language.tree import (
 
 
 @rule(exp.Except, exp.Intersect)
-def _with_duplicates(node: exp.Expr, context: Context) -> None:
+def _refuse_except_all(node: exp.Expr, context: Context) -> None:
     if not node.args.get("distinct"):
         raise errors.at_word(
             f"{node.key.upper()} ALL is not supported. "
@@ -57,9 +57,9 @@ def _with_duplicates(node: exp.Expr, context: Context) -> None:
 
 
 @rule(exp.Between)
-def _random_subject(node: exp.Expr, context: Context) -> Replacement:
+def _random_between(node: exp.Expr, context: Context) -> Replacement:
     """Draw a random subject once. DataFusion draws it for each bound (apache/datafusion#25457)."""
-    if not _draws(node.this):
+    if not _is_random(node.this):
         return None
     if node.args.get("symmetric") or not is_a(node.this, "number"):
         raise context.error(
@@ -72,19 +72,19 @@ def _random_subject(node: exp.Expr, context: Context) -> Replacement:
 
 
 @function("coalesce", "ifnull", "nvl")
-def _random_choice(choice: Call) -> Replacement:
+def _random_coalesce(choice: Call) -> Replacement:
     """Draw random arguments once. DataFusion tests one draw and returns another (#25477)."""
-    if not any(map(_draws, choice.arguments[:-1])):
+    if not any(map(_is_random, choice.arguments[:-1])):
         return None
     return call("array_any_value", call("make_array", *choice.arguments))
 
 
-def _draws(node: exp.Expr) -> bool:
+def _is_random(node: exp.Expr) -> bool:
     return is_volatile(node) and not node.find(exp.Query)
 
 
 @rule(exp.Select)
-def _distinct_bits(node: exp.Expr, context: Context) -> None:
+def _refuse_distinct_bit_xor(node: exp.Expr, context: Context) -> None:
     """Refuse a bit_xor whose DISTINCT DataFusion would ignore (apache/datafusion#24989).
 
     It heeds DISTINCT in groups only if it can first group by the argument, too. That requires all
@@ -112,7 +112,7 @@ def _distinct_bits(node: exp.Expr, context: Context) -> None:
 
 
 @rule(exp.And, exp.Or)
-def _lists_of_one_value(node: exp.Expr, context: Context) -> None:
+def _repeated_in_lists(node: exp.Expr, context: Context) -> None:
     """Keep DataFusion from merging two IN lists for one value, as in `k IN (1, 2) AND k IN (3, 4)`.
 
     If the merged list is empty, it replaces the condition with true or false, which is wrong where
@@ -205,8 +205,8 @@ def _filtered_total(node: exp.Expr, context: Context) -> Replacement:
     )
     # A filter on a random key would draw that key again (apache/datafusion#25415).
     needs_limit = has_total or (group and any(map(is_volatile, [group, *node.expressions])))
-    is_joined = is_table or (enclosing is not None and is_total(node))
-    if not is_joined or not needs_limit or is_correlated(node) or node.args.get("limit"):
+    is_read_as_table = is_table or (enclosing is not None and is_total(node))
+    if not is_read_as_table or not needs_limit or is_correlated(node) or node.args.get("limit"):
         return None
     # 3. Add a LIMIT that drops nothing: a total has one row, and no query has 2**62 groups. Within
     # a UNION, brackets keep the LIMIT from applying to the whole union.
@@ -260,7 +260,7 @@ def _distinct_on(node: exp.Expr, context: Context) -> Replacement:
 
 
 @rule(exp.Select)
-def _sort_by_hidden_namesake(node: exp.Expr, context: Context) -> Replacement:
+def _sort_by_shadowed_column(node: exp.Expr, context: Context) -> Replacement:
     """Allow a query to sort by a table's column that has the same name as one of its items.
 
     DataFusion finds `SELECT a.id FROM a, b ORDER BY b.id` ambiguous. The items therefore get other
@@ -332,11 +332,11 @@ def _computed_sort_keys(node: exp.Expr, context: Context) -> None:
         terms = node.expressions if node.arg_key == "order" else []
         keys = [each.this for each in terms if isinstance(each, exp.Ordered)]
     for key in list(keys):
-        has_ranges = any(
+        may_be_misjudged = any(
             isinstance(each, (*ORDERINGS, exp.Neg)) or is_call(each, "abs")
             for each in own_nodes(key)
         )
-        if has_ranges and not is_constant(key) and not is_volatile(key):
+        if may_be_misjudged and not is_constant(key) and not is_volatile(key):
             key.replace(build("greatest($1, $1)", key.copy()))
 
 

@@ -7,7 +7,7 @@ For example, `price` stays text because one of its cells is "unknown". `ORDER BY
 warning, since it sorts alphabetically, but `SELECT price` doesn't. `findings.py` writes each
 warning as a `Remark`, whose field `when` names the uses that it concerns.
 
-In this module, a column's `user` is the node of the syntax tree that takes it as an operand.
+In this module, a column's `consumer` is the node of the syntax tree that takes it as an operand.
 """
 
 from __future__ import annotations
@@ -25,9 +25,11 @@ from grid.data.sql.table import Tables, queries_of
 REASONS_SHOWN = 3
 """The number of columns that are explained below one error."""
 _ABOUT_TYPES = re.compile(r"(?i)\b(text|string|utf8|cast|coerc\w+|types?|pars(e|ing))\b")
-_ORDERING = ("min", "max", "greatest", "least", "min_by", "max_by", "arg_min", "arg_max")
-_COMPUTING = re.compile(r"sum|avg|mean|median|round|abs|corr|(stddev|var|\w*quantile)\w*")
-_PARSING = re.compile(r"(regexp_)?replace|translate|(try_)?strptime|to_(date|time\w*|unixtime)")
+_ORDERING_FUNCTIONS = ("min", "max", "greatest", "least", "min_by", "max_by", "arg_min", "arg_max")
+_NUMERIC_FUNCTIONS = re.compile(r"sum|avg|mean|median|round|abs|corr|(stddev|var|\w*quantile)\w*")
+_PARSING_FUNCTIONS = re.compile(
+    r"(regexp_)?replace|translate|(try_)?strptime|to_(date|time\w*|unixtime)"
+)
 
 _Uses: TypeAlias = list[tuple[str, Any]]
 """The names of columns, each with the node that uses it, or with None if that is unknown."""
@@ -45,32 +47,39 @@ def advising(query: str, tables: Tables) -> Iterator[None]:
     uses = _uses(queries) if any(remark.column for remark in remarks) else []
     columns_by_use = {
         "used": {name for name, _ in uses},
-        "compared": {name for name, user in uses if _orders(user)},
-        "matched": {name for name, user in uses if _matches(user)},
-        "identified": {name for name, user in uses if not _is_quantity(user)},
-        "unparsed": {name for name, user in uses if _needs_spelling(user)},
+        "compared": {name for name, consumer in uses if _depends_on_order(consumer)},
+        "matched": {name for name, consumer in uses if _tests_equality(consumer)},
+        "identified": {name for name, consumer in uses if not _is_quantity(consumer)},
+        "unparsed": {name for name, consumer in uses if _depends_on_spelling(consumer)},
     }
     shown: set[str] = set()
     for remark in remarks:
         if remark.text in shown:
             continue
-        names = columns_by_use.get(remark.when, ())
+        affected_names = columns_by_use.get(remark.when, ())
         if remark.when == "described":
             if is_described:
                 tell(remark.text)
-        elif not remark.column or is_described or remark.column.lower() in names or "*" in names:
+        elif (
+            not remark.column
+            or is_described
+            or remark.column.lower() in affected_names
+            or "*" in affected_names
+        ):
             shown.add(remark.text)
             tell(f"warning: {remark.text}")
     try:
         yield
     except SqlError as error:
         message = str(error).partition("\n")[0]
-        why = {
-            name.lower(): why for table in tables.values() for name, why in table.why_text.items()
+        why_text = {
+            name.lower(): why_text
+            for table in tables.values()
+            for name, why_text in table.why_text.items()
         }
-        if not why or not _ABOUT_TYPES.search(message):
+        if not why_text or not _ABOUT_TYPES.search(message):
             raise
-        reasons = [why[name] for name in _suspects(message, _uses(queries), why)]
+        reasons = [why_text[name] for name in _suspect_columns(message, _uses(queries), why_text)]
         lines = [f"{each[0].upper()}{each[1:]}" for each in reasons[:REASONS_SHOWN]]
         raise SqlError("\n".join([str(error), *lines])) from None
 
@@ -92,21 +101,21 @@ def _uses(queries: list[str]) -> _Uses:
             uses += [(name, None) for name in sorted(text.names(query))]
             continue
         for node in statement.tree.walk():
-            user = node.parent
-            while isinstance(user, exp.Paren | exp.Distinct):
-                user = user.parent
-            if isinstance(user, exp.Ordered) and node.is_int:
-                selects = getattr(user.find_ancestor(exp.Query), "selects", [])
+            consumer = node.parent
+            while isinstance(consumer, exp.Paren | exp.Distinct):
+                consumer = consumer.parent
+            if isinstance(consumer, exp.Ordered) and node.is_int:
+                selects = getattr(consumer.find_ancestor(exp.Query), "selects", [])
                 node = next(iter(selects[node.to_py() - 1 :]), node).unalias()
             is_column = isinstance(node, exp.Column) or node.arg_key == "using"
-            if is_column or (node.is_star and isinstance(user, exp.Select)):
-                uses.append((node.name.lower(), user))
-                if isinstance(user, exp.Alias):
-                    aliases[user.alias.lower()] = node.name.lower()
-    return uses + [(aliases[name], user) for name, user in uses if name in aliases]
+            if is_column or (node.is_star and isinstance(consumer, exp.Select)):
+                uses.append((node.name.lower(), consumer))
+                if isinstance(consumer, exp.Alias):
+                    aliases[consumer.alias.lower()] = node.name.lower()
+    return uses + [(aliases[name], consumer) for name, consumer in uses if name in aliases]
 
 
-def _function(node: Any) -> str:
+def _function_name(node: Any) -> str:
     from sqlglot import exp
 
     if isinstance(node, exp.Anonymous):
@@ -114,7 +123,7 @@ def _function(node: Any) -> str:
     return node.sql_name().lower() if isinstance(node, exp.Func) else ""
 
 
-def _orders(node: Any) -> bool:
+def _depends_on_order(node: Any) -> bool:
     """Return whether `node` gives another result for a number than for its text."""
     from sqlglot import exp
 
@@ -123,17 +132,17 @@ def _orders(node: Any) -> bool:
     if isinstance(node, exp.EQ | exp.NEQ | exp.In):
         return any(each.is_number for each in node.iter_expressions())
     kinds = (exp.Ordered, *ORDERINGS)
-    return node is None or isinstance(node, kinds) or _function(node) in _ORDERING
+    return node is None or isinstance(node, kinds) or _function_name(node) in _ORDERING_FUNCTIONS
 
 
-def _matches(node: Any) -> bool:
+def _tests_equality(node: Any) -> bool:
     """Return whether `node` tests its column's values for equality, as GROUP BY also does."""
     from sqlglot import exp
 
     select = node.parent if isinstance(node, exp.Alias) else node
     if isinstance(select, exp.Select):
         return bool(select.args.get("group") or select.args.get("distinct"))
-    is_distinct = _function(node) == "count" and node.find(exp.Distinct)
+    is_distinct = _function_name(node) == "count" and node.find(exp.Distinct)
     return bool(is_distinct) or isinstance(node, exp.EQ | exp.NEQ | exp.In | exp.Group)
 
 
@@ -144,10 +153,10 @@ def _is_quantity(node: Any) -> bool:
     from grid.data.sql.language.tree import ORDERINGS
 
     kinds = (exp.Add, exp.Sub, exp.Mul, exp.Div, exp.Neg, *ORDERINGS)
-    return isinstance(node, kinds) or bool(_COMPUTING.fullmatch(_function(node)))
+    return isinstance(node, kinds) or bool(_NUMERIC_FUNCTIONS.fullmatch(_function_name(node)))
 
 
-def _needs_spelling(node: Any) -> bool:
+def _depends_on_spelling(node: Any) -> bool:
     """Return whether `node` does more with a column of text than to show it or to parse it.
 
     The author of `day LIKE '2024%'` may not know that the file spells its dates as `12/25/2024`.
@@ -155,28 +164,34 @@ def _needs_spelling(node: Any) -> bool:
     from sqlglot import exp
 
     is_shown = isinstance(node, exp.Select | exp.Alias)
-    return not is_shown and not _PARSING.fullmatch(_function(node))
+    return not is_shown and not _PARSING_FUNCTIONS.fullmatch(_function_name(node))
 
 
-def _suspects(said: str, uses: _Uses, texts: Mapping[str, str]) -> list[str]:
-    """Return those of the columns `texts` that may have caused the error message `said`."""
+def _suspect_columns(message: str, uses: _Uses, text_columns: Mapping[str, str]) -> list[str]:
+    """Return those of the `text_columns` that may have caused the error `message`."""
     from sqlglot import exp
 
-    words = {*re.findall(r"\w+", said.lower())}
+    words = {*re.findall(r"\w+", message.lower())}
     # `count` takes any type, so it can't have caused the error.
-    uses = [(name, user) for name, user in uses if name in texts and _function(user) != "count"]
-    in_named_function = [name for name, user in uses if _function(user) in words]
+    uses = [
+        (name, consumer)
+        for name, consumer in uses
+        if name in text_columns and _function_name(consumer) != "count"
+    ]
+    in_named_function = [name for name, consumer in uses if _function_name(consumer) in words]
     in_computation = [
         name
-        for name, user in uses
-        if user is None
+        for name, consumer in uses
+        if consumer is None
         or (
-            isinstance(user, exp.Func | exp.Binary | exp.Unary | exp.Predicate)
-            and not any(each.is_string for each in user.iter_expressions())
+            isinstance(consumer, exp.Func | exp.Binary | exp.Unary | exp.Predicate)
+            and not any(each.is_string for each in consumer.iter_expressions())
         )
     ]
     return [
         *dict.fromkeys(
-            in_named_function or in_computation or (name for name, user in uses if _function(user))
+            in_named_function
+            or in_computation
+            or (name for name, consumer in uses if _function_name(consumer))
         )
     ]

@@ -131,7 +131,7 @@ class Rules(NamedTuple):
 def rules_of(name: str, options: Options) -> Rules:
     """Return the rules that the checked `options` of a call such as `read_csv` give a column."""
 
-    def own(key: str) -> Any:
+    def column_option(key: str) -> Any:
         """Return this column's value of an option, which may be a dict by column name."""
         value = options.get(key)
         if not isinstance(value, dict):
@@ -141,7 +141,7 @@ def rules_of(name: str, options: Options) -> Rules:
         )
         return value.get(name) or next(similar, None)
 
-    kind = arrow_type(own("types")) if own("types") else None
+    kind = arrow_type(column_option("types")) if column_option("types") else None
     if kind is None and options.get("all_varchar"):
         kind = pa.string()
     missing = ("",) if "nullstr" in options else notations.MISSING
@@ -158,7 +158,9 @@ def rules_of(name: str, options: Options) -> Rules:
         default_thousands = COMMA.thousands if decimal == "," else ""
         plain = notations.Plain(has_floats=decimal == ".")
         numbers = (Digits(decimal, options.get("thousands", default_thousands)),)  # type: ignore[assignment]
-    patterns = [each for each in (own("timestampformat"), own("dateformat")) if each]
+    patterns = [
+        each for each in (column_option("timestampformat"), column_option("dateformat")) if each
+    ]
     user_calendars = [Calendar(times.order_of(each), each) for each in patterns]
     dates: tuple[Notation, ...] = () if is_used_as_text else notations.DATES
     # If the user's pattern fixes the order of day and month, no other order is guessed. Only the
@@ -308,16 +310,16 @@ def decided(evidence: TableEvidence, rules: Mapping[str, Rules]) -> Readings:
     }
     orders = {name: each.notation for name, each in readings.items() if each.notation in ORDERS}
 
-    def spelling(name: str) -> str:
+    def date_shape(name: str) -> str:
         cell = evidence[name].example
         return times.pattern_of(cell.text if cell else "", "dmy")
 
-    # 2. Settle ambiguous dates. `spelling` uses one fixed order for all columns, so that it
+    # 2. Settle ambiguous dates. `date_shape` uses one fixed order for all columns, so that it
     # compares only the separators and the forms of the parts.
     for name, column_evidence in evidence.items():
         if column_evidence.rivals:
             similar_orders = {
-                order for other, order in orders.items() if spelling(other) == spelling(name)
+                order for other, order in orders.items() if date_shape(other) == date_shape(name)
             }
             readings[name] = column_evidence.reading(
                 rules[name], similar_orders.pop() if len(similar_orders) == 1 else None
@@ -332,40 +334,46 @@ def decided(evidence: TableEvidence, rules: Mapping[str, Rules]) -> Readings:
     return readings
 
 
-def for_file(readings: Readings, own: TableEvidence) -> Readings:
-    """Return the table's `readings` as they apply to a file whose evidence is `own`.
+def for_file(readings: Readings, file_evidence: TableEvidence) -> Readings:
+    """Return the table's `readings` as they apply to a file whose evidence is `file_evidence`.
 
     If some files have decimal points and others commas, `1.200` beside `3,5` is still 1200.
     """
-    commas = (
-        n for n, known in own.items() if (readings[n].notation, known.best) == (EITHER, COMMA)
+    comma_columns = (
+        name
+        for name, known in file_evidence.items()
+        if (readings[name].notation, known.best) == (EITHER, COMMA)
     )
-    return {**readings, **{name: Reading(readings[name].kind, COMMA) for name in commas}}
+    return {**readings, **{name: Reading(readings[name].kind, COMMA) for name in comma_columns}}
 
 
 def examined_alone(
-    own: Evidence,
-    share: Evidence,
+    file_evidence: Evidence,
+    task_evidence: Evidence,
     values: Any,
     column: Any,
     rules: Rules,
     file: str,
     row: int | None,
 ) -> Evidence:
-    """Add a block to the evidence `own` of its file, as `examined` does but mostly without parsing.
+    """Add a block to the evidence `file_evidence` of its file, as `examined` does but mostly
+    without parsing.
 
-    `share` is the evidence of several files, and already includes the block. A file can't rule out
-    more than they do together, so it is finished once it has ruled out as much.
+    `task_evidence` is the evidence of several files, and already includes the block. A file can't
+    rule out more than they do together, so it is finished once it has ruled out as much.
     """
-    if (own.kinds, own.has_year_last) == (share.kinds, share.has_year_last):
-        return own
+    if (file_evidence.kinds, file_evidence.has_year_last) == (
+        task_evidence.kinds,
+        task_evidence.has_year_last,
+    ):
+        return file_evidence
     # One value such as `2.5` proves that this file uses decimal points too. It can then adopt the
     # share's evidence, with an example of its own.
-    is_plain = share.best == PLAIN and is_guessed(column)
+    is_plain = task_evidence.best == PLAIN and is_guessed(column)
     for text in values[: notations.TRIED_ROWS].to_pylist() if is_plain else ():
         if text and _DECIMAL_POINT.search(text):
-            return replace(share, example=Cell(text, file, None))
-    return examined(own, values, column, rules, file, row)[0]
+            return replace(task_evidence, example=Cell(text, file, None))
+    return examined(file_evidence, values, column, rules, file, row)[0]
 
 
 def examined(
@@ -398,7 +406,7 @@ def examined(
     if column.metadata[b"guess"] == b"floats":
         allowed = [each for each in allowed if each.keeps(pa.float64())]
 
-    def add(part: Any) -> tuple[Evidence, ByNotation]:
+    def with_texts(part: Any) -> tuple[Evidence, ByNotation]:
         """Return the evidence with the texts `part` added, and their values by notation."""
         values_by_notation = (
             notations.parsed(part, allowed, rules.kind) if part.null_count < len(part) else None
@@ -406,9 +414,9 @@ def examined(
         if values_by_notation is None:
             return known, {}
         best = next(iter(values_by_notation.values()), texts)
-        limits = pc.min_max(best).as_py().values() if best.type == pa.int64() else ()
+        extremes = pc.min_max(best).as_py().values() if best.type == pa.int64() else ()
         kinds = {notation: each.type for notation, each in values_by_notation.items()}
-        has_huge = any(abs(n) >= 10**18 for n in limits)
+        has_huge = any(abs(n) >= 10**18 for n in extremes)
         return known + Evidence(
             kinds, has_huge=has_huge, has_unquoted=has_unquoted
         ), values_by_notation
@@ -417,7 +425,7 @@ def examined(
         return Cell(texts[at].as_py(), file, None if row is None else row + at)
 
     # 3. Parse the block, which narrows the notations and widens the types.
-    evidence, values_by_notation = add(texts)
+    evidence, values_by_notation = with_texts(texts)
     kinds = evidence.kinds or {}
     # 4. Gather the examples and hints from which `findings.py` writes its warnings. `known.kinds is
     # None` means that these are the column's first values, and `not kinds` that this block has made
@@ -426,7 +434,7 @@ def examined(
     if known.kinds is None:
         evidence = replace(evidence, example=cell(first_index))
     if not kinds or known.kinds is None:
-        evidence = _with_sample(evidence, known, texts)
+        evidence = _with_sample_hints(evidence, known, texts)
     if not kinds:
         at = pc.index(pc.match_substring_regex(values[:PADDING_ROWS], _INVISIBLE), True).as_py()
         if at >= 0:
@@ -437,8 +445,8 @@ def examined(
     has_narrowed = known.kinds is None or len(kinds) < len(known.kinds)
     is_notable = evidence.resembles_values or rules.kind is not None
     if has_narrowed and PLAIN not in kinds and is_notable and allowed:
-        at = _first_where(
-            lambda part: len(add(part)[0].kinds or ()) == len(kinds), texts, first_index
+        at = _shortest_prefix_end(
+            lambda part: len(with_texts(part)[0].kinds or ()) == len(kinds), texts, first_index
         )
         blamed = {"example" if kinds else "culprit": cell(at)}
         evidence = replace(evidence, **blamed)  # type: ignore[arg-type]
@@ -465,7 +473,7 @@ def sampled(cells: Any, known: Evidence, rules: Rules) -> tuple[str, ...]:
     return (*notations.merged(texts, notation, kind), *texts[:RETURNED_CELLS_MAX].to_pylist())
 
 
-def _with_sample(evidence: Evidence, known: Evidence, texts: Any) -> Evidence:
+def _with_sample_hints(evidence: Evidence, known: Evidence, texts: Any) -> Evidence:
     """Add what a sample of `texts` looks like. `known` is the evidence of the earlier blocks."""
     present = texts.drop_null()
     sample = present.take([*range(0, len(present), len(present) // SAMPLED_CELLS + 1)]).to_pylist()
@@ -477,7 +485,7 @@ def _with_sample(evidence: Evidence, known: Evidence, texts: Any) -> Evidence:
     )
 
 
-def _first_where(holds: Callable[[Any], bool], texts: Any, first: int) -> int:
+def _shortest_prefix_end(holds: Callable[[Any], bool], texts: Any, first: int) -> int:
     """Return the last index of the shortest prefix of `texts` for which `holds` is true.
 
     It bisects from the index `first`, and tries short prefixes first because they are cheap.
@@ -503,14 +511,15 @@ def _old_year(moments: Any, cell: Callable[[int], Cell]) -> Cell | None:
     return None if year in latest_cell.text else latest_cell
 
 
-def typed(values: Any, reading: Reading, rules: Rules, found: ByNotation) -> Any:
-    """Parse a block's text `values` by `reading`. `found` is the second result of `examined`.
+def typed(values: Any, reading: Reading, rules: Rules, already_parsed: ByNotation) -> Any:
+    """Parse a block's text `values` by `reading`. `already_parsed` is the second result of
+    `examined`.
 
     Raises SqlError if they don't fit, which means that the file has changed since it was examined.
     """
     if reading.kind == pa.string():
         return values
-    parsed_earlier = found.get(reading.notation)
+    parsed_earlier = already_parsed.get(reading.notation)
     if parsed_earlier is not None and parsed_earlier.type == reading.kind:
         return parsed_earlier
     if (texts := _trimmed(values, rules)).null_count == len(texts):
@@ -531,8 +540,8 @@ def _trimmed(texts: Any, rules: Rules) -> Any:
     # many times faster. There is no marker if no marker's first byte occurs and no value is empty.
     data = bytes(texts.buffers()[2] or b"")
     trimmed = pc.ascii_trim_whitespace(texts) if any(c in data for c in b" \t\n\v\f\r") else texts
-    has_initials = any(marker.encode()[0] in data for marker in rules.missing if marker)
-    if not has_initials and pc.min(pc.binary_length(trimmed)).as_py():
+    may_have_marker = any(marker.encode()[0] in data for marker in rules.missing if marker)
+    if not may_have_marker and pc.min(pc.binary_length(trimmed)).as_py():
         return trimmed
     is_missing = pc.is_in(trimmed, pa.array(rules.missing))
     return pc.if_else(is_missing, None, trimmed) if is_missing.true_count else trimmed

@@ -41,35 +41,41 @@ def remarks(
     `year=2024`, with one value for each file.
     """
     # The candidates are pairs of indexes into `files`: (original, copy).
-    by_name = []
-    by_size = []
+    pairs_by_name = []
+    pairs_by_size = []
     # The first file for each (partition, words of its stem), and for each (partition, size).
     first_index_by_key: dict[Any, int] = {}
     # An original has a shorter path than its copy, so it is seen first.
-    for at in sorted(range(len(files)), key=lambda at: len(paths[at])):
-        file = files[at]
-        partition = tuple(values[at] for values in partitions.values())
+    for index in sorted(range(len(files)), key=lambda index: len(paths[index])):
+        file = files[index]
+        partition = tuple(values[index] for values in partitions.values())
         # Names are compared as tuples of words: `Copy of a.csv` has the stem ("copy", "of", "a").
-        name, stem = (tuple(_WORDS.findall(each.lower())) for each in (file.name, file.stem))
+        name_words, stem_words = (
+            tuple(_WORDS.findall(each.lower())) for each in (file.name, file.stem)
+        )
         # The original's stem may begin this name (`a.csv~`) or end this stem (`Copy of a`).
-        original_stems = (base for n in range(1, len(name) + 1) for base in (name[:n], stem[-n:]))
+        original_stems = (
+            base
+            for n in range(1, len(name_words) + 1)
+            for base in (name_words[:n], stem_words[-n:])
+        )
         if kind in ("csv", "tsv", "json") or file.size <= BINARY_BYTES_MAX:
             # Keep only the last match, which has the longest stem.
-            by_name += [
-                (first_index_by_key[partition, original_stem], at)
+            pairs_by_name += [
+                (first_index_by_key[partition, original_stem], index)
                 for original_stem in original_stems
                 if (partition, original_stem) in first_index_by_key
             ][-1:]
-        first_index_by_key.setdefault((partition, stem), at)
-        same_size_index = first_index_by_key.setdefault((partition, file.size), at)
-        if same_size_index != at and file.size >= SAME_BYTES_MIN:
-            by_size.append((same_size_index, at))
+        first_index_by_key.setdefault((partition, stem_words), index)
+        same_size_index = first_index_by_key.setdefault((partition, file.size), index)
+        if same_size_index != index and file.size >= SAME_BYTES_MIN:
+            pairs_by_size.append((same_size_index, index))
     # Equal names in different folders are common, and must not use up the comparisons.
-    by_name.sort(key=lambda pair: files[pair[0]].name == files[pair[1]].name)
+    pairs_by_name.sort(key=lambda pair: files[pair[0]].name == files[pair[1]].name)
     # The pairs are compared lazily, because only the first copy is reported.
     copies = itertools.chain(
-        ((a, b) for a, b in by_name[:PAIRS_MAX] if _overlap(kind, files[a], files[b])),
-        ((a, b) for a, b in by_size[:PAIRS_MAX] if _is_same(kind, files[a], files[b])),
+        ((a, b) for a, b in pairs_by_name[:PAIRS_MAX] if _share_rows(kind, files[a], files[b])),
+        ((a, b) for a, b in pairs_by_size[:PAIRS_MAX] if _end_alike(kind, files[a], files[b])),
     )
     return tuple(
         Remark(
@@ -81,7 +87,7 @@ def remarks(
     )
 
 
-def _is_same(kind: str, one: grid.File, other: grid.File) -> bool:
+def _end_alike(kind: str, one: grid.File, other: grid.File) -> bool:
     """Return whether two files of one size end alike. Files without rows repeat nothing."""
     is_same = _tail(one) == _tail(other)
     return is_same and (one.size > BINARY_BYTES_MAX or any(_first_rows(kind, one)))
@@ -93,7 +99,7 @@ def _tail(file: grid.File) -> bytes:
         return bytes(data.read())
 
 
-def _overlap(kind: str, *pair: grid.File) -> bool:
+def _share_rows(kind: str, *pair: grid.File) -> bool:
     """Return whether half of the first rows of one file are among those of the other."""
     one, other = ([*map(repr, _first_rows(kind, file))] for file in pair)
     # Rows that recur within a file, as in a column of a few categories, recur in others by chance.

@@ -69,21 +69,21 @@ def guess(
     # Look at the start of the file, and put it back for the caller.
     head = _head(blocks)
     blocks = itertools.chain([head], blocks)
-    if model and not skip and _is_like(head, model):
+    if model and not skip and _has_layout(head, model):
         return model, blocks
     # 1. Find the delimiter and the quoting. A delimiter such as ", " means a comma with padding.
     sample, skipped_lines, declared_delim = _sample(head)
     delim = options.get("delim") or declared_delim or ("\t" if kind == "tsv" else "")
     is_padded = len(delim) == 2 and delim[1] == " " != delim[0]
     syntax = _syntax(sample, delim[0] if is_padded else delim, options)
-    texts, rows = _rows(sample, syntax)
+    raw_rows, rows = _rows(sample, syntax)
     doubts = _doubts_of_tabs(sample, syntax, rows, options) if kind == "tsv" else {}
     # 2. Skip the title. A row with quotes may span several lines, and `skip` counts lines.
     title_row_count = 0 if "skip" in options else title_rows(rows, options.get("header", True))
-    skipped_lines += _lines(texts[:title_row_count])
+    skipped_lines += _line_count(raw_rows[:title_row_count])
     titles = (
         first_line
-        for first_line, row in zip(texts[:title_row_count], rows, strict=False)
+        for first_line, row in zip(raw_rows[:title_row_count], rows, strict=False)
         if any(row)
     )
     if title := next(titles, b""):
@@ -96,7 +96,10 @@ def guess(
         return Layout(syntax, (), 0, b"", 0, is_padded=False, doubts={}), blocks
     # 3. Decide whether the next row is a header. `_with_names` fills in the empty fields.
     layout = Layout(syntax, (), skip + skipped_lines, b"", 0, is_padded, doubts)
-    first_line, model_names = texts[title_row_count].rstrip(b"\r\n"), model.names if model else ()
+    first_line, model_names = (
+        raw_rows[title_row_count].rstrip(b"\r\n"),
+        model.names if model else (),
+    )
     return _with_names(layout, first_line, rows[title_row_count:], model_names, options), blocks
 
 
@@ -127,8 +130,8 @@ def _doubts_of_tabs(
     if "delim" in options or options.get("verbatim") or any(len(row) != 1 for row in rows):
         return {}
     other = _syntax(sample, "", options)
-    # The first value of `_fit` is the fraction of rows that are as wide as the header.
-    if other.delim == syntax.delim or _fit(_rows(sample, other)[1])[0] <= 1 / 2:
+    # The first value of `_delimiter_score` is the fraction of rows that are as wide as the header.
+    if other.delim == syntax.delim or _delimiter_score(_rows(sample, other)[1])[0] <= 1 / 2:
         return {}
     return {
         "delim": "has no tabs, so it was read as one column. To split it, write "
@@ -137,21 +140,25 @@ def _doubts_of_tabs(
 
 
 def _with_names(
-    layout: Layout, text: bytes, rows: list[Row], known: tuple[str, ...], options: Options
+    layout: Layout,
+    raw_row: bytes,
+    rows: list[Row],
+    model_names: tuple[str, ...],
+    options: Options,
 ) -> Layout:
-    """Complete `layout` from the first of `rows`, whose line is `text`, and may be a header.
+    """Complete `layout` from the first of `rows`, whose line is `raw_row`, and may be a header.
 
-    `known` has the names in the table's first file.
+    `model_names` has the names in the table's first file.
     """
     first_row, *body = rows
     user_names = options.get("names", ())
     verbatim = options.get("verbatim", False)
     has_header = options.get("header")
     if has_header is None:
-        has_header, is_sure = is_header(first_row, body, user_names or known)
+        has_header, is_sure = is_header(first_row, body, user_names or model_names)
         if not is_sure:
             layout.doubts["header"] = (
-                f"begins with '{shown(text)}', which was read as "
+                f"begins with '{shown(raw_row)}', which was read as "
                 f"{'the header' if has_header else 'data'}. To say whether it is a header, write "
                 "read_csv(…, header = true) or header = false"
             )
@@ -164,13 +171,13 @@ def _with_names(
         first_row = [*first_row, ""]
     if len(user_names) > len(first_row) and not options.get("null_padding"):
         raise ValueError(
-            f"{len(user_names)} columns are named, but it has {len(first_row)}: {shown(text)}. "
+            f"{len(user_names)} columns are named, but it has {len(first_row)}: {shown(raw_row)}. "
             "Name fewer columns, or write read_csv(…, null_padding = true)"
         )
     if has_header:
         names = first_row
-    elif len(known) == len(first_row):
-        names = list(known)
+    elif len(model_names) == len(first_row):
+        names = list(model_names)
     else:
         names = [""] * len(first_row)
     names = [*user_names, *names[len(user_names) :]]
@@ -178,20 +185,20 @@ def _with_names(
     unnamed = len([*itertools.takewhile(lambda name: not name, names[:0:-1])])
     syntax = layout.syntax
     is_padded = layout.is_padded
-    if "delim" not in options and not verbatim and syntax.delim.encode() + b" " in text:
-        is_padded = not re.search(syntax.pattern(r"D[^ ]"), _unquoted(text, syntax))
+    if "delim" not in options and not verbatim and syntax.delim.encode() + b" " in raw_row:
+        is_padded = not re.search(syntax.pattern(r"D[^ ]"), _unquoted(raw_row, syntax))
     return layout._replace(
         names=tuple(unique(names)),
-        header=text if has_header else b"",
+        header=raw_row if has_header else b"",
         unnamed=unnamed if has_header and not verbatim else 0,
         is_padded=is_padded,
     )
 
 
-def unique(own: Sequence[str]) -> list[str]:
-    """Return a header's names `own`, with names for those that are empty or repeated."""
+def unique(header_names: Sequence[str]) -> list[str]:
+    """Return a header's names `header_names`, with names for those that are empty or repeated."""
     names: dict[str, None] = {}
-    for at, name in enumerate(own):
+    for at, name in enumerate(header_names):
         name = name or f"column{at}"
         while name in names:
             name += f"_{at}"
@@ -199,18 +206,18 @@ def unique(own: Sequence[str]) -> list[str]:
     return [*names]
 
 
-def _is_like(head: bytes, model: Layout) -> bool:
+def _has_layout(head: bytes, model: Layout) -> bool:
     """Return whether a file that begins with `head` evidently has the layout `model`.
 
     Guessing takes longer than parsing a small file, and most files of a table begin alike.
     """
     # The model must have a header and no peculiarities. The file must begin with that header and a
     # row of the same width, and show no sign of quotes that are escaped with a backslash.
-    second = head[len(model.header) : SAMPLE_BYTES].lstrip(b"\r\n").partition(b"\n")[0]
+    second_line = head[len(model.header) : SAMPLE_BYTES].lstrip(b"\r\n").partition(b"\n")[0]
     return (
         bool(model.header and not model.skip and not model.syntax.escape and not model.unnamed)
         and head.startswith((model.header + b"\n", model.header + b"\r"))
-        and len(model.syntax.fields(second)) == len(model.names)
+        and len(model.syntax.fields(second_line)) == len(model.names)
         and (b"\\" not in head or b'\\"' not in head[:SAMPLE_BYTES])
     )
 
@@ -226,7 +233,7 @@ def without_lines(blocks: Iterator[bytes], count: int) -> Iterator[bytes]:
             yield block[start:]
 
 
-def _lines(texts: list[bytes]) -> int:
+def _line_count(texts: list[bytes]) -> int:
     return len(b"".join(texts).splitlines())
 
 
@@ -257,21 +264,21 @@ def _syntax(sample: bytes, delim: str, options: Options) -> Syntax:
         if each.encode() in sample
     ]
     if len(candidates) > 1 or (candidates and not delim):
-        fits = {each: _fit(_rows(sample, each)[1]) for each in candidates}
+        scores = {each: _delimiter_score(_rows(sample, each)[1]) for each in candidates}
         candidates = sorted(
-            filter(lambda each: fits[each][0], fits), key=fits.__getitem__, reverse=True
+            filter(lambda each: scores[each][0], scores), key=scores.__getitem__, reverse=True
         )
     syntax = candidates[0] if candidates else syntax
     # `\"` may be an escaped quote, or the end of a value such as "C:\". The backslash is an escape
     # only if a trial repair finds a field that needs it.
     if escape is None and b'\\"' in sample and not options.get("verbatim"):
-        kinds = set()
-        csv_text.repaired(sample, syntax, lambda kind, text: kinds.add(kind), is_last=True)
-        syntax = syntax._replace(escape="\\" if "escape" in kinds else "")
+        repair_kinds = set()
+        csv_text.repaired(sample, syntax, lambda kind, text: repair_kinds.add(kind), is_last=True)
+        syntax = syntax._replace(escape="\\" if "escape" in repair_kinds else "")
     return syntax
 
 
-def _fit(rows: list[Row]) -> tuple[float, bool, float, int]:
+def _delimiter_score(rows: list[Row]) -> tuple[float, bool, float, int]:
     """Rate a delimiter by the `rows` that it gives. A first value of 0 rules the delimiter out.
 
     The right delimiter gives all rows the width of the header. If several do, the right one needs
@@ -312,7 +319,7 @@ def title_rows(rows: list[Row], has_header: bool) -> int:
         if len(row) < width or is_sparse or (row[0].startswith("# ") and len(row) != width):
             continue
         # Even a full first row may be a title, if an empty row and a clear header follow it.
-        if index == leading_blanks and _is_set_off(rows[index + 1 :], width):
+        if index == leading_blanks and _has_gap_then_header(rows[index + 1 :], width):
             continue
         # There is no title if no text precedes this row, or if the row is too wide for the table.
         if index == leading_blanks or len(row) != width:
@@ -321,23 +328,25 @@ def title_rows(rows: list[Row], has_header: bool) -> int:
         # row follows it or it is a comment. Otherwise this row must look like names, with either
         # values below it or only single cells above it.
         is_set_off = not any(rows[index - 1]) or rows[leading_blanks][0].startswith("#")
-        is_names = not any(map(resembles_value, row)) and len({*row}) > most_filled / 2
-        is_narrow = all(len(each) == 1 for each in rows[:index]) and width > 2
-        has_values_below = any(map(_holds_values, _columns(row, rows[index + 1 :])))
-        is_title = is_set_off or (is_names and (has_values_below or is_narrow))
+        looks_like_header = not any(map(resembles_value, row)) and len({*row}) > most_filled / 2
+        has_single_cells_above = all(len(each) == 1 for each in rows[:index]) and width > 2
+        has_values_below = any(map(_holds_values, _cells_below(row, rows[index + 1 :])))
+        is_title = is_set_off or (
+            looks_like_header and (has_values_below or has_single_cells_above)
+        )
         return index if is_title or not has_header else leading_blanks
     return leading_blanks
 
 
-def _is_set_off(rows: list[Row], width: int) -> bool:
+def _has_gap_then_header(rows: list[Row], width: int) -> bool:
     """Return whether `rows` begin with an empty row, and go on with an unmistakable header."""
     if len(rows) < 3 or any(rows[0]) or len(first := rows[1]) != width or not any(rows[2]):
         return False
     is_names = not any(cell in MISSING or _is_value(cell) for cell in first)
-    return is_names and any(map(_holds_values, _columns(first, rows[2:])))
+    return is_names and any(map(_holds_values, _cells_below(first, rows[2:])))
 
 
-def _columns(first: Row, body: list[Row]) -> list[list[str]]:
+def _cells_below(first: Row, body: list[Row]) -> list[list[str]]:
     """Return the non-empty cells of `body` that stand below each cell of the row `first`."""
     rows = [row for row in body if len(row) >= len(first) and row[: len(first)] != first]
     return [[row[at] for row in rows if row[at]] for at in range(len(first))]
@@ -363,7 +372,7 @@ def is_header(first: Row, body: list[Row], known: Sequence[str]) -> tuple[bool, 
         return True, True
     columns = [
         (cell, cells_below)
-        for cell, cells_below in zip(first, _columns(first, body), strict=True)
+        for cell, cells_below in zip(first, _cells_below(first, body), strict=True)
         if cell
     ]
     value_columns = [(cell, cells_below) for cell, cells_below in columns if _is_value(cell)]
@@ -371,7 +380,7 @@ def is_header(first: Row, body: list[Row], known: Sequence[str]) -> tuple[bool, 
     # There are two signs of that. `is_unlike_body`: the values differ in kind from the cells below
     # them. One such value suffices unless it is a year, since an amount may look like a year. This
     # also holds if the row has no values. `is_series`: all are years in equal steps.
-    differing = [cell for cell, cells_below in value_columns if _differs(cell, cells_below)]
+    differing = [cell for cell, cells_below in value_columns if _differs_in_kind(cell, cells_below)]
     is_unlike_body = len(differing) == len(value_columns) or not all(
         map(_YEAR.fullmatch, differing)
     )
@@ -396,14 +405,14 @@ def is_header(first: Row, body: list[Row], known: Sequence[str]) -> tuple[bool, 
     return is_unlike_body or is_series or is_range or is_alone, False
 
 
-def _differs(value: str, cells: list[str]) -> bool:
+def _differs_in_kind(value: str, cells: list[str]) -> bool:
     """Return whether `value` is of another kind than the `cells` below it."""
     if _YEAR.fullmatch(value) and cells:
         return sum(bool(re.fullmatch(r"\d{4}", cell)) for cell in cells) < len(cells) / 2
-    return bool(cells) and _shape(value) not in map(_shape, cells)
+    return bool(cells) and _cell_kind(value) not in map(_cell_kind, cells)
 
 
-def _shape(cell: str) -> str:
+def _cell_kind(cell: str) -> str:
     if times.resembles(cell):
         return "date"
     if not _is_value(cell):

@@ -97,7 +97,7 @@ def _is_flag(value: Any) -> bool:
     return value in (True, False)
 
 
-def _is_mark(value: Any) -> bool:
+def _is_punctuation(value: Any) -> bool:
     """Return whether `value` is empty, or one ASCII character that can be a quote or an escape."""
     return isinstance(value, str) and bool(re.fullmatch(r"[\x01-\t\x0e-/:-@\[-`{-~]?", value))
 
@@ -136,8 +136,8 @@ CSV: Checks = {
         r"up to four characters, such as ';' or '\t'",
     ),
     "skip": (lambda value: type(value) is int and value >= 0, "a number of lines, such as 2"),
-    "quote": (_is_mark, "one punctuation mark, or '' for none"),
-    "escape": (_is_mark, r"one punctuation mark, such as '\'"),
+    "quote": (_is_punctuation, "one punctuation mark, or '' for none"),
+    "escape": (_is_punctuation, r"one punctuation mark, such as '\'"),
     "encoding": (_is_encoding, "an encoding such as 'utf-8', 'utf-16' or 'windows-1252'"),
     "names": (lambda value: _are_texts(value, list), "a list such as ['id', 'name']"),
     "types": (lambda value: _are_texts(value, dict, list), "types such as {'zip': 'VARCHAR'}"),
@@ -164,7 +164,7 @@ def _as_in_csv(*keys: str) -> Checks:
     return {key: CSV[key] for key in keys}
 
 
-_OF_VALUES: Checks = {
+_VALUE_OPTIONS: Checks = {
     "types": (lambda value: _are_texts(value, dict), CSV["types"][1]),
     **_as_in_csv("dateformat", "timestampformat", "all_varchar", "decimal_separator", "thousands"),
 }
@@ -173,7 +173,7 @@ JSON: Checks = {
         lambda value: value in ("auto", "array", "newline_delimited", "nd", "unstructured"),
         "'auto', 'array', 'newline_delimited' or 'unstructured'",
     ),
-    **_OF_VALUES,
+    **_VALUE_OPTIONS,
     **_as_in_csv("columns", "encoding", "ignore_errors", "sample_size", "auto_detect"),
     "maximum_object_size": CSV["sample_size"],
 }
@@ -186,7 +186,7 @@ XLSX: Checks = {
         "cells such as 'B2:D9' or 'B2:D'",
     ),
     **_as_in_csv("header", "skip"),
-    **_OF_VALUES,
+    **_VALUE_OPTIONS,
 }
 
 
@@ -220,8 +220,8 @@ def checked(kind: str, given: Options) -> dict[str, Any]:
     if columns := options.pop("columns", None):
         options |= {"names": [*columns], "types": columns}
     if not options.pop("auto_detect", True) and allowed is CSV:
-        fixed = {"header": False, "skip": 0, "delim": ",", "encoding": "utf-8", "escape": ""}
-        options = fixed | {"all_varchar": True} | options
+        defaults = {"header": False, "skip": 0, "delim": ",", "encoding": "utf-8", "escape": ""}
+        options = defaults | {"all_varchar": True} | options
     if options.get("thousands") == options.get("decimal_separator", "?"):
         raise SqlError(f"the options thousands and decimal_separator of {function} must differ")
     types = options.get("types", ())

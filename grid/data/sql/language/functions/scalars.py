@@ -110,30 +110,33 @@ def _regexp_replace(call: Call) -> None:
     group as `${1}`, and a plain dollar sign as `$$`.
     """
     _, pattern, replacement, *_ = call.plain(3, 4)
-    # Find the pattern's groups by their opening brackets. An unnamed one has the name "". `groups`
-    # has all valid names and numbers. If the pattern is no constant, any of them may be valid.
+    # Find the pattern's groups by their opening brackets. An unnamed one has the name "".
+    # `valid_groups` has all valid names and numbers. If the pattern is no constant, any of them may
+    # be valid.
     without_escapes_or_classes = re.sub(r"\\.|\[.+?\]", "", pattern.name)
     group_names = re.findall(r"\((?!\?)|\(\?P?<(\w+)>", without_escapes_or_classes)
-    groups = {*group_names, *map(str, range(len(group_names) + 1))}
+    valid_groups = {*group_names, *map(str, range(len(group_names) + 1))}
 
-    def spelled(found: re.Match[str]) -> str:
+    def respelled(found: re.Match[str]) -> str:
         name = found["name"]
         number = found["number"]
         if number:
             # If there is no group 12, `\12` is group 1 followed by the digit 2.
-            is_one_group = number in groups or not pattern.is_string
+            is_one_group = number in valid_groups or not pattern.is_string
             return f"${{{number}}}" if is_one_group else f"${{{number[0]}}}{number[1:]}"
         if name:
             # If there is no such group, `$USD` is plain text, and becomes `$$USD`.
-            return f"${{{name}}}" if name in groups or not pattern.is_string else f"${found[0]}"
+            return (
+                f"${{{name}}}" if name in valid_groups or not pattern.is_string else f"${found[0]}"
+            )
         # Two backslashes become one. `${}` puts in nothing, and keeps that backslash from forming a
         # group with a digit that follows. Any other match is a plain dollar sign.
         return "\\${}" if found[0] == "\\\\" else "$$"
 
     if replacement.is_string:
         # This matches `$$`, `$1` or `$name`, a `$` before a backslash, `\1` or `\\1`, and `\\`.
-        special = r"\$(?:\$|(?P<name>\d+|\w+)|(?=\\))|(?:(?<!\\)\\)?\\(?P<number>\d+)|\\\\"
-        replacement.set("this", re.sub(special, spelled, replacement.name))
+        special_sequence = r"\$(?:\$|(?P<name>\d+|\w+)|(?=\\))|(?:(?<!\\)\\)?\\(?P<number>\d+)|\\\\"
+        replacement.set("this", re.sub(special_sequence, respelled, replacement.name))
 
 
 @rule(exp.EQ)

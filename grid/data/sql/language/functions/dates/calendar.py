@@ -57,14 +57,14 @@ def _first_day(months: str) -> str:
     return f"make_date({months} / 12, {months} % 12 + 1, 1)"
 
 
-_DAY = "CAST($1 AS DATE)"
+_AS_DATE = "CAST($1 AS DATE)"
 _DERIVED_FIELDS = {
     "decade": "date_part('year', $1) / 10",
     "century": "(date_part('year', $1) + 99) / 100",
     "millennium": "(date_part('year', $1) + 999) / 1000",
     "yearweek": "date_part('isoyear', $1) * 100 + date_part('week', $1)",
 }
-_POSITIONS = {"week": "isodow", "month": "day", "year": "doy"}
+_DAY_NUMBER_FIELDS = {"week": "isodow", "month": "day", "year": "doy"}
 """The field that numbers the days of each unit, from 1."""
 _DURATION_FIELDS = {
     "day": "/ 86400000000",
@@ -78,16 +78,16 @@ _DURATION_FIELDS = {
     "year": "* 0",
 }
 """The arithmetic that gets each field of a duration from its microseconds."""
-_OF_ONE_TIME = {
+_UNARY_TEMPLATES = {
     "dayname": "to_char(to_date($1), '%A')",
     "monthname": "to_char(to_date($1), '%B')",
-    "last_day": f"{_DAY} - (date_part('day', $1) - 1) + INTERVAL '1 month' - 1",
+    "last_day": f"{_AS_DATE} - (date_part('day', $1) - 1) + INTERVAL '1 month' - 1",
     "epoch_us unix_micros": _micros("$1"),
     "epoch_ns": "arrow_cast(arrow_cast($1, 'Timestamp(ns)'), 'Int64')",
     "unix_millis": f"{_floor(_micros('$1'), 1000)} / 1000",
     "unix_seconds": f"{_floor(_micros('$1'), 1_000_000)} / 1000000",
 }
-templates(_OF_ONE_TIME)
+templates(_UNARY_TEMPLATES)
 templates(
     {
         "make_timestamp": [
@@ -104,8 +104,8 @@ templates(
 )
 
 
-@function(*" ".join(_OF_ONE_TIME).split())
-def _of_one_time(call: Call) -> None:
+@function(*" ".join(_UNARY_TEMPLATES).split())
+def _convert_unary_argument(call: Call) -> None:
     """Convert the argument to a time. This returns None, so the template is applied afterwards."""
     (value,) = call.plain(1)
     value.replace(moment(call, value))
@@ -117,7 +117,7 @@ def _epoch_ms(call: Call) -> exp.Expr:
     (value,) = call.plain(1)
     if is_a(value, "number"):
         return timestamp(timestamp(cast(value, "BIGINT"), "ms"))
-    return build(_OF_ONE_TIME["unix_millis"], moment(call, value))
+    return build(_UNARY_TEMPLATES["unix_millis"], moment(call, value))
 
 
 @function("date")
@@ -189,32 +189,32 @@ def _truncated(value: exp.Expr, unit: str) -> exp.Expr:
     """Return the timestamp `value` rounded down to the start of its `unit`, in local time.
 
     There are two ways. `builtin` is DataFusion's `date_trunc`, which may fail outside the years of
-    nanoseconds. `start` is our own arithmetic, which works in any year but not at a change of the
-    clocks. Where both problems can arise, a CASE chooses for each row.
+    nanoseconds. `computed` is our own arithmetic, which works in any year but not at a change of
+    the clocks. Where both problems can arise, a CASE chooses for each row.
     """
     zone = zone_of(value)
     precision = unit_of(value)
     builtin = build("date_trunc($1, $2)", unit, value.copy())
-    if unit in _POSITIONS:
+    if unit in _DAY_NUMBER_FIELDS:
         # Go back to day 1 of the unit. Doing so with integers is twice as fast as with a date.
-        days = f"CAST({_DAY} AS INT) - date_part('{_POSITIONS[unit]}', $1) + 1"
+        days = f"CAST({_AS_DATE} AS INT) - date_part('{_DAY_NUMBER_FIELDS[unit]}', $1) + 1"
         start_sql = f"CAST({days} AS DATE)"
     elif unit in MONTHS:
         start_sql = _first_day(_floor(_months("$1"), MONTHS[unit]))
     elif not zone:
         return builtin
     elif unit == "day":
-        start_sql = _DAY
+        start_sql = _AS_DATE
     else:
         start_sql = "date_trunc($2, to_local_time($1))"
-    start = timestamp(build(start_sql, value.copy(), unit), precision, zone)
+    computed = timestamp(build(start_sql, value.copy(), unit), precision, zone)
     if zone in UTC_NAMES or is_constant(value) or MONTHS.get(unit, 0) > MONTHS["year"]:
-        return start
+        return computed
     # Only the builtin copes with a local time that a change of the clocks skips or repeats.
     fits_nanoseconds = (
         f"date_part('year', $1) BETWEEN {NANOSECOND_YEARS[1]} AND {NANOSECOND_YEARS[-1]}"
     )
-    return build(f"CASE WHEN {fits_nanoseconds} THEN $2 ELSE $3 END", value, builtin, start)
+    return build(f"CASE WHEN {fits_nanoseconds} THEN $2 ELSE $3 END", value, builtin, computed)
 
 
 @function("time_bucket", "date_bin")
@@ -278,14 +278,14 @@ def _date_diff(call: Call) -> exp.Expr:
     if unit in MONTHS:
         count = f"{_months('$2')} / $3 - {_months('$1')} / $3"
         return build(count, start, end, MONTHS[unit])
-    size = MICROSECONDS[unit]
+    unit_micros = MICROSECONDS[unit]
     # Days and weeks are counted between dates, and shorter units between microseconds.
-    if days := size // MICROSECONDS["day"]:
+    if unit_days := unit_micros // MICROSECONDS["day"]:
         # DataFusion fails if it estimates a filter on a difference of dates.
-        count = f"(CAST(CAST($2 AS DATE) AS BIGINT) - CAST({_DAY} AS BIGINT)) / $3"
-        return build(count, start, end, days)
-    count = f"({_floor(_micros('$2'), size)} - {_floor(_micros('$1'), size)}) / $3"
-    return build(count, *in_one_zone(start, end), size)
+        count = f"(CAST(CAST($2 AS DATE) AS BIGINT) - CAST({_AS_DATE} AS BIGINT)) / $3"
+        return build(count, start, end, unit_days)
+    count = f"({_floor(_micros('$2'), unit_micros)} - {_floor(_micros('$1'), unit_micros)}) / $3"
+    return build(count, *in_one_zone(start, end), unit_micros)
 
 
 @function("timestampdiff")
@@ -328,14 +328,14 @@ def _date_add(call: Call) -> Replacement:
         name, count, value = call.arguments
         unit = _unit(call, name)
     value = moment(call, value)
-    is_span = is_a(count, "interval", "duration")
+    is_interval = is_a(count, "interval", "duration")
     if is_a(value, "date"):
         if unit == "day" and is_a(count, "integer"):
             return build(f"$1 {sign} CAST($2 AS BIGINT)", value, count)
         # Adding to a date would drop the hours.
-        if is_span or unit not in (*MONTHS, "week", "day"):
+        if is_interval or unit not in (*MONTHS, "week", "day"):
             value = timestamp(value)
-    return build(f"$1 {sign} $2", value, count if is_span else interval(count, unit))
+    return build(f"$1 {sign} $2", value, count if is_interval else interval(count, unit))
 
 
 @function("from_utc_timestamp", "to_utc_timestamp")

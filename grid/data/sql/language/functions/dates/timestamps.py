@@ -46,14 +46,16 @@ from grid.data.sql.language.tree import (
 
 NANOSECOND_YEARS = range(1678, 2262)
 """The years that a timestamp in nanoseconds can hold completely."""
-_CHOICES = frozenset({"coalesce", "ifnull", "nvl", "nullif", "greatest", "least"})
+_COMMON_TYPE_FUNCTIONS = frozenset({"coalesce", "ifnull", "nvl", "nullif", "greatest", "least"})
 """The functions that convert all their arguments to one type."""
 _TIME_OF_DAY = (
     "[ T]+(?:(?:[01]?[0-9]|2[0-3]):[0-5]?[0-9](?::[0-5]?[0-9](?:[.][0-9]+)?)?|24:00(?::00)?)"
     " ?(?:Z|UTC|[AP]M)?$"
 )
 """A valid time after a date, unless it has an offset, which could change the day."""
-_TYPE = re.compile(r"datetime|timestamp(tz|_ntz|\s+with(out)?\s+time\s+zone)?", re.IGNORECASE)
+_TYPE_WITHOUT_PRECISION = re.compile(
+    r"datetime|timestamp(tz|_ntz|\s+with(out)?\s+time\s+zone)?", re.IGNORECASE
+)
 
 
 def unit_of(node: exp.Expr) -> str:
@@ -125,7 +127,7 @@ def _is_stored(field: Field | None) -> bool:
     return not field or not field.inputs or any(map(_is_stored, field.inputs))
 
 
-def _is_utc(node: exp.Expr) -> bool:
+def _is_unlabelled_utc(node: exp.Expr) -> bool:
     """Return whether `node` is an instant that DataFusion gives no zone, such as `now()`."""
     return is_constant(node) and any(
         isinstance(each, exp.CurrentTimestamp)
@@ -165,7 +167,7 @@ def align(sides: Sequence[exp.Expr]) -> None:
             side.replace(_midnight(side, unit, zone))
         elif is_a(side, "text"):
             side.replace(timestamp(side, unit, zone))
-        elif zone and unit_of(side) and not zone_of(side) and _is_utc(side):
+        elif zone and unit_of(side) and not zone_of(side) and _is_unlabelled_utc(side):
             # `now()` has no zone, but is in UTC and must not be taken as a local time.
             side.replace(timestamp(timestamp(side, unit, "UTC"), unit, zone))
         elif zone not in UTC_NAMES and unit_of(side) and not zone_of(side):
@@ -197,8 +199,8 @@ def _comparison(node: exp.Expr, context: Context) -> None:
     # With IN, ANY or ALL of a subquery, the other sides are the first items of its SELECTs.
     right = node.args.get("query") or node.args.get("expression")
     if right and (node.args.get("query") or isinstance(right, exp.Any | exp.All)):
-        rows = selects(right.this) if isinstance(right.this, exp.Query) else ()
-        _align_zoned([node.this, *(each.expressions[0].unalias() for each in rows)])
+        subquery_selects = selects(right.this) if isinstance(right.this, exp.Query) else ()
+        _align_zoned([node.this, *(each.expressions[0].unalias() for each in subquery_selects)])
         return
     sides = list(node.iter_expressions())
     if not any(is_a(side, "date", "timestamp") for side in sides[:3]):
@@ -230,8 +232,8 @@ def _difference(node: exp.Expr, context: Context) -> None:
 
 
 @rule(exp.Anonymous)
-def _choice(node: exp.Expr, context: Context) -> None:
-    if node.name.lower() not in _CHOICES:
+def _common_type_call(node: exp.Expr, context: Context) -> None:
+    if node.name.lower() not in _COMMON_TYPE_FUNCTIONS:
         return
     align(list(node.expressions))
     if any(is_a(each, "date") for each in node.expressions):
@@ -259,8 +261,8 @@ def _union(node: exp.Expr, context: Context) -> None:
     if isinstance(node.parent, exp.SetOperation) or node.args.get("by_name") or is_recursive:
         return
     parts = node.dfs(lambda each: not isinstance(each, exp.SetOperation | exp.Subquery))
-    rows = [each.expressions for each in parts if isinstance(each, exp.Select)]
-    for items in zip(*rows, strict=False):
+    item_lists = [each.expressions for each in parts if isinstance(each, exp.Select)]
+    for items in zip(*item_lists, strict=False):
         # A union of timestamps and text is text.
         if all(isinstance(each, exp.Alias) and not is_a(each, "text") for each in items):
             align([each.this for each in items])
@@ -279,8 +281,8 @@ def _cast(node: exp.Expr, context: Context) -> Replacement:
 
     - TRY_CAST accepts more spellings, such as '2024/1/5', and 20240131 can be cast to a date.
     - A cast to a number gives nanoseconds wherever DataFusion alone would.
-    - A cast to TIMESTAMP keeps the local time of a zone (see `_is_local`). It gives microseconds,
-      unless the value has nanoseconds already or is a constant within their range.
+    - A cast to TIMESTAMP keeps the local time of a zone (see `_keeps_local_time`). It gives
+      microseconds, unless the value has nanoseconds already or is a constant within their range.
     """
     value = node.this
     target_type = node.args["to"]
@@ -300,12 +302,12 @@ def _cast(node: exp.Expr, context: Context) -> Replacement:
             node.set("this", timestamp(value, "ns", zone_of(value)))
     # The rest concerns a cast to a timestamp whose precision the user has left open. We choose it
     # by changing `meta["text"]`, which is how the type is written for DataFusion.
-    if not _TYPE.fullmatch(target_type.meta.get("text", "")):
+    if not _TYPE_WITHOUT_PRECISION.fullmatch(target_type.meta.get("text", "")):
         return None
     if is_try_cast and is_a(value, "text"):
         value = _in_iso_form(value)
     is_instant = target_type.is_type("timestamptz")
-    if _is_local(value) and not is_instant:
+    if _keeps_local_time(value) and not is_instant:
         value = build("to_local_time($1)", value)
     if not is_a(value, "date", "timestamp", "text"):
         return None
@@ -325,7 +327,7 @@ def _in_iso_form(text: exp.Expr) -> exp.Expr:
     return build(r"regexp_replace($1, '^(.{11}[0-9]{2}:[0-9]{2})($|[-+Z ])', '\1:00\2')", text)
 
 
-def _is_local(node: exp.Expr) -> bool:
+def _keeps_local_time(node: exp.Expr) -> bool:
     """Return whether a cast of `node` to TIMESTAMP must keep the local time of its zone.
 
     That holds for a timestamp in any zone but UTC, with one exception. If `t` has no zone,
@@ -334,7 +336,7 @@ def _is_local(node: exp.Expr) -> bool:
     """
     node = node.unalias().unnest()
     if item := item_behind(node):
-        return _is_local(item)
+        return _keeps_local_time(item)
     return bool(node.meta.get("is_local", zone_of(node) not in UTC_NAMES))
 
 
@@ -345,11 +347,12 @@ def _at_time_zone(node: exp.Expr, context: Context) -> Replacement:
     if not zone.is_string or not is_a(value, "date", "timestamp", "text"):
         return None
     unit = "ns" if unit_of(value) == "ns" else "us"
-    if not zone_of(value) and _is_utc(value):
+    if not zone_of(value) and _is_unlabelled_utc(value):
         value = timestamp(value, unit, "UTC")
     result = timestamp(value, unit, zone.name)
     # If the value had a zone, other engines return its local time in the new zone, without any
-    # zone. Our result has one, so a cast to TIMESTAMP must keep the local time (see `_is_local`).
+    # zone. Our result has one, so a cast to TIMESTAMP must keep the local time (see
+    # `_keeps_local_time`).
     result.meta["is_local"] = bool(zone_of(value))
     return result
 
