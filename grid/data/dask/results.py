@@ -28,7 +28,9 @@ Batching saves messages, because every discard is announced to all peers.
 class Results(dict[Any, Any]):
     """The dict from keys to results that Dask's scheduling loop uses as its cache.
 
-    The loop sets each key once, and deletes it when all nodes that read it have finished.
+    The loop sets each key once, and deletes it when all nodes that read it have finished. Setting a
+    key raises the count of each `Ref` in its result, and deleting it lowers those counts. At zero,
+    a `Ref` moves to `_unused_refs`, and is discarded with the next batch.
     """
 
     def __init__(self) -> None:
@@ -36,13 +38,15 @@ class Results(dict[Any, Any]):
         # key that is an alias of another key shares that key's `Ref`. An unrelated result with
         # equal content has its own `Ref`, and is counted separately.
         self._ref_counts: Counter[int] = Counter()
-        # `load` adds a count to `_ref_counts` that is never taken back. `_loaded` only keeps those
+        # `load` pins a `Ref` with a count that is never taken back. `_loaded` keeps the pinned
         # `Ref`s alive, so that no new `Ref` can get the same `id` and inherit the count.
         self._loaded: list[grid.Ref[Any]] = []
         self._unused_refs: list[grid.Ref[Any]] = []
         """The `Ref`s that no key has any more, and that wait to be discarded in a batch."""
         self._shuffle_outputs: dict[int, Written] = {}
-        """The blobs of each writer of a shuffle, by the list's `id`. Only `close` discards them."""
+        """The results of the nodes that write a shuffle's data, by their `id`. Each is a list of
+        blobs rather than of `Ref`s, so they are not counted, and only `close` discards them.
+        """
 
     def __setitem__(self, key: Any, value: Any) -> None:
         super().__setitem__(key, value)

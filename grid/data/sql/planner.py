@@ -1,5 +1,10 @@
 """The task that plans a SQL query and divides the plan into stages.
 
+DataFusion plans a query for one process, as a tree of operators. We decode that tree from protobuf
+into `Node`s, and cut it wherever rows move between partitions (`stages.py`). The tasks of each
+stage write their rows to files, which later stages read. A GROUP BY, for example, has one stage
+that scans, aggregates partially and shuffles, and a second one that finishes the groups.
+
 A plan depends on the clock (`now()`), on the grid's size and on the machine's memory, so planning
 twice could give two different plans. Planning is therefore itself a task, whose result is recorded
 in the job's log. A script that is restarted after a failure gets the recorded plan, submits the
@@ -8,6 +13,11 @@ same tasks and reuses their results.
 DataFusion's serialization of plans can lose details. Each stage is therefore serialized, loaded
 again and compared with the original. If that check or any other step of dividing a valid query
 fails, the query runs in one task instead.
+
+A scalar subquery needs care. Its value may be computed on another machine, so we have DataFusion
+plan it as a join. But SQL requires an error if the subquery returns several rows, and a join would
+silently multiply rows instead. Each subquery that might do so gets an extra stage that counts its
+rows. `_multirow_subqueries` finds them in a second plan, which keeps the subqueries intact.
 """
 
 from __future__ import annotations
@@ -87,8 +97,9 @@ def plan_query(query: str, tables: Tables, partitions: int, frugal: bool, explai
         paths = local.footers(files_of(tables), folder)
         size, huge, check = catalog.register(context, tables, paths, folder, query)
         session.configure(context, _partition_settings(size, partitions, frugal) | session.SPLIT)
-        # 2. Translate the query, under settings that allow stages (`SPLIT`). Only record the call
-        # of `check` for now, so that the user isn't warned twice (see step 4).
+        # 2. Translate the query, under the settings that allow stages (`SPLIT`). `frame` is a
+        # DataFusion `DataFrame` with the query's plan. `frame_of` would call `check` to print
+        # warnings, but we only record its arguments, because step 4 decides who prints them.
         deferred_checks: list[tuple[Any, ...]] = []
         frame = session.frame_of(
             context,
@@ -98,10 +109,10 @@ def plan_query(query: str, tables: Tables, partitions: int, frugal: bool, explai
             lambda *arguments: deferred_checks.append(arguments),
             frugal,
         )
+        # `SPLIT` has turned the scalar subqueries of `frame` into joins. Undo that setting for the
+        # second plan, which is made only on demand: to find those subqueries, or to describe a
+        # query that runs in one task.
         session.configure(context, {"optimizer.enable_physical_uncorrelated_scalar_subquery": True})
-        # `SPLIT` has turned the scalar subqueries of `frame` into joins, and the line above undoes
-        # that setting. `single_task_plan` thus plans the query with its subqueries intact. It
-        # serves to find them, and to describe a query that runs in one task.
         single_task_plan = functools.cache(
             lambda: session.frame_of(context, query, tables, huge, frugal=frugal).execution_plan()
         )
@@ -202,15 +213,12 @@ def _may_need_row_check(logical: str) -> bool:
 
 
 def _multirow_subqueries(physical: Any) -> Iterator[Any]:
-    """Yield the plans of the scalar subqueries that may return several rows.
-
-    SQL requires an error if a scalar subquery returns several rows. A distributed plan turns these
-    subqueries into joins, which would silently multiply rows instead. Each such subquery therefore
-    gets an extra stage that counts its rows.
-    """
+    """Yield the plans of the scalar subqueries within `physical` that may return several rows."""
     for index, child in enumerate(physical.children()):
         # This operator's first child is the main query, and the others are its subqueries.
         if index and physical.display().startswith("ScalarSubqueryExec"):
+            # Below any projections and limits, look for an aggregate without keys, or for the
+            # placeholder row of a SELECT without FROM. Both have one row.
             is_one_row = re.match(
                 r"(\s*(Projection|GlobalLimit)Exec.*\n)*"
                 r"\s*(AggregateExec: \S+ gby=\[\]|Placeholder)",
@@ -235,6 +243,7 @@ def _stages(context: Any, physical: Any, subquery_plans: list[Any]) -> list[Stag
 
 
 def _load(context: Any, node: Node) -> Any:
+    """Convert our `Node` back into a plan of DataFusion, by way of protobuf."""
     from datafusion import ExecutionPlan
 
     return ExecutionPlan.from_bytes(context, plan.encode(node, lambda split: str(split.source)))
@@ -261,6 +270,7 @@ def _schema(context: Any, root: Node) -> Any:
     therefore run `(no rows CROSS JOIN plan) RIGHT JOIN one row`, which reads no data and returns
     one row of nulls with the plan's columns.
     """
+    # Field 1 of both leaf operators below is their schema, which we leave empty.
     no_columns = field(1, b"")
     without_files = Node(
         Kind.COALESCE, inputs=(root.with_files(lambda scan: ((),) * scan.partitions),)
@@ -281,6 +291,7 @@ def _describe(context: Any, number: int, stage: Stage) -> str:
     """
 
     def lines(node: Node, loaded: Any, indent: str) -> Iterator[str]:
+        """Yield the lines for `node` and its inputs, and compare each with its `loaded` copy."""
         text = loaded.display().strip()
         if loaded.partition_count != node.partitions or (
             node.text and _INPUT_DEPENDENT.sub("", text) != _INPUT_DEPENDENT.sub("", node.text)

@@ -1,16 +1,24 @@
 """Adds runtime filters to a query's stages, so that fewer rows are shuffled between machines.
 
-A stage's tasks write their rows to files, which later stages read.
+A query runs in stages. A stage's tasks write their rows to files, which later stages read.
 
 Suppose that a query joins all sales with the shops of one city. Most sales have no match, but they
 would all be shuffled before the join drops them. A runtime filter drops them earlier. It is a semi
 join that keeps only the rows whose key occurs in the original join's small (left) side. The filter
 is placed in the stage that produces the large (right) side, so that stage has to wait for the small
-side.
+side:
+
+    stage 1    shops, filtered by city                            the small side
+    stage 2    sales SEMI JOIN (the distinct keys of stage 1)     the large side, with the filter
+    stage 3    stage 1 JOIN stage 2
 
 The task that plans the query (`planner.py`) calls `added` to insert filters wherever they might
 help. Just before a stage runs, the real size of the small side is known. The script then calls
 `pruned` to remove the filters that would cost too much. This module does no I/O.
+
+A plan is a tree of `Node`s, and rows flow from its leaves to its root. A node's `settings` are
+DataFusion's protobuf message for the operator. `get`, `every` and `packed` read a field of such a
+message by its number, `field` encodes one, and `plan.py` names the numbers.
 
 These rules keep the query correct:
 
@@ -158,6 +166,7 @@ class _Placer:
         `small_side_stages` has the stages that produce the small side, which must not wait for it.
         Return whether some stage upstream of `node` now filters the rows.
         """
+        # `origin` is (the index of the input that supplies the column, the column within it).
         while origin := _origin(node, column):
             node = node.inputs[origin[0]]
             # A scan of a stage's output calls its columns "0", "1" and so on. When we reach such a
@@ -252,6 +261,7 @@ def _filtered(node: Node, column: _Column, keys: _Keys) -> Node:
             for index, child in enumerate(node.inputs)
         )
         return replace(node, inputs=tuple(inputs))
+    # The column can be followed no further, so join here on `keys.key = column`.
     pair = field(1, plan.column(0, "key")) + field(2, plan.column(*column))
     join = plan.semi_join(keys.distinct, node, [pair], keys.null_equality)
     return replace(join, is_runtime_filter=True)
@@ -270,6 +280,7 @@ def _schema(scan: Node) -> bytes:
 def _types(scan: Node) -> list[int]:
     """Return the `ArrowType` number of each column of `scan`."""
     return [
+        # The type is a protobuf `oneof`, so the number of its only field identifies it.
         next(fields(get(each, plan.FIELD_TYPE)))[0]
         for each in every(_schema(scan), plan.SCHEMA_FIELDS)
     ]
@@ -280,6 +291,7 @@ def _distinct(scan: Node, at: int) -> Node:
 
     Duplicates would slow the filter down, because a semi join visits every match.
     """
+    # Encode `SELECT column AS key … GROUP BY column`, computed in one step on one partition.
     settings = field(plan.AGGREGATE_KEYS, plan.column(at, str(at)))
     settings += field(plan.AGGREGATE_NAMES, "key")
     settings += field(plan.AGGREGATE_MODE, plan.SINGLE) + field(plan.AGGREGATE_SETS, b"\0")

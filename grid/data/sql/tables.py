@@ -90,7 +90,12 @@ def _upload(job: str, path: str, version: tuple[int, ...]) -> grid.File:
 
 
 def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) -> Table:
-    """Return the table that consists of the files in `found`. The rest is as for `resolve`."""
+    """Return the table that consists of the files in `found`. The rest is as for `resolve`.
+
+    For example, `sales/year=2024/a.csv` is converted to Parquet, and its rows get the column
+    `year`. The table's `remarks` are warnings about guesses, which are printed if a query depends
+    on them.
+    """
     options = dict(reader.options)
     flags = {key: _flag(key, options.pop(key)) for key in FLAGS if key in options}
     found = [entry for entry in found if entry.file.size]
@@ -108,11 +113,13 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
     if flags.get("filename"):
         constant_columns["filename"] = [entry.path for entry in found]
         partition_texts.pop("filename", None)
+    # Make the files readable everywhere, and find their common format, such as "csv".
     kind, files = _identified(name, [shared(entry.file) for entry in found], reader.format)
     paths = [entry.path for entry in found]
     union_by_name = flags.get("union_by_name", False)
     if remarks and kind == "parquet":
         remarks = _without_declared_partitions(remarks, files[0])
+    # Warn if one file seems to be a backup of another.
     remarks += copies.remarks(kind, files, paths, constant_columns)
     if kind != "parquet":
         table = convert.to_table(
@@ -137,7 +144,9 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
 def _without_declared_partitions(
     remarks: tuple[Remark, ...], file: grid.File
 ) -> tuple[Remark, ...]:
-    """Drop the remarks on partitions that `file` declares as floats or times."""
+    """Drop the remarks on partition columns that the metadata of `file` declares as floats or
+    times. The declared type replaces the guess that the remark warns of.
+    """
     with contextlib.suppress(OSError, pa.ArrowException), file.open("rb") as data:
         kinds = partitions.declared_types(pq.read_metadata(data))
         typed = {
@@ -158,10 +167,10 @@ def _flag(key: str, value: Any) -> bool:
 def _identified(
     name: str, files: list[grid.File], requested_format: str
 ) -> tuple[str, list[grid.File]]:
-    """Return the format of the table `name`, and its files as `signatures.identified` names them.
+    """Return the common format of `files`, as their first bytes show it, and the files again.
 
-    `requested_format` is the format that the query names, if any.
-    Raises SqlError if the formats differ.
+    Each returned file has a name whose suffix tells its compression. `requested_format` is the
+    format that the query names, as `read_csv` does, or "". Raises SqlError if the formats differ.
     """
     # The planner checks each Parquet file anyway, when it reads the footer.
     if all(formats.of_path(file) == "parquet" and not formats.codec_of(file) for file in files):
@@ -171,7 +180,8 @@ def _identified(
     pairs = [pair for answer in answers for pair in answer]
     # Only the formats of text are guesses, which the query may overrule.
     guessed_formats = ("csv", "tsv", "json") if requested_format else ()
-    # `read_csv` also reads tab-separated files, so it doesn't overrule "tsv".
+    # Keep one file of each format, to name in the error. The requested format replaces a guessed
+    # one, except that `read_csv` also reads tab-separated files, and so leaves "tsv" alone.
     example_by_format = {
         requested_format
         if kind in guessed_formats and (requested_format, kind) != ("csv", "tsv")

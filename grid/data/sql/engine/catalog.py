@@ -4,15 +4,21 @@ This code runs in a task, before the query is planned. Each table becomes a fold
 to its files, and a DataFusion view that scans this folder. A partition column, which has one value
 for each file, becomes a level of Hive-style folders: `table0/year=2024/00000007.parquet`.
 
-DataFusion can't scan every column as it is stored (see `layout.py`). A column is *unfit* if some
-files must be rewritten first, and *conflicting* if its types in different files have no common
-type. Neither matters unless the query reads that column. To find out, we scan the column under a
-made-up name, called its *mark*, and search the optimized plan for that name. If the mark is there,
+A table's files may disagree about their columns. `layout.py` merges their schemas into a
+`TableLayout`, which also lists the columns that DataFusion can't scan as they are stored. A column
+is *unfit* if some files must be rewritten first (`refit.py`), and *conflicting* if its types in
+different files have no common type.
+
+Neither matters unless the query reads that column. To find out, we scan the column under a made-up
+name, called its *mark*, and search the optimized plan for that name. If the mark is there,
 `register` asks for the rewrite or reports the conflict.
 
 For example, the column `id` holds UUIDs and is scanned as `grid_unfit_0_3_` (table 0, column 3).
 The optimizer removes unused columns, so that name is in the plan of `SELECT id FROM t`, but not in
 the plan of `SELECT count(*) FROM t`.
+
+While it reads the footers, `register` also gathers what planning needs from them: the size of the
+data, the sums that may overflow, and whether the files' statistics can be trusted.
 """
 
 from __future__ import annotations
@@ -93,6 +99,7 @@ def register(
     first_file = 0
     size = 0
     queries = queries_of(query, tables)
+    # These two sets come from a search of the queries' text. An empty `read_columns` means all.
     summed_columns = {name for each in queries for name in text.summed(each)}
     read_columns = _read_columns(queries)
     # This bounds the absolute sum of each summed column, over all files that have its name.
@@ -121,6 +128,7 @@ def register(
         for position, (path_index, path) in enumerate(
             itertools.islice(numbered_paths, len(table.files))
         ):
+            # The folder has one level for each key, as in `table0/year=2024/month=5`.
             link_folder = root.joinpath(
                 *(
                     f"{key}={values[position]}"
@@ -143,6 +151,7 @@ def register(
         table_layout = layouts[name] = layout.of_table(
             table, list(files_by_schema.items()), functools.partial(_footer, table, links)
         )
+        # Warn if some files lack a column that the query reads.
         drift.warn_of_parquet(table, files_by_schema, read_columns)
         mark_by_column = {
             column: f"grid_unfit_{table_index}_{position}_"
@@ -158,6 +167,7 @@ def register(
             and not mark_by_column
             and not levels_by_partition
         )
+        # `schema_cache[0][0]` is the first file's Parquet schema.
         can_infer_schema = can_infer_schema and all(
             each.converted_type != "ENUM" for each in schema_cache[0][0]
         )
@@ -223,6 +233,7 @@ def sample(table: Table, column: str) -> list[str]:
     A table from a database (`table.asked`) yields none, because `sources/pushdown.py` has checked
     it before its rows were filtered.
     """
+    # A partition column has its values at hand. For any other, read evenly spaced files.
     values = [*table.partitions.get(column, ())]
     for file in (
         () if values or table.asked else table.files[:: len(table.files) // SAMPLED_FILES_MAX + 1]
@@ -247,9 +258,10 @@ def _add_views_and_check_marks(
     layouts: _Layouts,
     marks: dict[str, _Column],
 ) -> None:
-    """Register the views, and raise as `register` does if `query` needs an unscanned column.
+    """Register the SQL views, and check that `query` reads no unfit or conflicting column.
 
-    `marks` maps the made-up name of each such column to its table and its real name.
+    `marks` maps the made-up name of each such column to its table and its real name. Raises
+    SqlError for a conflict, and `refit.Needed` for an unfit column.
     """
     try:
         register_views(session, tables, facts.huge, facts.check)
@@ -328,13 +340,18 @@ def _scan(
 ) -> Any:
     """Return a `DataFrame` of the Parquet files below `root`, with its partition columns typed.
 
-    `levels_by_partition` maps each partition column to the keys of its folder levels (see
-    `_folder_levels`). `mark_by_column` maps each unfit or conflicting column to its mark. No file
-    has a column with the mark's name, so DataFusion doesn't touch the real column.
+    It has two layers. The lower one reads raw columns, and the upper one gives them their real
+    names and types. For a table with a text column, a UUID column and a partition, it is roughly
 
-    `can_infer_schema` says that DataFusion would infer `schema` by itself. With
-    `uses_string_views`, text is read as Arrow's string views (not SQL views), and then cast back to
-    ordinary strings.
+        SELECT CAST(city AS TEXT) AS city, grid_unfit_0_1_ AS id, CAST(year AS BIGINT) AS year
+        FROM 'table0/'
+
+    - `levels_by_partition` maps each partition column to the keys of its folder levels.
+    - `mark_by_column` maps each unfit or conflicting column to its mark. No file has a column with
+      the mark's name, so DataFusion doesn't touch the real column.
+    - `can_infer_schema` says that DataFusion would infer `schema` by itself.
+    - With `uses_string_views`, text is read in Arrow's type `string_view`, which is unrelated to
+      SQL views.
     """
     from datafusion import column, functions, literal
 
@@ -368,7 +385,9 @@ def _scan(
         return functions.concat(first, *rest) if rest else first
 
     def output_column(name: str, nulls: Collection[str]) -> Any:
-        """Return the expression for a column, in files whose partitions `nulls` are null."""
+        """Return the expression for the column `name`, in the scan of those files whose partition
+        columns `nulls` are null.
+        """
         if name not in levels_by_partition:
             stored = column(text.quoted(mark_by_column.get(name, name)))
             return stored.cast(pa.string()) if name in string_view_columns else stored
@@ -378,7 +397,8 @@ def _scan(
         kind = next(each for each in kinds if not pa.types.is_null(each))
         if name in nulls:
             return literal(pa.scalar(None, pa.string())).cast(kind)
-        # `nullif` also hides the column's statistics, which are in text order: "10" < "9".
+        # `nullif` hides the column's statistics from the optimizer. They are in text order, where
+        # "10" < "9", and so would be wrong after the cast.
         return functions.nullif(partition_text(name), null_text).cast(kind)
 
     # Then give the columns their real names and types. The result is a union with one scan for each

@@ -67,7 +67,11 @@ def retried(attempt: Callable[[], T], tables: Tables) -> T:
 
 
 def _rewritten(table: Table, order: Order, indexes: list[int]) -> Table:
-    """Return `table` with the files at `indexes` replaced. A large file becomes several."""
+    """Return `table` with the files at `indexes` replaced. A large file becomes several.
+
+    Each task rewrites `TASK_BYTES` of one file. If the second of three files needs two tasks, the
+    new table has four files, whose `origins` are [0, 1, 1, 2].
+    """
     paths = list(map(table.path, range(len(table.files))))
     # Each task gets (the index of a file, the offset at which its byte range starts).
     shares = [
@@ -87,6 +91,7 @@ def _rewritten(table: Table, order: Order, indexes: list[int]) -> Table:
     files = [[file] for file in table.files]
     counted = progress.counted(results, "converting columns", len(shares))
     for (index, start), file in zip(shares, counted, strict=True):
+        # `part()` makes the file lazy, so that a task downloads only the bytes that it reads.
         files[index] = [*(files[index] if start else ()), file.part()]
     # This has the original's index for each new file, which inherits its path and partitions.
     origins = [index for index, each in enumerate(files) for _ in each]

@@ -1,12 +1,19 @@
-"""Finds the string functions to which common SQL engines give different meanings.
+"""Warns of string functions and casts whose results differ between common SQL engines.
 
-These rules work as those of `ambiguities.py` do. Some everyday functions, such as `upper`, differ
-only for rare values. A warning for each call would teach users to ignore warnings, so the warning
-is printed only if a sample of the argument has such a value.
+For example, `upper('ß')` is 'SS' here, but one letter in DuckDB. Programs rely on our meaning, so
+it stays, and the query gets a warning. A *finding* is one line of that warning, such as `LETTERS`
+below. It states our meaning, an unambiguous way to write it ("for that"), and a way to write the
+other meaning.
 
-A *finding* is one line of the warning. It states our meaning, an unambiguous way to write it ("for
-that"), and a way to write the other meaning. `context.doubt` records a finding that is always
-printed, and a `Suspicion` is one that depends on the sample (see `checker.py`).
+Each `@rule` is called for the nodes of its kinds in the query's sqlglot tree, where a function call
+is an `exp.Anonymous`. These rules replace nothing. They record a finding in one of two ways, and
+`checker.py` prints it afterwards:
+
+- If the query's text shows the problem, as a backslash in a LIKE pattern does, `context.doubt`
+  records a finding that is always printed.
+- If only rare values differ, a warning for every `upper(s)` would teach users to ignore warnings. A
+  `Suspicion` therefore pairs the finding with a regular expression for those values. It is printed
+  only if a sample of `s` matches.
 """
 
 from __future__ import annotations
@@ -20,6 +27,7 @@ from grid.data.sql.language.engine import is_a
 from grid.data.sql.language.rules import Context, Suspicion, rule
 from grid.data.sql.language.tree import is_call, user_of
 
+# These are the findings.
 DIGITS: Final = (
     r"\d and \s know the digits and spaces of all scripts. Write \p{Nd} and \p{space} for that, "
     r"or [0-9] and [ \t\n\f\r]"
@@ -46,8 +54,11 @@ OFFSET: Final = (
     "a cast converts text with an offset to UTC. Write s::TIMESTAMPTZ first for that, "
     "or regexp_extract(s, '^.{10}[ T0-9:.]*') for the local time"
 )
+# These patterns match the affected values. This one matches Unicode's spaces other than ' '.
 _WIDE_SPACE: Final = "[\xa0\u1680\u2000-\u200a\u202f\u205f\u3000]"
+# Text with such a space at either end, where `trim` would leave it.
 _PADDED: Final = f"^ *{_WIDE_SPACE}|{_WIDE_SPACE} *$"
+# A time with an offset other than zero, such as '10:30+02:00'.
 _WITH_OFFSET: Final = r":\d\d(\.\d+)? ?[+-](?!00(:?00)?$)\d\d"
 _CHECKS_BY_FUNCTION: Final = {
     **dict.fromkeys(("upper", "ucase"), (LETTERS, "[ßŉǰΐΰև\ufb00-\ufb17]")),
@@ -56,6 +67,7 @@ _CHECKS_BY_FUNCTION: Final = {
     **dict.fromkeys(("trim", "ltrim", "rtrim"), (SPACES, _PADDED)),
 }
 """Each function of one argument maps to its finding, and to a pattern for the affected values."""
+# A date with a two-digit year, or one of the words 'infinity' and 'epoch'.
 _UNUSUAL_DATE: Final = r"(?i)^ *(\d\d?[-/]\d\d?[-/]\d\d?\b|-?inf(inity)?$|epoch$)"
 _CHECKS_BY_CAST_TYPE: Final = {
     ("date",): (
@@ -104,6 +116,7 @@ Where only one engine can read a text, a plain CAST fails in the other, and so n
 
 @rule(exp.Anonymous)
 def _call(node: exp.Expr, context: Context) -> None:
+    """Check a call such as `upper(s)`."""
     if node.name.lower() in _CHECKS_BY_FUNCTION and len(node.expressions) == 1:
         _warn_if_sample_matches(
             node.expressions[0], *_CHECKS_BY_FUNCTION[node.name.lower()], context
@@ -112,12 +125,14 @@ def _call(node: exp.Expr, context: Context) -> None:
 
 @rule(exp.Trim)
 def _trim(node: exp.Expr, context: Context) -> None:
+    """Check `trim(s)`. A call that names the characters to remove is unambiguous."""
     if not node.expression:
         _warn_if_sample_matches(node.this, SPACES, _PADDED, context)
 
 
 @rule(exp.Cast, exp.TryCast)
 def _cast(node: exp.Expr, context: Context) -> None:
+    """Check a cast of text, for offsets and for spellings that engines read differently."""
     kind = node.args["to"]
     if kind.is_type(*exp.DataType.TEMPORAL_TYPES) and not kind.is_type("timestamptz"):
         _warn_if_sample_matches(node.this, OFFSET, _WITH_OFFSET, context)
@@ -136,18 +151,24 @@ def _warn_if_sample_matches(value: exp.Expr, finding: str, pattern: str, context
 
 @rule(exp.Anonymous)
 def _regular_expression(node: exp.Expr, context: Context) -> None:
+    """Check the pattern and the replacement in a call such as `regexp_replace(s, p, r)`."""
     if not node.name.lower().startswith(("regexp_", "rlike")) or not node.expressions[1:]:
         return
     _, pattern, *rest = node.expressions
     _check_character_classes(pattern, context)
+    # `regexp_extract(s, '[0-9]+')::INT` can't drop a fraction, since the pattern has no point. Flag
+    # the enclosing cast, so that `ambiguities.py` doesn't warn of that.
     if is_call(node, "regexp_extract"):
         user_of(node).meta["has_no_fraction"] = "." not in pattern.name
     if is_call(node, "regexp_replace"):
+        # `rest[:1]` is the replacement. `$1` in it is a group, and so is `$name` if the pattern has
+        # named groups. `$$` and the empty `${}` are not.
         has_names = _literal_matches([pattern], r"\(\?P?<", ignored=r"\\.")
         if _literal_matches(
             rest[:1], r"\$[\w{]" if has_names else r"\$[\d{]", ignored=r"\$\$|\$\{\}"
         ):
             context.doubt(DOLLAR)
+        # Look for exactly two backslashes before a digit.
         if _literal_matches(rest[:1], r"(?<!\\)\\\\\d"):
             context.doubt(DOUBLED)
 
@@ -158,6 +179,11 @@ def _match(node: exp.Expr, context: Context) -> None:
 
 
 def _check_character_classes(node: exp.Expr, context: Context) -> None:
+    r"""Warn if the pattern `node` has `\w`, `\b`, `\d` or `\s`, or their negations.
+
+    Here they cover all of Unicode, and elsewhere only ASCII. An escaped backslash starts no class,
+    and `(?u:\b)` and `(?-u:\b)` already say which meaning is wanted.
+    """
     if _literal_matches([node], r"\\[wWbB]", ignored=r"\\\\|\(\?-?u:\\.\)"):
         context.doubt(WORDS)
     if _literal_matches([node], r"\\[dDsS]", ignored=r"\\\\"):
@@ -165,7 +191,9 @@ def _check_character_classes(node: exp.Expr, context: Context) -> None:
 
 
 def _literal_matches(nodes: list[exp.Expr], pattern: str, ignored: str = "") -> bool:
-    """Return whether a string among `nodes` matches `pattern`, outside the matches of `ignored`."""
+    """Return whether a string literal among `nodes` matches `pattern`, once the matches of
+    `ignored` have been removed from it.
+    """
     return any(
         re.search(pattern, re.sub(ignored, "", each.name)) for each in nodes if each.is_string
     )
@@ -173,6 +201,7 @@ def _literal_matches(nodes: list[exp.Expr], pattern: str, ignored: str = "") -> 
 
 @rule(exp.Like, exp.ILike)
 def _like(node: exp.Expr, context: Context) -> None:
+    """Warn of a backslash in a LIKE pattern, unless an ESCAPE clause settles its meaning."""
     pattern = node.expression
     if pattern.is_string and "\\" in pattern.name and not isinstance(node.parent, exp.Escape):
         context.doubt(BACKSLASH)

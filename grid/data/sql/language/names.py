@@ -1,6 +1,8 @@
 """Decides which table and column each name in a query refers to.
 
-`Resolver` changes the syntax tree so that DataFusion has nothing left to decide about names:
+This step precedes the rules that translate a query for DataFusion, because they need to know each
+column's origin and type. `Resolver` changes the query's sqlglot tree in place, so that DataFusion
+has nothing left to decide about names:
 
 - Every table has a name that no enclosing query uses, and every column is written with its table,
   in the spelling of its schema. An inner query therefore can't capture an outer query's column.
@@ -9,12 +11,23 @@
 - Every column of a result has an alias, so that later rules can't change its name. If the user gave
   none, the alias is the name that DataFusion would have chosen.
 
-An *item* is one expression in the list after SELECT. `scopes.py` defines `Field` and `Scope`. If
-the columns of a table can't be determined, the names that may refer to them are left alone.
-
 For example, `SELECT A + 1 AS b FROM t WHERE b > 2` becomes, apart from quotes,
 
     SELECT t.a + 1 AS b FROM t AS t WHERE (t.a + 1) > 2
+
+The methods share these terms, whose types are in `scopes.py`:
+
+- An *item* is one expression in the list after SELECT.
+- A `Field` is a column of a table or of a query's result. For a result, `field.item` is the item
+  that computes it. `field.reference()` makes a node that reads the field.
+- A `Scope` has the fields of one FROM clause, and links to the enclosing query's scope (`outer`).
+  If a table's columns can't be determined, `is_known` is false, and the names that may refer to
+  them are left alone.
+- `ctes` are the WITH queries that are visible.
+
+Start reading at `query`. It calls `_select` for each SELECT, which calls `expression` for each
+clause, which calls `_column` for each name. In sqlglot, `node.this` is a node's first operand,
+`node.expression` its second, and `node.args` has all its parts by name.
 
 The resolver leaves these entries in the nodes' `meta`:
 
@@ -154,6 +167,7 @@ class Resolver:
         """Return the columns that DataFusion finds in a query or in an item of FROM."""
         text = write(node)
         text = text if isinstance(node, exp.Query) or not node.parent else f"SELECT * FROM {text}"
+        # Wrap the text in the WITH queries that it may read, with the innermost one nearest.
         for cte in reversed(ctes):
             text = f"WITH {write(cte.node)} ({text})"
         return fields_of(text, self._plan)
@@ -164,6 +178,7 @@ class Resolver:
     # The clauses of a SELECT
 
     def _select(self, node: exp.Select, outer: Scope | None, ctes: Ctes) -> Fields:
+        """Resolve a SELECT. Return the columns of its result, or None if they are unknown."""
         # Each part may use the names of those before it: first comes FROM, then the items from left
         # to right, and then the other clauses.
         scope = node.meta["scope"] = Scope(outer)
@@ -205,8 +220,8 @@ class Resolver:
             return
         select = item.parent
         name = self._alias_spelling(item.args["alias"]) if isinstance(item, exp.Alias) else ""
-        # The holder lets `expression` replace the item's root, and tells `_column` that it is in an
-        # item.
+        # `expression` replaces a node within its parent, so the item needs a temporary parent in
+        # case it is a bare column. An `exp.Alias` also tells `_column` that the name is in an item.
         holder = exp.Alias(this=item.unalias())
         holder.parent = select
         self.expression(holder, scope, ctes, earlier)
@@ -230,6 +245,7 @@ class Resolver:
                 [part.name for part in word.parts] if isinstance(word, exp.Column) else [word.name]
             )
             matches = [column for column in scope.find(parts)[0] if column in fields]
+            # If the lookup fails, try the bare name. `one` raises the error for a wrong one.
             return matches or [self.one(named(parts[-1], fields), word, fields)]
 
         excluded = {column for word in star.args.get("except_") or () for column in chosen(word)}
@@ -267,6 +283,8 @@ class Resolver:
         and can be planned by itself. Otherwise it is named by its text. A repeated name gets a
         number, so `SELECT a.id, b.id` has the columns `id` and `id_1`.
         """
+        # 1. Find a name for each item. A SELECT whose nearest such ancestor is another SELECT
+        # stands within an expression, and is not planned by itself.
         enclosing = node.find_ancestor(exp.From, exp.Join, exp.CTE, exp.Select)
         can_plan_alone = (
             not isinstance(enclosing, exp.Select) and not node.meta["scope"].is_correlated
@@ -288,14 +306,15 @@ class Resolver:
             for index, field in enumerate(fields)
         ]
         if _is_predicate_operand(node):
-            # DataFusion adds the columns of correlated conditions, whose names must not clash.
+            # 2. Nobody sees the names within EXISTS, IN, ANY or ALL. DataFusion adds the columns of
+            # correlated conditions to that result, so use names that cannot clash with those.
             names = [f"_item{index}" for index in range(len(names))]
             # References to the items must follow the renaming.
             for key in ("order", "distinct"):
                 for column in node.args[key].find_all(exp.Column) if node.args.get(key) else ():
                     if column.meta.get("field") in fields:
                         column.set("this", identifier(names[fields.index(column.meta["field"])]))
-        # DataFusion calls a second `id` in a named subquery `id:1`.
+        # 3. Number the repeated names. DataFusion calls a second `id` in a named subquery `id:1`.
         is_named = isinstance(enclosing, exp.CTE) or bool(node.parent and node.parent.alias)
         separator = ":" if is_named else "_"
         taken_names: set[str] = set()
@@ -344,11 +363,13 @@ class Resolver:
         parts = [part.name for part in node.parts]
         select_item = next(iter(named(parts[0], select_items)), None) if len(parts) == 1 else None
         matches: list[Field] = []
-        # Search outwards. A scope with unknown columns ends the search, since it may have the name.
+        # 1. Search the scopes from the innermost outwards. A scope with unknown columns ends the
+        # search, since it may have the name.
         for searched_scope in (scopes := scope.chain()):
             # `members` is the rest of a dotted name, such as `city` in `t.address.city`.
             matches, members = searched_scope.find(parts)
-            # `t.id` has matched a column `t`. If that has no members, an outer table `t` is meant.
+            # `t.id` may have matched a column `t`, with `id` as its member. If that column is no
+            # struct or map and an outer query has a table `t`, search on for that table.
             if (
                 matches
                 and members
@@ -359,16 +380,19 @@ class Resolver:
                 matches = []
             if matches or not searched_scope.is_known:
                 break
+        # 2. The name may mean an item instead. `depth` counts the queries that we have left.
         depth = scopes.index(searched_scope)
         if select_item and (not matches or _prefers_alias(node, clause, matches[0], depth)):
             value = self._expand_alias(
                 node, clause, select_item, select_items.index(select_item) + 1
             )
-            # Tell `ambiguities.py` of a case like `SELECT -x AS x … ORDER BY x + 1`.
+            # In `SELECT -x AS x … ORDER BY x + 1`, the alias hides a column with other values.
+            # Engines disagree about which one is meant, so flag it for `ambiguities.py` to warn.
             if matches and not depth and isinstance(clause, exp.Order) and select_item.item:
                 is_renamed = select_item.item.this.meta.get("field") is not matches[0]
                 value.meta["hides_column"] = is_renamed and not combines_rows(select_item.item)
             return value
+        # 3. It means a column. Leave it to DataFusion if that may be one of the unknown ones.
         if not matches and not searched_scope.is_known:
             return node
         field = self.one(matches, node, [*scope.fields, *select_items])
@@ -385,11 +409,13 @@ class Resolver:
 
     def _lacks_members(self, column: Field, ctes: Ctes) -> bool:
         """Return whether a table's `column` is known to be neither a struct nor a map."""
+        # The key of a FULL JOIN with USING takes its values from the columns of both sides.
         if column.is_key:
             return all(self._lacks_members(each, ctes) for each in column.inputs)
         if column.relation is None:
             return False
-        # `type_of` would keep its answer, which the rules may yet change.
+        # Ask DataFusion afresh. `engine.type_of` would cache the type, which the translation may
+        # yet change.
         fields = self.ask(exp.select(column.reference()).from_(column.relation.copy()), ctes)
         return fields is not None and not isinstance(fields[0].type, pa.StructType | pa.MapType)
 
@@ -419,7 +445,10 @@ class Resolver:
         return copy
 
     def one(self, found: list[Field], word: exp.Expr, known: list[Field]) -> Field:
-        """Return the only field in `found`, which has the matches for `word` among `known`."""
+        """Return the only field in `found`, which has the matches for the name `word`.
+
+        Raises SqlError if there are several or none. `known` has the columns to suggest instead.
+        """
         if len(found) == 1:
             return found[0]
         last = word.this if isinstance(word, exp.Column) else word
@@ -450,6 +479,7 @@ def _prefers_alias(node: exp.Column, clause: exp.Expr, column: Field, depth: int
         group = clause.parent.args.get("group")
         keys = group.expressions if group else []
         items = clause.parent.expressions
+        # Replace positions, as in GROUP BY 1, with the items that they stand for.
         keys = [
             items[key.to_py() - 1].unalias()
             if key.is_int and 0 < key.to_py() <= len(items)
@@ -457,6 +487,7 @@ def _prefers_alias(node: exp.Column, clause: exp.Expr, column: Field, depth: int
             for key in keys
         ]
         for key in keys:
+            # Grouping by `f(x)` does not count as grouping by `x`, so calls are not searched.
             parts = [key] if isinstance(key, exp.Func) else key.walk()
             if any(each.meta.get("field") is column for each in parts):
                 return False
@@ -497,6 +528,8 @@ def _sort_by_items(select: exp.Select, fields: list[Field]) -> None:
     if not order or (distinct and distinct.args.get("on")):
         return
     items = {each.item.this: each for each in fields if each.item and not is_constant(each.item)}
+    # sqlglot compares nodes by content, so `node in items` finds a repeated expression. Skip those
+    # within an aggregate, and a call that FILTER or OVER turns into another value.
     repeats = [
         node
         for node in order.dfs(lambda node: node in items or isinstance(node, exp.Query))
@@ -516,7 +549,11 @@ def _label(item: exp.Expr) -> str:
 
 
 def _set_operation_fields(node: exp.SetOperation, left: Fields, right: Fields) -> Fields:
-    """Return the columns of a UNION, INTERSECT or EXCEPT."""
+    """Return the columns of a UNION, INTERSECT or EXCEPT.
+
+    The two sides are paired by position. With BY NAME they are paired by name, and a column that
+    only the right side has is appended.
+    """
     if left is None or right is None:
         return None
     if not node.args.get("by_name"):
@@ -532,6 +569,7 @@ def _set_operation_fields(node: exp.SetOperation, left: Fields, right: Fields) -
 
 
 def _rename(field: Field, name: str) -> None:
+    """Rename `field`, the item that computes it, and the fields that supply its values."""
     field.name = name
     if field.item:
         field.item.set("alias", identifier(name))

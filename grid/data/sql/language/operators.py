@@ -5,9 +5,22 @@ decimal arithmetic and its casts do check for overflow. We therefore compute wit
 where the operands are too small to overflow those, and otherwise with decimals, which are cast back
 to an integer. The result keeps its type, and a value that doesn't fit is an error.
 
+For example, `a + b` becomes `CAST(a AS BIGINT) + b` for two INTEGERs. For two BIGINTs, it is added
+as DECIMAL(38, 0) and cast back to BIGINT.
+
+The other rules keep literals such as 0.06 exact, make the division of integers drop its fraction,
+and translate casts to UUID and the members of structs.
+
 A `@rule` is called for each node of its kinds in the query's sqlglot tree, and returns a
 replacement or None (`rules.py`). `build` parses a SQL template and puts nodes in place of $1, $2
-etc. `is_a` tests an expression's type.
+etc. `is_a` tests an expression's type. Operands are rewritten before their operator, and leave
+these notes for it in their `meta`:
+
+- "exact": the value of a constant expression, which `exact` returns.
+- "bits": a bound on the size of an integer result.
+- "is_checked": the node is a cast back from a decimal, made by `_checked`.
+- "is_decimal" and "is_literal": the decimal comes from the user's cast or literal, and doesn't
+  merely hold an integer. `is_whole` and `has_literal_fraction` read them.
 """
 
 from __future__ import annotations
@@ -45,6 +58,7 @@ def _long_integer(node: exp.Expr, context: Context) -> Replacement:
 
 @rule(*_ARITHMETIC)
 def _arithmetic(node: exp.Expr, context: Context) -> Replacement:
+    """Rewrite `+`, `-` or `*`, so that integers can't wrap around and decimals stay exact."""
     # `exact` gives the value of a constant, or None. We compute with two constants right here.
     left = exact(node.this)
     right = exact(node.expression)
@@ -94,6 +108,7 @@ def _shift(node: exp.Expr, context: Context) -> Replacement:
         return None
     kind = "BIGINT UNSIGNED" if is_a(node, "uint64") else "BIGINT"
     product = "CAST($1 AS DECIMAL(38, 0)) * CAST(power(2.0, $2) AS DECIMAL(38, 0))"
+    # `greatest` returns its only argument, and keeps planning fast (see `_checked`).
     return call("greatest", cast(build(product, node.this, node.expression), kind))
 
 
@@ -143,10 +158,11 @@ def _checked(node: exp.Expr) -> exp.Expr:
 
 
 def _decimal_within(node: exp.Expr) -> exp.Expr | None:
-    """Return the decimal within an operand that `_checked` has made, or None for other operands.
+    """Return the `x` of an operand `greatest(CAST(x AS BIGINT))` from `_checked`, or else None.
 
-    This lets `a + b + c` be cast back only once. Also return None if the operand may be a key of
-    GROUP BY, because DataFusion recognises a key only if it is written alike everywhere.
+    This lets `a + b + c` stay a decimal throughout, and be cast back only once. Also return None if
+    the operand may be a key of GROUP BY, because DataFusion recognises a key only if it is written
+    alike everywhere.
     """
     select = node.find_ancestor(exp.Select)
     may_be_key = select and select.args.get("group") and not in_aggregate(node)
@@ -174,13 +190,14 @@ def _division(node: exp.Expr, context: Context) -> Replacement:
         return cast(build("($1 - $1 % $2) / $2", *sides), f"DECIMAL({DIGITS_MAX}, 0)")
     if all(is_a(each, "integer") for each in sides) and not is_constant(node):
         # DataFusion would conclude from `a / 2 = 1` that `a` is 2 (apache/datafusion#25232).
+        # `hidden` keeps the optimizer from looking into the division.
         return hidden(build("$1 / $2", *sides))
     return build("$1 / $2", *sides) if isinstance(node, exp.IntDiv) else None
 
 
 @rule(exp.Cast, exp.TryCast)
 def _mark_decimal_cast(node: exp.Expr, context: Context) -> None:
-    """Tell the user's casts to a decimal from those that the rules add."""
+    """Flag the user's own casts to a decimal, which `_division` must not take for integers."""
     node.meta["is_decimal"] = node.args["to"].is_type("decimal")
 
 
@@ -194,7 +211,7 @@ def _uuid(node: exp.Expr, context: Context) -> Replacement:
 
 @rule(exp.Dot)
 def _struct_member(node: exp.Expr, context: Context) -> Replacement:
-    """Find the member of a struct in any case."""
+    """Look up `s.member` case-insensitively, and pass on the struct's own spelling."""
     if not isinstance(node.expression, exp.Identifier) or type_of(node.this) is None:
         return None
     names = [each.name for each in type_of(node.this)] if is_a(node.this, "struct") else []

@@ -1,10 +1,18 @@
 """Finds example values of a string expression, without running its query.
 
-A column is followed through subqueries and views to the tables that store it. Their samples are
-read only on demand, and only once.
+Some warnings apply only to certain data. For example, engines disagree about `upper(s)` only if `s`
+contains a letter such as "ß". `checker.py` therefore asks for some values of `s`.
 
-`checker.py` uses the values to decide whether a warning applies to the data. For `trim(city)`, they
-are the result of applying `trim` to a sample of the column `city`.
+The expression may be far from the table that stores its data, as `c` is in
+
+    SELECT upper(c) FROM (SELECT trim(city) AS c FROM shops)
+
+Name resolution has linked each column of the sqlglot tree to a `Field`, in `meta["field"]`. A field
+has an `item` if a SELECT expression computes it, and `inputs` if it passes on other fields, as in a
+UNION. We follow those links from `c` to `trim(city)`, and on to `shops.city`. We then read a sample
+of that column, and let DataFusion apply `trim` to it.
+
+A column's sample is read only on demand, and only once.
 """
 
 from __future__ import annotations
@@ -25,8 +33,8 @@ _WRAPPERS = (exp.Alias, exp.Paren, exp.Any, exp.All, exp.Array, exp.Subquery, ex
 class Samples:
     """Traces the expressions of one query and its views back to sampled values.
 
-    `sample(key, column)` returns some values of a text column. A table's or view's *key* is its
-    name in `Tables`, which may differ from the name that a view's query uses for it.
+    `sample(key, column)` returns some values of a text column. A *key* identifies a table or view
+    among all that the query uses. Names won't do, because each view has its own table names.
     """
 
     def __init__(self, sample: Callable[[str, str], list[str]]) -> None:
@@ -57,13 +65,13 @@ class Samples:
     ) -> list[str]:
         """Return some distinct, non-empty values of the expression `root`.
 
-        With `is_constant`, return only the string literals that reach `root` unchanged. No table is
-        sampled then, and nothing is evaluated.
-
-        Each column is sampled by itself, so we don't know which values share a row, and `a || b`
-        yields nothing. `is_loose` accepts made-up rows: each sampled value stands in for both `a`
-        and `b`. If the expression still can't be computed, the sampled values themselves are
-        returned. That suffices to look for rare characters.
+        - By default, only expressions of one column are evaluated. Each column is sampled by
+          itself, so we don't know which values share a row, and `a || b` yields nothing.
+        - `is_loose` accepts made-up rows: each sampled value stands in for both `a` and `b`. If the
+          expression still can't be computed, the sampled values themselves are returned. That
+          suffices to look for rare characters.
+        - With `is_constant`, return only the string literals that reach `root` unchanged. No table
+          is sampled then, and nothing is evaluated.
         """
         texts: list[str] = []
         queue: list[exp.Expr | Field] = [root]

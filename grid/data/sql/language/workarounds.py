@@ -1,13 +1,18 @@
 """Rules that avoid the bugs of DataFusion's optimizer, or refuse what it would answer wrongly.
 
-Every workaround has test queries in `shapes.sql` or `test_engine_bugs.py` of `tests/data/sql`.
-Remove a workaround once its queries pass without it.
+The rules are independent of each other, and each docstring names one bug. Numbers such as #25477
+are issues of apache/datafusion. Every workaround has test queries in `shapes.sql` or
+`test_engine_bugs.py` of `tests/data/sql`. Remove a workaround once its queries pass without it.
+
+Two causes recur:
+
+- The optimizer copies an expression, and so *draws* (evaluates) a `random()` in it twice.
+- It moves a filter below a *total*, which is an aggregate without GROUP BY or the grand total of a
+  ROLLUP. A total has a row even without input, so the filter can no longer remove that row.
 
 A `@rule` is called for each node of its kinds in the query's sqlglot tree, and returns a
 replacement or None (`rules.py`). `build` parses a SQL template and puts nodes in place of $1, $2
-etc. To *draw* a value is to evaluate a random function. A *total* or *grand total* is the row of an
-aggregate without keys, which exists even if there are no input rows. Numbers such as #25477 are
-issues of apache/datafusion.
+etc. `is_a` tests an expression's type. An *item* is one expression in the list after SELECT.
 """
 
 from __future__ import annotations
@@ -47,6 +52,7 @@ from grid.data.sql.language.tree import (
 
 @rule(exp.Except, exp.Intersect)
 def _refuse_except_all(node: exp.Expr, context: Context) -> None:
+    """Refuse EXCEPT ALL and INTERSECT ALL, for which DataFusion miscounts equal rows."""
     if not node.args.get("distinct"):
         raise errors.at_word(
             f"{node.key.upper()} ALL is not supported. "
@@ -58,7 +64,10 @@ def _refuse_except_all(node: exp.Expr, context: Context) -> None:
 
 @rule(exp.Between)
 def _random_between(node: exp.Expr, context: Context) -> Replacement:
-    """Draw a random subject once. DataFusion draws it for each bound (apache/datafusion#25457)."""
+    """Draw the `x` of `x BETWEEN a AND b` once. DataFusion draws it for each bound (#25457).
+
+    `is_between` is our own function (`udfs.py`), which the optimizer can't take apart.
+    """
     if not _is_random(node.this):
         return None
     if node.args.get("symmetric") or not is_a(node.this, "number"):
@@ -76,6 +85,7 @@ def _random_coalesce(choice: Call) -> Replacement:
     """Draw random arguments once. DataFusion tests one draw and returns another (#25477)."""
     if not any(map(_is_random, choice.arguments[:-1])):
         return None
+    # A list evaluates each argument once, and `array_any_value` picks the first that is not null.
     return call("array_any_value", call("make_array", *choice.arguments))
 
 
@@ -85,10 +95,11 @@ def _is_random(node: exp.Expr) -> bool:
 
 @rule(exp.Select)
 def _refuse_distinct_bit_xor(node: exp.Expr, context: Context) -> None:
-    """Refuse a bit_xor whose DISTINCT DataFusion would ignore (apache/datafusion#24989).
+    """Refuse a `bit_xor(DISTINCT x)` whose DISTINCT DataFusion would ignore (#24989).
 
-    It heeds DISTINCT in groups only if it can first group by the argument, too. That requires all
-    other aggregates to be distinct in the same argument, or else to be `min`, `max` or `sum`.
+    With GROUP BY, DISTINCT works only if the optimizer can remove the duplicates beforehand, by
+    also grouping by `x`. It does so only if each other aggregate is `min`, `max` or `sum`, or is
+    `DISTINCT x` too.
     """
     aggregates = filter(is_aggregate, own_nodes(node)) if node.args.get("group") else ()
     calls = [Call(each, whole_call(each), context) for each in aggregates]
@@ -116,7 +127,7 @@ def _repeated_in_lists(node: exp.Expr, context: Context) -> None:
     """Keep DataFusion from merging two IN lists for one value, as in `k IN (1, 2) AND k IN (3, 4)`.
 
     If the merged list is empty, it replaces the condition with true or false, which is wrong where
-    `k` is null.
+    `k` is null. Each later list is therefore wrapped in a CASE, which has the same value.
     """
     # Handle a chain such as `a AND b AND c` once, at its topmost operator.
     if node.same_parent:
@@ -156,10 +167,12 @@ def _null_safe_keys(node: exp.Expr, context: Context) -> Replacement:
 def _condition_on_total(node: exp.Expr, context: Context) -> None:
     """Keep DataFusion from applying a part of HAVING or QUALIFY before the rows are grouped.
 
-    It does so with a term that has no columns. A false term then drops the input rows, but not the
-    grand total, which exists without them. It would also draw a random key again
-    (apache/datafusion#25415). The CASE makes the whole condition depend on the size of the group,
-    and `hidden` keeps the optimizer from taking the CASE apart.
+    It does so with a term that has no columns. If that term is false, the query should return no
+    row, but it returns the total of no input instead. It would also draw a random key of GROUP BY
+    again (#25415).
+
+    We write `CASE WHEN count(*) >= 0 THEN condition END`. That has the same value, but can't be
+    computed before grouping. `hidden` keeps the optimizer from taking the CASE apart.
     """
     select = node.parent
     assert select is not None
@@ -181,11 +194,15 @@ def _may_have_constant_term(condition: exp.Expr) -> bool:
 
 @rule(exp.Select)
 def _filtered_total(node: exp.Expr, context: Context) -> Replacement:
-    """Protect a grand total from outer filters with a LIMIT, below which no filter is pushed.
+    """Protect a total from outer filters with a LIMIT, below which no filter is pushed.
 
-    DataFusion applies a condition on constants, such as a label beside `count(*)`, to the rows
-    before they are aggregated. The result then has a row with a count of 0, instead of no row. A
-    subquery that is used as a value needs this too, because a plan in stages joins it as a table.
+    For example, this query should return no row:
+
+        SELECT * FROM (SELECT 'all' AS label, count(*) FROM t) WHERE label = 'none'
+
+    The label is a constant, so DataFusion applies the filter to the rows of `t` instead, and
+    returns a count of 0. A total that is used as a value needs the LIMIT too, because a distributed
+    plan joins it as a table.
     """
     # 1. Find out whether another query reads this one as a table: in FROM, in WITH or after IN. If
     # `enclosing` is a SELECT, this one is within an expression. If it is None, this one is
@@ -194,10 +211,10 @@ def _filtered_total(node: exp.Expr, context: Context) -> Replacement:
     is_operand_of_in = node.parent is not None and node.parent.arg_key == "query"
     is_table = is_operand_of_in or (enclosing is not None and not isinstance(enclosing, exp.Select))
     group = node.args.get("group")
-    # 2. Decide whether a filter could do harm. A ROLLUP gets the LIMIT only if some WHERE may have
-    # a term without columns. Other filters can't pass it, since `outer_joins.py` hides its
-    # constants. Its LIMIT is also costly: it is too large for a staged plan, so one task runs the
-    # query.
+    # 2. Decide whether a filter could do harm. For a ROLLUP the LIMIT is costly: it is too large
+    # for a distributed plan, so one task runs the query. A ROLLUP therefore gets it only if some
+    # WHERE may have a term without columns. Other filters can't move below it, because
+    # `outer_joins.py` hides its constant items from the optimizer.
     has_total = is_total(node) or (
         is_rolled_up(node)
         and not node.args.get("order")
@@ -264,7 +281,9 @@ def _sort_by_shadowed_column(node: exp.Expr, context: Context) -> Replacement:
     """Allow a query to sort by a table's column that has the same name as one of its items.
 
     DataFusion finds `SELECT a.id FROM a, b ORDER BY b.id` ambiguous. The items therefore get other
-    names, and a query around this one restores the real names.
+    names, and a query around this one restores the real names:
+
+        SELECT _item0 AS id FROM (SELECT a.id AS _item0 FROM a, b ORDER BY b.id)
     """
     order = node.args.get("order")
     columns = [each for each in own_nodes(order) if isinstance(each, exp.Column)] if order else []
@@ -342,13 +361,17 @@ def _computed_sort_keys(node: exp.Expr, context: Context) -> None:
 
 @rule(exp.Array)
 def _list_with_subquery(node: exp.Expr, context: Context) -> Replacement:
-    """Make such a list with a call. Within `[…]`, DataFusion doesn't know the WITH queries."""
+    """Write a list that contains a subquery as `make_array(…)`.
+
+    Within `[…]`, DataFusion doesn't know the WITH queries.
+    """
     has_subquery = any(each.find(exp.Subquery, exp.Exists) for each in node.expressions)
     return call("make_array", *node.expressions) if has_subquery else None
 
 
 @rule(exp.Case)
 def _type_of_case(node: exp.Expr, context: Context) -> None:
+    """Give the first branch of a CASE the type of the result. `_widen` says why."""
     _widen(node.args["ifs"][0].args["true"], node)
 
 
@@ -360,6 +383,7 @@ def _columns_of_union(node: exp.Expr, context: Context) -> None:
     """
     if node.args.get("by_name") or not (fields := node.meta.get("fields")):
         return
+    # `fields` are the result's columns, and `field.reference()` is a node with a column's type.
     for select in selects(node.this):
         for item, field in zip(select.expressions, fields, strict=False):
             _widen(item.unalias(), field.reference())

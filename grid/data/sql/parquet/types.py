@@ -6,7 +6,12 @@ query sees (`queried`), and the table's type is wide enough for the queried type
 For example, a stored UUID is queried as text. If one file stores a column as int32 and another as
 float64, the table's type is float64 (`wider`).
 
-A `kind` is a `pyarrow.DataType`, and a *leaf* is a type that is no list, struct or map.
+A file whose stored type differs from the table's is normally cast while it is scanned. `pairs` says
+whether DataFusion can do that, and `limit` says up to which value the cast is exact.
+
+A `kind` is a `pyarrow.DataType`, and a *leaf* is a type that is no list, struct or map. From
+`nested.py`, `shape` returns "list", "struct" or "map", and a false value for a leaf. `members`
+returns the fields within such a type, and `retyped` applies a function to each leaf.
 """
 
 from __future__ import annotations
@@ -186,11 +191,14 @@ def names_in(kind: Any, target: Any) -> list[str | None]:
 
 
 def pairs(kind: Any, target: Any) -> list[tuple[Any, Any]] | None:
-    """Return each leaf of the stored type `kind` with its type in `target`.
+    """Return the casts that scanning the stored type `kind` as `target` needs, one for each leaf.
 
-    Return None if DataFusion can't convert the one to the other while it scans a file. The file
-    must then be rewritten first. Otherwise the caller checks the file's statistics against the
-    `limit` of each pair, so an empty list means that there is nothing to check.
+    For a list of int64 and a list of float64, the result is `[(int64, float64)]`. The caller checks
+    the file's statistics against the `limit` of each pair, so an empty list means that there is
+    nothing to check.
+
+    Return None if DataFusion can't convert the one type to the other while it scans a file. The
+    file must then be rewritten first.
     """
     if pa.types.is_null(kind):
         return []

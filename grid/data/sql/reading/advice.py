@@ -1,13 +1,19 @@
-"""Prints the warnings from type and layout inference that concern the columns which a query uses.
+"""Prints those warnings about a query's input files that matter for this query.
+
+Reading a file such as a CSV file involves guesses about its layout and its columns' types.
+`findings.py` records each doubtful guess as a `Remark` of the table. Printing all of them for every
+query would bury the relevant ones, so a remark names a column, and its field `when` names the kind
+of use that makes it relevant.
+
+For example, `price` stays text because one of its cells is "unknown". Its remark has
+`when="compared"`. `ORDER BY price` gets the warning, since it sorts alphabetically, but `SELECT
+price` doesn't.
+
+To classify a use, we parse the query with sqlglot and look at the column's *consumer*, which is the
+node that takes the column as an operand. In `price > 5`, that is the `>` node.
 
 Columns are matched by their names alone. A warning may therefore concern a column of the same name
 in another table, but it always says which file it is about.
-
-For example, `price` stays text because one of its cells is "unknown". `ORDER BY price` then gets a
-warning, since it sorts alphabetically, but `SELECT price` doesn't. `findings.py` writes each
-warning as a `Remark`, whose field `when` names the uses that it concerns.
-
-In this module, a column's `consumer` is the node of the syntax tree that takes it as an operand.
 """
 
 from __future__ import annotations
@@ -32,24 +38,31 @@ _PARSING_FUNCTIONS = re.compile(
 )
 
 _Uses: TypeAlias = list[tuple[str, Any]]
-"""The names of columns, each with the node that uses it, or with None if that is unknown."""
+"""Pairs of a column's name and its consumer. The consumer is None if it is unknown."""
 
 
 @contextlib.contextmanager
 def advising(query: str, tables: Tables) -> Iterator[None]:
-    """Print the remarks about `tables` that concern `query`, which the block runs.
+    """Print the remarks about `tables` that concern `query`. The `with` block then runs the query.
 
-    If the block raises a SqlError about types, add why the columns that it involves are text.
+    If the block raises a SqlError about types, append to its message why the columns involved were
+    read as text.
     """
     queries = queries_of(query, tables)
     remarks = dict.fromkeys(remark for table in tables.values() for remark in table.remarks)
     is_described = text.is_describe(query)
     uses = _uses(queries) if any(remark.column for remark in remarks) else []
+    # These are the columns that the query uses in each way that `Remark.when` can name.
     columns_by_use = {
+        # Any use at all.
         "used": {name for name, _ in uses},
+        # `ORDER BY c` or `c = 5`, whose results differ for text and for numbers.
         "compared": {name for name, consumer in uses if _depends_on_order(consumer)},
+        # `c = 'a'` or `GROUP BY c`, which a trailing space would mislead.
         "matched": {name for name, consumer in uses if _tests_equality(consumer)},
+        # `c` may be an identifier, for which 250.1 and 250.10 must stay apart.
         "identified": {name for name, consumer in uses if not _is_quantity(consumer)},
+        # `c LIKE '2024%'`, which depends on how the file spells the values.
         "unparsed": {name for name, consumer in uses if _depends_on_spelling(consumer)},
     }
     shown: set[str] = set()
@@ -57,6 +70,9 @@ def advising(query: str, tables: Tables) -> Iterator[None]:
         if remark.text in shown:
             continue
         affected_names = columns_by_use.get(remark.when, ())
+        # DESCRIBE prints every remark, and "described" marks those that only it prints. Any other
+        # query gets the remarks on whole files, which have no column, and those on the columns that
+        # it uses in the given way.
         if remark.when == "described":
             if is_described:
                 tell(remark.text)
@@ -72,6 +88,7 @@ def advising(query: str, tables: Tables) -> Iterator[None]:
         yield
     except SqlError as error:
         message = str(error).partition("\n")[0]
+        # `why_text` explains each column that is text although the user may expect another type.
         why_text = {
             name.lower(): why_text
             for table in tables.values()
@@ -102,8 +119,10 @@ def _uses(queries: list[str]) -> _Uses:
             continue
         for node in statement.tree.walk():
             consumer = node.parent
+            # Look through brackets and DISTINCT: the consumer in `sum(DISTINCT (c))` is `sum`.
             while isinstance(consumer, exp.Paren | exp.Distinct):
                 consumer = consumer.parent
+            # `ORDER BY 2` uses the second expression after SELECT, if there is one.
             if isinstance(consumer, exp.Ordered) and node.is_int:
                 selects = getattr(consumer.find_ancestor(exp.Query), "selects", [])
                 node = next(iter(selects[node.to_py() - 1 :]), node).unalias()
@@ -112,10 +131,12 @@ def _uses(queries: list[str]) -> _Uses:
                 uses.append((node.name.lower(), consumer))
                 if isinstance(consumer, exp.Alias):
                     aliases[consumer.alias.lower()] = node.name.lower()
+    # In `SELECT price AS p … ORDER BY p`, each use of `p` is also one of `price`.
     return uses + [(aliases[name], consumer) for name, consumer in uses if name in aliases]
 
 
 def _function_name(node: Any) -> str:
+    """Return the lower-case name of the function that `node` calls, or "" if it is no call."""
     from sqlglot import exp
 
     if isinstance(node, exp.Anonymous):
@@ -139,6 +160,7 @@ def _tests_equality(node: Any) -> bool:
     """Return whether `node` tests its column's values for equality, as GROUP BY also does."""
     from sqlglot import exp
 
+    # A column that is merely selected counts if its SELECT has GROUP BY or DISTINCT.
     select = node.parent if isinstance(node, exp.Alias) else node
     if isinstance(select, exp.Select):
         return bool(select.args.get("group") or select.args.get("distinct"))
@@ -168,7 +190,15 @@ def _depends_on_spelling(node: Any) -> bool:
 
 
 def _suspect_columns(message: str, uses: _Uses, text_columns: Mapping[str, str]) -> list[str]:
-    """Return those of the `text_columns` that may have caused the error `message`."""
+    """Return those of the `text_columns` that may have caused the error `message`.
+
+    The message need not name a column, so we take the first of these groups that isn't empty:
+
+    1. The arguments of a function that the message names, such as `sum`.
+    2. The operands of any function or operator, unless another operand is a string literal. The
+       author of `c = 'a'` evidently expects text.
+    3. The arguments of any function.
+    """
     from sqlglot import exp
 
     words = {*re.findall(r"\w+", message.lower())}

@@ -1,24 +1,39 @@
-"""Decides the type of each column for a whole table, although no task sees all of its rows.
+"""Infers the type of each column of a CSV, JSON or Excel table from all of its rows.
 
-A *notation* is a way to spell values, such as with a decimal comma (`notations.py`). Each block of
-rows yields `Evidence`: the notations that fit all its values, each with the narrowest type that
-holds them. Combining evidence intersects the notations and widens the types. The outcome therefore
-doesn't depend on how the rows are divided into blocks, files or tasks. A block without values, such
-as one that has only `NA`, rules nothing out.
+The rows are spread over tasks, and each task reads them in blocks, so nobody sees a whole column.
+Each block is therefore summed up as `Evidence`, which can be added up. The script adds the evidence
+of all tasks, and chooses one `Reading` for each column.
 
-For example, a block with `1,500` allows a decimal comma and a thousands comma. If another block has
-`2,5`, only the decimal comma remains. If none does, the column is ambiguous and stays text.
+A *notation* is a way to spell values (`notations.py`). These are the main ones:
 
-Files of one table may come from different countries, so one file proves nothing about another. Each
-file therefore also has evidence of its own (`examined_alone`). If that allows only the decimal
-comma, the file is read so (`for_file`). If it allows two readings, the user gets a warning.
+    PLAIN     1234.5, true and ISO dates
+    POINT     1,234.5
+    COMMA     1.234,5
+    EITHER    both 2.5 and 2,5, for a table whose files come from different countries
+    ORDERS    the three notations of dates: day first, month first and year first
 
-A *chunk* is a file or a range of its lines, and a *share* is the chunks that one task reads.
+The core of the evidence is `kinds`. It maps each notation that fits all values so far to the
+narrowest Arrow type (`kind`) that holds them. Adding evidence intersects the notations and widens
+the types, so the outcome doesn't depend on how the rows are divided. For example, showing only
+POINT and COMMA:
 
-The main steps are `rules_of` (what the options allow), `examined` (add a block to the evidence),
-`decided` (choose each column's `Reading`) and `typed` (parse a block by it). A `kind` is an Arrow
-type. `PLAIN` reads 1234.5 and ISO dates, `POINT` reads 1,234.5, `COMMA` reads 1.234,5, and `EITHER`
-takes both signs as decimal separators. `ORDERS` has the three orders of day, month and year.
+    block    its own `kinds`             the sum so far              reading if the table ends
+    NA       None (no value)             None                        text
+    1,500    POINT: int, COMMA: float    POINT: int, COMMA: float    text, as it is ambiguous
+    2,5      COMMA: float                COMMA: float                floats: 1.5 and 2.5
+    soon     {} (nothing fits)           {}                          text
+
+The functions are used in this order:
+
+1. A file's reader marks the columns whose text is to be inferred, with `guessed`.
+2. `rules_of` finds the notations that the user's options allow for a column.
+3. `examined` adds a block to the evidence.
+4. `decided` chooses the readings.
+5. `typed` parses a block by its reading.
+
+One file proves nothing about the spelling of another, so each file also has evidence of its own
+(`examined_alone`). If that allows only the decimal comma, the file is read so (`for_file`). If it
+allows two readings, the user gets a warning.
 """
 
 from __future__ import annotations
@@ -78,9 +93,10 @@ def guessed(name: str, only_times: bool = False, has_floats: bool = False) -> An
 
 
 def any_case(name: str, kind: Any) -> Any:
-    """Return the field for a column whose structs' members are matched in any case.
+    """Return the field for a column of structs whose members' names are case-insensitive.
 
-    Its reader must be able to give the values any wider type, in the second pass.
+    If other rows widen the column's type, the file is read a second time. The reader that marks a
+    column must then be able to produce the wider type.
     """
     return pa.field(name, kind, metadata={"case": "any"})
 
@@ -151,6 +167,8 @@ def rules_of(name: str, options: Options) -> Rules:
     # `as_text` is an internal option, which names the columns that the query treats as text.
     as_text = {*map(schemas.folded, options.get("as_text", ()))}
     is_used_as_text = kind is None and not as_text.isdisjoint(("*", schemas.folded(name)))
+    # Collect the notations of numbers, and then those of dates. A separator that the user has
+    # chosen replaces all guessed notations of numbers.
     plain = PLAIN
     numbers = () if is_used_as_text else notations.NUMBERS
     if "decimal_separator" in options or "thousands" in options:
@@ -171,10 +189,18 @@ def rules_of(name: str, options: Options) -> Rules:
 
 @dataclass(frozen=True)
 class Evidence:
-    """The knowledge about a column that some of its rows give."""
+    """A summary of the values that one column has in some rows.
+
+    `kinds` decides the column's type, helped by flags such as `is_text` and `has_huge`. The fields
+    of type `Cell` are examples for the warnings that `findings.py` writes.
+    """
 
     kinds: ByNotation | None = None
-    """The notations that fit, best first, with their types. None means that no value was seen."""
+    """The notations that fit, best first, with their types.
+
+    None means that no value was seen, so any notation may still fit. An empty dict means that all
+    are ruled out, so the column is text.
+    """
     is_text: bool = False
     """True if some rows came as text that is to be parsed."""
     has_markers: bool = False
@@ -200,9 +226,12 @@ class Evidence:
     has_year_last: bool = False
     """True if some date, such as 12/25/23, can't begin with a two-digit year."""
     by_chunk: tuple[Evidence, ...] = ()
-    """The evidence of each chunk of a share by itself. Adding evidence drops it."""
+    """The separate evidence of each file, or part of a file, that one task has read. Adding
+    evidence drops it.
+    """
     cells: tuple[str, ...] = ()
-    """A sample of each task's distinct numbers as they are spelled, for `notations.merged`.
+    """A sample of distinct cells, in which `notations.merged` looks for two spellings of one
+    number, such as the codes 250.1 and 250.10.
 
     A task compares more cells than it returns, and begins its sample with any pair that it found.
     """
@@ -273,19 +302,25 @@ class Evidence:
 
     @property
     def is_regional(self) -> bool:
-        """True if the values are floats or not plain, so that their country may matter."""
+        """True if the spelling may vary by country: the values are floats, or are not plain."""
         return self.best not in (None, PLAIN) or (self.kinds or {}).get(PLAIN) == pa.float64()
 
     def reading(self, rules: Rules, usual: Notation | None = None) -> Reading:
-        """Return how to read the column. The notation `usual` wins if it is among the rivals."""
+        """Return how to read the column.
+
+        If several notations are `rivals`, the column stays text, unless one of them is `usual`, the
+        notation that the table's other columns have.
+        """
         if self.kinds is None:
             # A column of nothing but markers remains text, since "NA" may mean North America.
             return Reading(rules.kind or (pa.string() if self.has_markers else pa.null()))
         if not self.kinds or self.is_quoted or (self.rivals and usual not in self.rivals):
             return Reading(pa.string())
+        # Some rows hold lists or structs, and others text that can't be parsed into those.
         if self.is_text and any(map(pa.types.is_nested, self.kinds.values())):
             return Reading(pa.string())
-        # Release 0.1.0 left JSON's times as text if they had fractions of a second.
+        # Release 0.1.0 left JSON's times as text if they had fractions of a second. A query that
+        # treats such a column as text must keep working.
         has_fraction = not self.has_unquoted and self.example and "." in self.example.text
         if rules.is_used_as_text and has_fraction and self.best == PLAIN:
             return Reading(pa.string())
@@ -335,9 +370,10 @@ def decided(evidence: TableEvidence, rules: Mapping[str, Rules]) -> Readings:
 
 
 def for_file(readings: Readings, file_evidence: TableEvidence) -> Readings:
-    """Return the table's `readings` as they apply to a file whose evidence is `file_evidence`.
+    """Return the table's `readings`, adjusted for one file.
 
-    If some files have decimal points and others commas, `1.200` beside `3,5` is still 1200.
+    If some files have decimal points and others commas, the table's notation is EITHER, which reads
+    `1.200` as 1.2. A file that also has `3,5` evidently uses COMMA, so its `1.200` is 1200.
     """
     comma_columns = (
         name
@@ -356,11 +392,11 @@ def examined_alone(
     file: str,
     row: int | None,
 ) -> Evidence:
-    """Add a block to the evidence `file_evidence` of its file, as `examined` does but mostly
-    without parsing.
+    """Return `file_evidence` with a block added, as `examined` does but mostly without parsing.
 
-    `task_evidence` is the evidence of several files, and already includes the block. A file can't
-    rule out more than they do together, so it is finished once it has ruled out as much.
+    `task_evidence` covers all files that the task has read, and already includes the block. One
+    file can't rule out more notations than all of them together. Once it has ruled out as many, its
+    block can add nothing.
     """
     if (file_evidence.kinds, file_evidence.has_year_last) == (
         task_evidence.kinds,
@@ -413,6 +449,7 @@ def examined(
         )
         if values_by_notation is None:
             return known, {}
+        # Look for integers of 19 digits among the values in the best notation.
         best = next(iter(values_by_notation.values()), texts)
         extremes = pc.min_max(best).as_py().values() if best.type == pa.int64() else ()
         kinds = {notation: each.type for notation, each in values_by_notation.items()}
@@ -448,6 +485,7 @@ def examined(
         at = _shortest_prefix_end(
             lambda part: len(with_texts(part)[0].kinds or ()) == len(kinds), texts, first_index
         )
+        # The cell is the `culprit` if no notation is left, and otherwise the `example`.
         blamed = {"example" if kinds else "culprit": cell(at)}
         evidence = replace(evidence, **blamed)  # type: ignore[arg-type]
     elif not kinds:
@@ -488,7 +526,8 @@ def _with_sample_hints(evidence: Evidence, known: Evidence, texts: Any) -> Evide
 def _shortest_prefix_end(holds: Callable[[Any], bool], texts: Any, first: int) -> int:
     """Return the last index of the shortest prefix of `texts` for which `holds` is true.
 
-    It bisects from the index `first`, and tries short prefixes first because they are cheap.
+    It bisects from the index `first`. Short prefixes are cheap to test, so it tries `first` itself,
+    and then lets the prefix grow at most fourfold in each step.
     """
     low = first
     high = len(texts) - 1
@@ -505,9 +544,11 @@ def _old_year(moments: Any, cell: Callable[[int], Cell]) -> Cell | None:
     """Return the latest date if it has a two-digit year that other programs read as 19xx."""
     latest = pc.max(moments)
     year = latest.cast("string").as_py()[:4]
+    # We read 30 to 68 as 2030 to 2068, whereas Excel, for example, reads 1930 to 1968.
     if not "2030" <= year <= "2068" or not year.isdigit():
         return None
     latest_cell = cell(pc.index(moments, latest).as_py())
+    # A cell that spells out all four digits leaves no doubt.
     return None if year in latest_cell.text else latest_cell
 
 

@@ -1,8 +1,14 @@
-"""Finds a file of a table that repeats the rows of another, as a backup or a second download does.
+"""Warns if a file of a table repeats the rows of another, as a backup or a second download does.
 
-Comparing all files would cost too much, so only likely pairs are compared: those of equal size, and
-those in which one name extends the other, as `a.csv~` and `Copy of a.csv` extend `a.csv`. The rows
-decide. Files in different partitions are never copies, because their rows differ in that column.
+A pattern such as `sales/*` would otherwise count those rows twice without a sign. Comparing all
+files would cost too much, so we pick likely pairs by their names and sizes, and read only a few:
+
+- One name extends the other, as `a.csv~` and `Copy of a.csv` extend `a.csv`. Such a pair is a copy
+  if the files' first rows overlap (`_share_rows`).
+- The sizes are equal. Such a pair is a copy if the files' last bytes are equal (`_end_alike`).
+
+Files in different partitions, such as `year=2023/` and `year=2024/`, are never copies, because
+their rows differ in that column.
 """
 
 from __future__ import annotations
@@ -21,7 +27,7 @@ from grid.data.sql.reading import blocks
 from grid.data.sql.table import Partitions, Remark
 
 PAIRS_MAX = 4
-"""The number of pairs that are compared by their rows, and again by their bytes."""
+"""The number of pairs with similar names that are compared, and likewise of equal size."""
 COMPARED_ROWS = 200
 COMPARED_BYTES = 64 << 10
 """The number of bytes that are compared at the end of two files of equal size."""
@@ -40,10 +46,11 @@ def remarks(
     `kind` is the files' format. `partitions` has the columns that come from folder names such as
     `year=2024`, with one value for each file.
     """
-    # The candidates are pairs of indexes into `files`: (original, copy).
+    # 1. Collect the candidates, as pairs of indexes into `files`: (original, copy).
     pairs_by_name = []
     pairs_by_size = []
-    # The first file for each (partition, words of its stem), and for each (partition, size).
+    # This is two indexes in one dict. It has the first file for each key (partition, words of the
+    # stem), and for each key (partition, size).
     first_index_by_key: dict[Any, int] = {}
     # An original has a shorter path than its copy, so it is seen first.
     for index in sorted(range(len(files)), key=lambda index: len(paths[index])):
@@ -53,12 +60,14 @@ def remarks(
         name_words, stem_words = (
             tuple(_WORDS.findall(each.lower())) for each in (file.name, file.stem)
         )
-        # The original's stem may begin this name (`a.csv~`) or end this stem (`Copy of a`).
+        # List the stems that the original could have. Its stem may begin this name, as ("a",)
+        # begins ("a", "csv", "bak"), or end this stem, as it ends ("copy", "of", "a").
         original_stems = (
             base
             for n in range(1, len(name_words) + 1)
             for base in (name_words[:n], stem_words[-n:])
         )
+        # The first rows of a text file are cheap to read, whatever its size.
         if kind in ("csv", "tsv", "json") or file.size <= BINARY_BYTES_MAX:
             # Keep only the last match, which has the longest stem.
             pairs_by_name += [
@@ -70,7 +79,8 @@ def remarks(
         same_size_index = first_index_by_key.setdefault((partition, file.size), index)
         if same_size_index != index and file.size >= SAME_BYTES_MIN:
             pairs_by_size.append((same_size_index, index))
-    # Equal names in different folders are common, and must not use up the comparisons.
+    # 2. Compare the first few candidates. Equal names in different folders are common and must not
+    # use up the comparisons, so those pairs go last.
     pairs_by_name.sort(key=lambda pair: files[pair[0]].name == files[pair[1]].name)
     # The pairs are compared lazily, because only the first copy is reported.
     copies = itertools.chain(
@@ -108,6 +118,7 @@ def _share_rows(kind: str, *pair: grid.File) -> bool:
 
 
 def _first_rows(kind: str, file: grid.File) -> Iterator[Any]:
+    """Yield up to `COMPARED_ROWS` rows of the first block of `file`, or none if that fails."""
     # A file that needs options, or that is damaged, is left to the tasks that read it.
     with (
         contextlib.suppress(SqlError, OSError, pa.ArrowException, ValueError),
@@ -118,5 +129,6 @@ def _first_rows(kind: str, file: grid.File) -> Iterator[Any]:
             if kind == "parquet"
             else blocks.read(Chunk(file, kind, {}, options={}), None)
         )
+        # `blocks.read` yields warnings (`Note`s) among the blocks. Take the first real block.
         for table in itertools.islice((t for t in tables if not isinstance(t, Note)), 1):
             yield from table[:COMPARED_ROWS].to_pylist()

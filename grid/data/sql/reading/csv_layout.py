@@ -12,6 +12,17 @@ A *title* is any text above the table. This file has a title of two lines, and t
 
 The heuristics look for *values*. A value is a cell that looks like a number, a date or a boolean,
 and not like a name. Words above a column of values are the main sign of a header.
+
+`guess` decides three things in turn:
+
+1. `_syntax` splits the rows by each candidate delimiter, and takes the one that gives the most even
+   widths (`_delimiter_score`). Above, ";" gives both rows of the table two cells.
+2. `title_rows` skips the rows that are too narrow or too empty for the table. "Sales report" has
+   one cell, and an empty row sets it off.
+3. `is_header` judges the next row. The word "amount" stands above a number, so it is a header.
+
+The internal option `verbatim` asks for the simpler rules of release 0.1.0, which guessed only the
+delimiter. It is used when a machine of that release runs the query's script.
 """
 
 from __future__ import annotations
@@ -81,6 +92,7 @@ def guess(
     # 2. Skip the title. A row with quotes may span several lines, and `skip` counts lines.
     title_row_count = 0 if "skip" in options else title_rows(rows, options.get("header", True))
     skipped_lines += _line_count(raw_rows[:title_row_count])
+    # The warning quotes the first row of the title that is not empty.
     titles = (
         first_line
         for first_line, row in zip(raw_rows[:title_row_count], rows, strict=False)
@@ -94,7 +106,8 @@ def guess(
     blocks = without_lines(blocks, skipped_lines)
     if not rows[title_row_count:]:
         return Layout(syntax, (), 0, b"", 0, is_padded=False, doubts={}), blocks
-    # 3. Decide whether the next row is a header. `_with_names` fills in the empty fields.
+    # 3. Decide whether the next row is a header. The layout's `names`, `header` and `unnamed` are
+    # placeholders until `_with_names` has done so.
     layout = Layout(syntax, (), skip + skipped_lines, b"", 0, is_padded, doubts)
     first_line, model_names = (
         raw_rows[title_row_count].rstrip(b"\r\n"),
@@ -114,10 +127,12 @@ def _head(blocks: Iterator[bytes]) -> bytes:
 
 
 def _sample(head: bytes) -> tuple[bytes, int, str]:
-    """Return the first whole lines, the number of lines before them, and a declared delimiter."""
+    """Return the first whole lines, the number of lines skipped before them, and the delimiter that
+    the file declares, or "". The skipped lines are that declaration and empty lines.
+    """
     lines = head[:HEAD_BYTES_MAX].splitlines(keepends=True)[: SAMPLE_ROWS * 2]
     sample = b"".join(lines[:-1] if len(head) > HEAD_BYTES_MAX else lines) or head
-    # Files that are exported for Excel may declare their delimiter.
+    # Files that are exported for Excel may begin with a line such as `sep=;`.
     declared = re.match(rb"(?:sep=([\t -~])(?:\r\n?|\n))?[\r\n]*", sample)
     assert declared
     return sample[declared.end() :], len(declared[0].splitlines()), (declared[1] or b"").decode()
@@ -146,9 +161,11 @@ def _with_names(
     model_names: tuple[str, ...],
     options: Options,
 ) -> Layout:
-    """Complete `layout` from the first of `rows`, whose line is `raw_row`, and may be a header.
+    """Return `layout` with its column names, and with its header if the first of `rows` is one.
 
-    `model_names` has the names in the table's first file.
+    `raw_row` is the text of that row. A name comes from the user's option `names`, or else from the
+    header, or else from `model_names`, the names in the table's first file. Without any of those,
+    the columns are called `column0`, `column1` and so on.
     """
     first_row, *body = rows
     user_names = options.get("names", ())
@@ -185,6 +202,8 @@ def _with_names(
     unnamed = len([*itertools.takewhile(lambda name: not name, names[:0:-1])])
     syntax = layout.syntax
     is_padded = layout.is_padded
+    # The file is padded, as in `a, b, c`, if a space follows every delimiter outside quotes. In a
+    # `syntax.pattern`, D stands for the delimiter and Q for the quote.
     if "delim" not in options and not verbatim and syntax.delim.encode() + b" " in raw_row:
         is_padded = not re.search(syntax.pattern(r"D[^ ]"), _unquoted(raw_row, syntax))
     return layout._replace(
@@ -226,6 +245,7 @@ def without_lines(blocks: Iterator[bytes], count: int) -> Iterator[bytes]:
     """Yield `blocks` without their first `count` lines."""
     for block in blocks:
         start = 0
+        # The pattern matches a line end, or the end of a last line that has none.
         for line in itertools.islice(re.finditer(rb"\r\n?|\n|(?<=[^\r\n])\Z", block), count):
             start = line.end()
             count = count - 1
@@ -238,11 +258,12 @@ def _line_count(texts: list[bytes]) -> int:
 
 
 def _unquoted(text: bytes, syntax: Syntax) -> bytes:
+    """Return `text` with a space in place of each quoted value (Q is the quote)."""
     return re.sub(syntax.pattern("Q[^Q]*Q"), b" ", text)
 
 
 def _rows(sample: bytes, syntax: Syntax) -> tuple[list[bytes], list[Row]]:
-    """Return the text and the values of the first rows."""
+    """Return the raw text of each of the first rows, and the cells of each."""
     repaired, _ = csv_text.repaired(sample, syntax, lambda kind, text: None, is_last=True)
     texts = syntax.cut(repaired)[:SAMPLE_ROWS]
     return texts, [[each.decode().strip() for each in syntax.fields(text)] for text in texts]
@@ -279,13 +300,17 @@ def _syntax(sample: bytes, delim: str, options: Options) -> Syntax:
 
 
 def _delimiter_score(rows: list[Row]) -> tuple[float, bool, float, int]:
-    """Rate a delimiter by the `rows` that it gives. A first value of 0 rules the delimiter out.
+    """Rate a delimiter by the `rows` that it gives. A higher score is better.
 
-    The right delimiter gives all rows the width of the header. If several do, the right one needs
-    no title to explain the first row, and then leaves fewer other delimiters within text.
+    The score is a tuple, so each criterion only breaks the ties of those before it:
 
-    The rating is compared as a tuple: the fraction of rows with the header's width, whether there
-    is no title, minus the fraction of cells with a delimiter inside, and the width.
+    1. The fraction of rows that are as wide as the first. If this is 0, the delimiter is ruled out.
+    2. Whether it needs no title to explain the first row.
+    3. Minus the fraction of cells that still contain a candidate delimiter, other than in a value.
+    4. The number of columns.
+
+    For example, ";" and "," both split `a;b,c` in two. But if the next row is `1;2`, only ";" gives
+    it the same width.
     """
     title = title_rows(rows, has_header=True)
     has_title = any(map(any, rows[:title]))
@@ -302,15 +327,17 @@ def _delimiter_score(rows: list[Row]) -> tuple[float, bool, float, int]:
 
 
 def title_rows(rows: list[Row], has_header: bool) -> int:
-    """Return the number of rows above the table.
+    """Return the number of rows above the table. Without a title, those are the leading blanks.
 
-    Those rows are empty, or narrower than the table, or mostly empty with nothing at their end, or
-    set off from a header by an empty row. The row below them must look like a header.
+    We look for the first *full* row, which has the table's width and is not mostly empty. Any text
+    above it is a title if the full row evidently starts a table. In `Sales report` / `shop;amount`
+    / `Oslo;12`, the second row is full and has a word above a number, so the result is 1.
     """
     leading_blanks = len([*itertools.takewhile(lambda row: row == [""], rows)])
     # The table's width is that of most rows. The greater width wins a tie.
     widths = Counter(len(row) for row in rows if any(row))
     width = max(widths, key=lambda each: (widths[each], each), default=1)
+    # This is the greatest number of non-empty cells in any row of that width.
     most_filled = max((sum(map(bool, row)) for row in rows if len(row) == width), default=0)
     for index, row in enumerate(rows):
         # Pass over the rows that may belong to a title. A spreadsheet pads its title to the full
@@ -353,6 +380,7 @@ def _cells_below(first: Row, body: list[Row]) -> list[list[str]]:
 
 
 def _holds_values(cells: list[str]) -> bool:
+    """Return whether most of the first `cells` of a column are values."""
     return sum(map(_is_value, cells[:20])) > len(cells[:20]) / 2
 
 
@@ -363,7 +391,14 @@ def _is_value(cell: str) -> bool:
 def is_header(first: Row, body: list[Row], known: Sequence[str]) -> tuple[bool, bool]:
     """Return whether the row `first` is a header, and whether that is beyond doubt.
 
-    `known` has the names that the user or the table's first file gives the columns.
+    `body` has the rows below it. `known` has the names that the user or the table's first file
+    gives the columns. For example:
+
+        first row           next row     header?   sure?   decided by step
+        shop,amount         Oslo,12      yes       yes     3
+        shop,city           Ikea,Oslo    yes       yes     4
+        shop,2023,2024      Oslo,5,7     yes       no      5
+        Bergen,8            Oslo,12      no        no      5
     """
     # 1. A row with a known name is a header, unless one of its other cells is a value.
     names = {*map(folded, known)}
@@ -377,13 +412,14 @@ def is_header(first: Row, body: list[Row], known: Sequence[str]) -> tuple[bool, 
     ]
     value_columns = [(cell, cells_below) for cell, cells_below in columns if _is_value(cell)]
     # 2. Values in the row suggest data, but pivot tables name their columns after years or dates.
-    # There are two signs of that. `is_unlike_body`: the values differ in kind from the cells below
-    # them. One such value suffices unless it is a year, since an amount may look like a year. This
-    # also holds if the row has no values. `is_series`: all are years in equal steps.
+    # Look for two signs of that. The first is that the values differ in kind from the cells below
+    # them. One such value suffices unless it is a year, since an amount may look like a year. A row
+    # without any values passes this test too.
     differing = [cell for cell, cells_below in value_columns if _differs_in_kind(cell, cells_below)]
     is_unlike_body = len(differing) == len(value_columns) or not all(
         map(_YEAR.fullmatch, differing)
     )
+    # The second sign is that all values are years in equal steps, such as 2022, 2023, 2024.
     years = [int(cell) for cell, _ in value_columns if _YEAR.fullmatch(cell)]
     steps = {later - earlier for earlier, later in itertools.pairwise(years)}
     is_series = len(years) == len(value_columns) and len(steps) == 1 and steps != {0}

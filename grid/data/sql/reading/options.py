@@ -1,6 +1,10 @@
 """Checks the options of a call such as `read_csv('a.txt', header = false)`.
 
-The names and meanings are DuckDB's. Each option replaces one guess.
+The names and meanings are DuckDB's. Without options, a reader guesses a file's layout and types,
+and an option replaces one such guess.
+
+The tables `CSV`, `JSON` and `XLSX` list each format's options, and `checked` applies them. It also
+reduces synonyms to one form, so that `{"sep": ";"}` reaches the readers as `{"delim": ";"}`.
 """
 
 from __future__ import annotations
@@ -99,15 +103,21 @@ def _is_flag(value: Any) -> bool:
 
 def _is_punctuation(value: Any) -> bool:
     """Return whether `value` is empty, or one ASCII character that can be a quote or an escape."""
+    # The ranges leave out letters, digits, NUL, DEL and the characters that break lines.
     return isinstance(value, str) and bool(re.fullmatch(r"[\x01-\t\x0e-/:-@\[-`{-~]?", value))
 
 
 def _are_texts(value: Any, *containers: type) -> bool:
+    """Return whether `value` is one of the `containers`, and holds only strings."""
     values = value.values() if isinstance(value, dict) else value
     return isinstance(value, containers) and all(isinstance(each, str) for each in values)
 
 
 def _is_format(value: Any) -> bool:
+    """Return whether `value` is a `strptime` pattern, or a dict with one for each column.
+
+    A pattern needs at least one directive such as `%d`, and must not repeat any.
+    """
     patterns = value.values() if isinstance(value, dict) else [value]
     return all(
         isinstance(each, str)
@@ -129,6 +139,7 @@ def _is_encoding(value: Any) -> bool:
 _FLAG = _is_flag, "true or false"
 _FORMAT = _is_format, "a format such as '%d/%m/%Y', or one for each column: {'day': '%d/%m/%Y'}"
 Checks = dict[str, tuple[Callable[[Any], bool], str]]
+"""Maps an option's name to a test of its value, and to a description of valid values."""
 CSV: Checks = {
     "header": _FLAG,
     "delim": (
@@ -157,13 +168,14 @@ CSV: Checks = {
     "keep_empty_rows": _FLAG,
     "sample_size": (lambda value: type(value) is int, "a number"),
 }
-"""The options of `read_csv`, each with a test of its value and a description of valid values."""
+"""The options of `read_csv`."""
 
 
 def _as_in_csv(*keys: str) -> Checks:
     return {key: CSV[key] for key in keys}
 
 
+# JSON and Excel share these options, which say how a cell becomes a value.
 _VALUE_OPTIONS: Checks = {
     "types": (lambda value: _are_texts(value, dict), CSV["types"][1]),
     **_as_in_csv("dateformat", "timestampformat", "all_varchar", "decimal_separator", "thousands"),
@@ -217,13 +229,17 @@ def checked(kind: str, given: Options) -> dict[str, Any]:
         if not is_valid(value):
             raise SqlError(f"the option {name} of {function} is {literal(value)}. Give {wanted}")
         options[key] = value.replace(r"\t", "\t") if key == "delim" else value
+    # `columns` is short for `names` and `types` together.
     if columns := options.pop("columns", None):
         options |= {"names": [*columns], "types": columns}
+    # With `auto_detect = false`, fixed defaults take the place of the guesses.
     if not options.pop("auto_detect", True) and allowed is CSV:
         defaults = {"header": False, "skip": 0, "delim": ",", "encoding": "utf-8", "escape": ""}
         options = defaults | {"all_varchar": True} | options
+    # The default "?" keeps two absent options from counting as equal.
     if options.get("thousands") == options.get("decimal_separator", "?"):
         raise SqlError(f"the options thousands and decimal_separator of {function} must differ")
+    # `arrow_type` is called only to raise its error for an unknown type.
     types = options.get("types", ())
     for name in types.values() if isinstance(types, dict) else types:
         arrow_type(name)

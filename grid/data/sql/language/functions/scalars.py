@@ -75,6 +75,7 @@ _TYPE_NAMES = {
 def _length(call: Call) -> Replacement:
     """Count the items of a list. DataFusion would count the characters of its text."""
     (value,) = call.plain(1)
+    # If the type is unknown, the generated SQL must tell a list from text by itself.
     if type_of(value) is None:
         # Only a list gives `[value]` a second dimension.
         items = "CAST(array_length(make_array($1), 2) AS INT)"
@@ -103,11 +104,16 @@ def _regexp_extract(call: Call) -> Replacement:
 
 @function("regexp_replace")
 def _regexp_replace(call: Call) -> None:
-    """Respell a constant replacement, so that DataFusion reads it as the user means it.
+    r"""Respell a constant replacement, so that DataFusion reads it as the user means it.
 
     DataFusion would read `$1_` as a group named "1_", and put in nothing for it. It would also join
     a `$` with a group after it, and keep an escaped backslash doubled. We therefore write each
-    group as `${1}`, and a plain dollar sign as `$$`.
+    group as `${1}`, and a plain dollar sign as `$$`. For a pattern with one group:
+
+        written    becomes    meaning
+        $1_        ${1}_      group 1, and an underscore
+        \12        ${1}2      group 1 and a digit, since there is no group 12
+        $USD       $$USD      plain text, since no group has that name
     """
     _, pattern, replacement, *_ = call.plain(3, 4)
     # Find the pattern's groups by their opening brackets. An unnamed one has the name "".
@@ -150,6 +156,7 @@ def _equals_any(node: exp.Expr, context: Context) -> Replacement:
 
 @rule(exp.Bracket)
 def _slice(node: exp.Expr, context: Context) -> None:
+    """Refuse the uses of `[ ]` that are not supported: on text, and with an open-ended slice."""
     if is_a(node.this, "text"):
         message = "text can't be indexed or sliced with [ ]. Write substr(text, start, length)"
         raise context.error(message, node)

@@ -1,12 +1,26 @@
 """Translates the functions that take dates apart, round them, move them and count between them.
 
-DataFusion's `date_trunc` fails for dates that nanoseconds can't hold, and its `date_bin` returns
-null for them. We compute both from the date's fields or from its microseconds instead.
+Users call the date functions of DuckDB and Spark, and we rewrite each call into SQL that DataFusion
+can run. Even its own `date_trunc` and `date_bin` need that. They work in nanoseconds, which reach
+only from 1677 to 2262, and fail or return null for a date such as 9999-12-31.
 
-Helpers such as `_micros`, `_months` and `_floor` compose SQL text in which $1 and $2 stand for
-arguments. `build` parses that text and fills them in. For example, the start of a quarter is
-`_first_day(_floor(_months("$1"), 3))`. `moment` checks that an argument is no number, and converts
-text to a timestamp.
+Most functions convert a time to an integer, compute with that, and convert back. Units up to a week
+have a fixed length (`MICROSECONDS`), and use microseconds since 1970. Longer units (`MONTHS`) use
+months since the year 0. The first four helpers compose the SQL text for this. For example, the
+start of the quarter of 2024-05-17 is
+
+    _months("$1")        2024 * 12 + 4 = 24292
+    _floor(…, 3)         24291
+    _first_day(…)        2024-04-01
+
+These helpers from other modules occur throughout:
+
+- `templates` registers functions that a fixed piece of SQL replaces. A key lists their names.
+- A `@function` gets each `Call` of its names, and returns a replacement, or None to keep the call.
+  `call.plain(2, 3)` returns the arguments if there are two or three.
+- `build` parses SQL text and puts nodes in place of $1, $2 etc. `is_a` tests a node's type.
+- `moment` converts text to a timestamp, and refuses a number.
+- `timestamp(node, unit, zone)` casts to a timestamp. It takes a value without a zone as local time.
 """
 
 from __future__ import annotations
@@ -58,6 +72,7 @@ def _first_day(months: str) -> str:
 
 
 _AS_DATE = "CAST($1 AS DATE)"
+# These are the fields that we compute from other fields of `date_part`.
 _DERIVED_FIELDS = {
     "decade": "date_part('year', $1) / 10",
     "century": "(date_part('year', $1) + 99) / 100",
@@ -65,7 +80,7 @@ _DERIVED_FIELDS = {
     "yearweek": "date_part('isoyear', $1) * 100 + date_part('week', $1)",
 }
 _DAY_NUMBER_FIELDS = {"week": "isodow", "month": "day", "year": "doy"}
-"""The field that numbers the days of each unit, from 1."""
+"""The argument of `date_part` that numbers the days of each unit, from 1."""
 _DURATION_FIELDS = {
     "day": "/ 86400000000",
     "hour": "/ 3600000000 % 24",
@@ -81,6 +96,7 @@ _DURATION_FIELDS = {
 _UNARY_TEMPLATES = {
     "dayname": "to_char(to_date($1), '%A')",
     "monthname": "to_char(to_date($1), '%B')",
+    # Go to the first of the month, add a month, and go back one day.
     "last_day": f"{_AS_DATE} - (date_part('day', $1) - 1) + INTERVAL '1 month' - 1",
     "epoch_us unix_micros": _micros("$1"),
     "epoch_ns": "arrow_cast(arrow_cast($1, 'Timestamp(ns)'), 'Int64')",
@@ -90,6 +106,7 @@ _UNARY_TEMPLATES = {
 templates(_UNARY_TEMPLATES)
 templates(
     {
+        # There is one template for a count of microseconds, and one for six fields.
         "make_timestamp": [
             "arrow_cast(CAST($1 AS BIGINT), 'Timestamp(us)')",
             # The cast checks that the time of day is valid.
@@ -143,6 +160,7 @@ def _field(name: str, value: exp.Expr) -> exp.Expr:
 @function(*MICROSECONDS, *MONTHS, "isodow", "isoyear", "yearweek", "epoch")
 @function("dayofmonth", "dayofweek", "weekday", "dayofyear", "weekofyear")
 def _named_field(call: Call) -> exp.Expr:
+    """Translate a call such as `year(t)`, which is `extract(year FROM t)`."""
     return _field(call.name, moment(call, *call.plain(1)))
 
 
@@ -178,7 +196,8 @@ def _date_trunc(call: Call) -> Replacement:
         return None
     unit = _unit(call, name)
     value = moment(call, value)
-    # DataFusion would return nanoseconds for a date or text. `timestamps.py` explains this mark.
+    # DataFusion would return nanoseconds for a date or text, and we return microseconds. The flag
+    # makes a later cast to a number count nanoseconds all the same (see `timestamps.py`).
     was_nanoseconds = not is_a(call.arguments[1], "timestamp")
     result = _truncated(timestamp(value) if is_a(value, "date") else value, unit)
     result.meta["was_nanoseconds"] = was_nanoseconds
@@ -202,12 +221,14 @@ def _truncated(value: exp.Expr, unit: str) -> exp.Expr:
     elif unit in MONTHS:
         start_sql = _first_day(_floor(_months("$1"), MONTHS[unit]))
     elif not zone:
+        # For a day or less without a zone, the builtin suffices.
         return builtin
     elif unit == "day":
         start_sql = _AS_DATE
     else:
         start_sql = "date_trunc($2, to_local_time($1))"
     computed = timestamp(build(start_sql, value.copy(), unit), precision, zone)
+    # Our arithmetic alone serves for UTC or no zone, for constants, and for units beyond a year.
     if zone in UTC_NAMES or is_constant(value) or MONTHS.get(unit, 0) > MONTHS["year"]:
         return computed
     # Only the builtin copes with a local time that a change of the clocks skips or repeats.
@@ -219,7 +240,12 @@ def _truncated(value: exp.Expr, unit: str) -> exp.Expr:
 
 @function("time_bucket", "date_bin")
 def _time_bucket(call: Call) -> Replacement:
-    """Round a time down to a multiple of a width. The buckets are aligned in UTC."""
+    """Round a time down to `origin + n * width`. The buckets are aligned in UTC.
+
+    For example, `time_bucket(INTERVAL '5 minutes', t)` turns 10:07 into 10:05. `time_bucket` is
+    DuckDB's name. `date_bin` is DataFusion's (`is_builtin`), which has another default origin and
+    returns a timestamp even for a date.
+    """
     width, value, *rest = call.plain(2, 3)
     # `INTERVAL '5 minutes'` gives (5, "minute"). The count is 0 if the width is no such constant.
     count, unit = written(width) or (0, "")
@@ -264,7 +290,11 @@ def _time_bucket(call: Call) -> Replacement:
 
 @function("date_diff", "datediff")
 def _date_diff(call: Call) -> exp.Expr:
-    """Count the boundaries of a unit that lie between two times, as DuckDB does."""
+    """Count the boundaries of a unit that lie between two times, as DuckDB does.
+
+    From January 31 to February 1 is thus one month. Weeks are the exception: they are whole spans
+    of seven days.
+    """
     *name, first, second = call.plain(2, 3)
     if is_a(first, "time") or is_a(second, "time"):
         raise call.error(
@@ -290,7 +320,7 @@ def _date_diff(call: Call) -> exp.Expr:
 
 @function("timestampdiff")
 def _whole_units(call: Call) -> exp.Expr:
-    """Count the complete units between two times."""
+    """Count the complete units between two times. January 31 to February 1 is no month."""
     name, *times = call.plain(3)
     unit = _unit(call, name)
     (start, end) = (moment(call, each) for each in times)
@@ -340,9 +370,11 @@ def _date_add(call: Call) -> Replacement:
 
 @function("from_utc_timestamp", "to_utc_timestamp")
 def _shift_zone(call: Call) -> exp.Expr:
+    """Convert a clock time from UTC to a zone, or back. The result has no zone, as in Spark."""
     value, zone = call.plain(2)
     if not zone.is_string:
         raise call.error(f"the time zone of {call.name} must be a constant such as 'Europe/Oslo'")
+    # Label the value with `zones[0]`, convert it to `zones[1]`, and then drop the label.
     zones = ("UTC", zone.name) if call.name.startswith("from") else (zone.name, "UTC")
     value = timestamp(moment(call, value))
     return build("to_local_time($1)", timestamp(timestamp(value, "us", zones[0]), "us", zones[1]))

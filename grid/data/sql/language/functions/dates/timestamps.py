@@ -1,17 +1,28 @@
 """Chooses the unit and the time zone of timestamps, in casts and wherever two times meet.
 
-DataFusion counts nanoseconds since 1970 in 64 bits, which reach only from 1677 to 2262. It uses
-that unit for `now()` and the type TIMESTAMP, and converts a date or a string to it before comparing
-that with a timestamp. Tables often hold 9999-12-31 for "no end", so we use microseconds instead.
-Nanoseconds are kept where a table has them, and in constants that meet no column.
+This is a part of translating a user's query for DataFusion, whose own choices cause two problems.
 
-A cast to a number reveals the unit. An expression that has `meta["was_nanoseconds"]` is therefore
-converted back before such a cast, so that `(b - a)::BIGINT / 1e9` gives what DataFusion gives.
+The unit. DataFusion counts nanoseconds since 1970 in 64 bits, which reach only from 1677 to 2262.
+It uses that unit for `now()` and the type TIMESTAMP, and converts a date or a string to it before
+comparing that with a timestamp. Tables often hold 9999-12-31 for "no end", so we use microseconds
+instead. Nanoseconds are kept where a table has them, and in constants that meet no column.
 
-Start reading at `align`, which most rules use. A `@function` gets each `Call` of its names
-(`calls.py`), and a `@rule` each node of its kinds in the query's sqlglot tree (`rules.py`). Both
-return a replacement or None. `build` parses a SQL template and puts nodes in place of $1, $2 etc.
-`is_a` tests an expression's type.
+The zone. A date, a string or a timestamp without a zone should mean local time if it meets a
+timestamp that has one. DataFusion doesn't do that reliably, so we add explicit casts.
+
+`align` solves both, and most rules only find the operands to pass to it. If `t` has microseconds
+and Oslo's zone, `t < '9999-12-31'` becomes
+
+    t < arrow_cast('9999-12-31', 'Timestamp(us, "Europe/Oslo")')
+
+A cast to a number would reveal that we have changed the unit. A node whose value DataFusion alone
+would count in nanoseconds therefore gets the flag `meta["was_nanoseconds"]`. `_cast` converts such
+a value back, so that `(b - a)::BIGINT / 1e9` still gives seconds.
+
+A `@function` gets each `Call` of its names (`calls.py`), and a `@rule` each node of its kinds in
+the query's sqlglot tree (`rules.py`). Both return a replacement or None. `build` parses a SQL
+template and puts nodes in place of $1, $2 etc. `is_a` tests an expression's type. `zone_of` gives
+its zone or "", and `UTC_NAMES` has "" and the names of UTC.
 """
 
 from __future__ import annotations
@@ -70,10 +81,11 @@ def timestamp(node: exp.Expr, unit: str = "us", zone: str = "") -> exp.Expr:
     the time in UTC.
     """
     kind = f'Timestamp({unit}, "{zone}")' if zone else f"Timestamp({unit})"
+    # `with_seconds` completes a literal such as '2024-01-05 09:30', or returns None.
     result = build("arrow_cast($1, $2)", with_seconds(node) or node.copy(), kind)
     if zone not in UTC_NAMES and not is_constant(node) and not zone_of(node):
         # DataFusion would drop the cast from a comparison, and with it the zone's offset
-        # (apache/datafusion#25095).
+        # (apache/datafusion#25095). `hidden` keeps the optimizer from seeing the cast.
         return hidden(result)
     return result
 
@@ -122,6 +134,8 @@ def _may_have_nanoseconds(node: exp.Expr) -> bool:
 
 def _is_stored(field: Field | None) -> bool:
     """Return whether `field` may come from a table, unlike `t` in `(SELECT now() AS t)`."""
+    # `item` is the SELECT expression that computes a field, and `inputs` are the fields that it
+    # passes on, as in a UNION. A field with neither is a table's own column.
     if field and field.item:
         return not is_constant(field.item) or _may_have_nanoseconds(field.item)
     return not field or not field.inputs or any(map(_is_stored, field.inputs))
@@ -138,20 +152,19 @@ def _is_unlabelled_utc(node: exp.Expr) -> bool:
 
 
 def align(sides: Sequence[exp.Expr]) -> None:
-    """Convert the times among `sides` in place, so that DataFusion needs no nanoseconds for them.
-
-    Nothing happens unless one of them is a timestamp. Text is taken to be a timestamp too.
+    """Cast the operands `sides` in place to one unit and one zone, if any of them is a timestamp.
 
     `sides` are operands that need one type, such as those of a comparison or the branches of a
-    CASE. In `t < '9999-12-31'`, both become timestamps in microseconds. Nanoseconds are used only
-    if a side has them and no constant is outside their range. Dates and text are taken as local
-    times in the first zone that any side has.
+    CASE. Dates and text are taken as local times in the first zone that any side has. The first of
+    these rules that applies chooses the unit:
+
+    1. Microseconds, if a constant is outside the range of nanoseconds, as 9999-12-31 is.
+    2. Nanoseconds, if a side may have digits beyond the microseconds.
+    3. Nanoseconds, if some side has that unit, and so do all sides that read columns.
+    4. Microseconds.
     """
     if not any(is_a(side, "timestamp") for side in sides):
         return
-    # A constant such as 9999-12-31 forces microseconds. Otherwise a side that is in nanoseconds
-    # keeps them if all columns are in nanoseconds, or if there is no column. Nanoseconds are also
-    # used if any side would lose digits without them.
     has_far_date = any(map(is_far_date, sides))
     column_units = {unit_of(side) for side in sides if not is_constant(side)}
     prefers_microseconds = bool(column_units - {"ns"}) or "ns" not in map(unit_of, sides)
@@ -171,8 +184,10 @@ def align(sides: Sequence[exp.Expr]) -> None:
             # `now()` has no zone, but is in UTC and must not be taken as a local time.
             side.replace(timestamp(timestamp(side, unit, "UTC"), unit, zone))
         elif zone not in UTC_NAMES and unit_of(side) and not zone_of(side):
+            # Any other timestamp without a zone is a local time.
             side.replace(timestamp(side, unit, zone))
         elif unit_of(side) == "ns" != unit:
+            # The zone is right, but the side has nanoseconds and we have chosen microseconds.
             side.replace(timestamp(side, unit, zone_of(side)))
 
 
@@ -196,6 +211,7 @@ def in_one_zone(*times: exp.Expr) -> list[exp.Expr]:
 
 @rule(*ALL_COMPARISONS)
 def _comparison(node: exp.Expr, context: Context) -> None:
+    """Align the operands of a comparison, and refuse to compare a time with a number."""
     # With IN, ANY or ALL of a subquery, the other sides are the first items of its SELECTs.
     right = node.args.get("query") or node.args.get("expression")
     if right and (node.args.get("query") or isinstance(right, exp.Any | exp.All)):
@@ -203,6 +219,7 @@ def _comparison(node: exp.Expr, context: Context) -> None:
         _align_zoned([node.this, *(each.expressions[0].unalias() for each in subquery_selects)])
         return
     sides = list(node.iter_expressions())
+    # Three operands cover BETWEEN, and spare us finding the type of every value in a long IN list.
     if not any(is_a(side, "date", "timestamp") for side in sides[:3]):
         return
     for side in sides:
@@ -233,6 +250,7 @@ def _difference(node: exp.Expr, context: Context) -> None:
 
 @rule(exp.Anonymous)
 def _common_type_call(node: exp.Expr, context: Context) -> None:
+    """Align the arguments of a call such as `coalesce`. Beside a date, a literal is a date."""
     if node.name.lower() not in _COMMON_TYPE_FUNCTIONS:
         return
     align(list(node.expressions))
@@ -260,6 +278,7 @@ def _union(node: exp.Expr, context: Context) -> None:
     is_recursive = definitions and definitions.args.get("recursive")
     if isinstance(node.parent, exp.SetOperation) or node.args.get("by_name") or is_recursive:
         return
+    # The argument of `dfs` says where not to descend, so this finds the combined SELECTs.
     parts = node.dfs(lambda each: not isinstance(each, exp.SetOperation | exp.Subquery))
     item_lists = [each.expressions for each in parts if isinstance(each, exp.Select)]
     for items in zip(*item_lists, strict=False):
@@ -270,6 +289,7 @@ def _union(node: exp.Expr, context: Context) -> None:
 
 @rule(exp.Values)
 def _values(node: exp.Expr, context: Context) -> None:
+    """Align each column of VALUES that casts a date beyond the range of nanoseconds."""
     for column in zip(*(row.expressions for row in node.expressions), strict=False):
         if any(isinstance(each, exp.Cast) and is_far_date(each) for each in column):
             align(column)
@@ -287,12 +307,15 @@ def _cast(node: exp.Expr, context: Context) -> Replacement:
     value = node.this
     target_type = node.args["to"]
     is_try_cast = isinstance(node, exp.TryCast)
+    # 1. Handle casts to a date.
     if is_try_cast and target_type.is_type("date") and is_a(value, "text"):
-        # Other engines read these dates, which DataFusion would silently turn into nulls.
+        # Turn '2024/1/5 9:30' into '2024-1-5'. Other engines read such dates, but DataFusion would
+        # silently give null.
         day = build("regexp_replace(btrim($1), $2, '')", value, _TIME_OF_DAY)
         node.set("this", build("replace($1, '/', '-')", day))
     if target_type.is_type("date") and is_a(value, "integer"):
         return date(value, "TRY_CAST" if is_try_cast else "CAST")
+    # 2. For a cast to a number, restore the unit that DataFusion alone would have used.
     if target_type.is_type(*exp.DataType.NUMERIC_TYPES) and value.unnest().meta.get(
         "was_nanoseconds"
     ):
@@ -300,8 +323,8 @@ def _cast(node: exp.Expr, context: Context) -> Replacement:
             node.set("this", build("arrow_cast($1, 'Duration(ns)')", value))
         elif is_a(value, "timestamp"):
             node.set("this", timestamp(value, "ns", zone_of(value)))
-    # The rest concerns a cast to a timestamp whose precision the user has left open. We choose it
-    # by changing `meta["text"]`, which is how the type is written for DataFusion.
+    # 3. The rest concerns a cast to a timestamp whose precision the user has left open. We choose 6
+    # or 9 digits by changing `meta["text"]`, which is how the type is written for DataFusion.
     if not _TYPE_WITHOUT_PRECISION.fullmatch(target_type.meta.get("text", "")):
         return None
     if is_try_cast and is_a(value, "text"):
@@ -335,6 +358,7 @@ def _keeps_local_time(node: exp.Expr) -> bool:
     UTC. `_at_time_zone` sets `meta["is_local"]` to False in that case.
     """
     node = node.unalias().unnest()
+    # For a column of a subquery, ask about the expression that computes it.
     if item := item_behind(node):
         return _keeps_local_time(item)
     return bool(node.meta.get("is_local", zone_of(node) not in UTC_NAMES))
@@ -342,6 +366,7 @@ def _keeps_local_time(node: exp.Expr) -> bool:
 
 @rule(exp.AtTimeZone)
 def _at_time_zone(node: exp.Expr, context: Context) -> Replacement:
+    """Translate `value AT TIME ZONE zone` into a cast to a timestamp with that zone."""
     value = node.this
     zone = node.args["zone"]
     if not zone.is_string or not is_a(value, "date", "timestamp", "text"):
