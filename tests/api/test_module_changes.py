@@ -608,12 +608,13 @@ def last(): return SIMULATION.time
 """
 
 
-def test_memo_counter_and_scratch_object_get_no_warning(tmp_path):
+def test_memo_counter_and_scratch_object_give_the_serial_results(tmp_path):
+    (tmp_path / "lib.py").write_text(WORKING_STATE)
     script = """
         import grid, lib
         print(lib.fib(10), lib.Service().n, *grid.map(lib.one, [5, 6]), *grid.map(lib.two, [5, 6]))
         """
-    assert output(tmp_path, script, lib=WORKING_STATE) == "55 1 6 9 10 12\n"
+    assert run(tmp_path, script).stdout == "55 1 6 9 10 12\n"
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,6 @@ therefore sent with each function, and a worker applies them before it runs the 
 - `applied_changes.py` applies the changes in a worker, and `contents.py` updates one object.
 - `script_aliases.py` lets the script's functions share the objects that they import.
 - `unsent_changes.py` warns about changes to closures and other state that tasks don't get.
-- `idioms.py` recognizes memo tables and other working state, which need no warning.
 - `tracked_values.py` detects changes to the large values of those modules.
 - `pristine.py` finds out whether tasks have left state in those modules.
 - `sources.py` makes workers run the same version of those modules as their caller.

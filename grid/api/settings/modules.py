@@ -506,9 +506,8 @@ class Modules:
             self._is_applied(target) or snapshot.matches(target[1], snapshot.read(target[1]))
         )
 
-    def left_by_tasks(self) -> dict[Target, tuple[Any, set[Any]]]:
-        """Return the modules' objects in which this worker's tasks have overwritten a setting, each
-        with the keys of those settings, as in a `contents.Path`.
+    def left_by_tasks(self) -> dict[Target, Any]:
+        """Return the modules' objects in which this worker's tasks have overwritten a setting.
 
         A setting is a number or a string among an object's items or attributes (`settings_in`).
         Objects that the caller or a set-up has changed are left out.
@@ -526,8 +525,8 @@ class Modules:
                     continue
                 # Only the first module that holds an object has seen it as its import made it.
                 explained_ids.add(id(value))
-                if overwritten := settings and settings.items() - settings_in(value).items():
-                    left[owner, name] = value, {key for key, _ in overwritten}
+                if settings and not settings.items() <= settings_in(value).items():
+                    left[owner, name] = value
         return left
 
     def review(self) -> Iterator[tuple[bool, list[Any]]]:

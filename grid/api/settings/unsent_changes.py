@@ -48,17 +48,11 @@ _Variables: TypeAlias = Iterator[tuple[str, Any, _Getter]]
 
 
 class _Variable:
-    """A watched variable, with a summary of the value that a worker is expected to have too.
+    """A watched variable, with a summary of the value that a worker is expected to have too."""
 
-    `holder` is the function, partial or object that has the variable, and `owner` is its name.
-    """
-
-    def __init__(self, owner: str, holder: Any, kind: str, name: Any, get: _Getter) -> None:
-        self.label = f"{kind} {name!r} of {owner}"
+    def __init__(self, label: str, get: _Getter) -> None:
+        self.label = label
         self.get = get
-        self._kind = kind
-        self._name = name
-        self._code = holder.__code__ if type(holder) is types.FunctionType else None
 
     def accept(self) -> None:
         """Take the present value for the one that a worker has."""
@@ -74,18 +68,6 @@ class _Variable:
 
     def has_changed(self) -> bool:
         return self._summarize(self.get()) != self._summary
-
-    def is_working_state(self) -> bool:
-        """Return True for a function's own counter or memo table, which tasks don't need."""
-        from grid.api.settings import idioms
-
-        if self._code is None:
-            return False
-        if self._kind == "attribute":
-            return idioms.is_counter(self._code, self._name)
-        # The script may have configured an object in the table, as in `Settings().rate = 3`.
-        is_plain = type(table := self.get()) is dict and not any(map(_has_state, [*table.values()]))
-        return is_plain and idioms.is_memo(self._code, self._name)
 
 
 class UnsentChanges:
@@ -121,15 +103,11 @@ class UnsentChanges:
             for function in functions_in(values, module)
             if not is_cache_name(function.__code__.co_qualname)
         ]
-        found = [
-            (owner, holder, *each)
-            for owner, holder in holders
-            for each in self._variables_of(holder)
-        ]
-        for owner, holder, kind, name, get in found:
+        found = [(owner, *each) for owner, holder in holders for each in self._variables_of(holder)]
+        for owner, kind, name, get in found:
             if is_cache_name(str(name)):
                 continue
-            variable = _Variable(f"{module}.{owner}", holder, kind, name, get)
+            variable = _Variable(f"{kind} {name!r} of {module}.{owner}", get)
             value = _object_behind(get())
             if self._covered_ids.isdisjoint(
                 map(id, contents.parts_of(value, is_constant).values())
@@ -162,12 +140,7 @@ class UnsentChanges:
         if is_quick:
             self._watched = due[QUICK_CHECKS_MAX:] + due[:QUICK_CHECKS_MAX]
             due = [variable for variable in due[:QUICK_CHECKS_MAX] if not variable.is_large]
-        changed = []
-        for variable in filter(_Variable.has_changed, due):
-            if variable.is_working_state():
-                variable.accept()
-            else:
-                changed.append(variable)
+        changed = [variable for variable in due if variable.has_changed()]
         if changed:
             self._watched = [variable for variable in self._watched if variable not in changed]
         return changed
@@ -221,12 +194,6 @@ def _is_mutable(value: Any) -> bool:
     if type(value) in (tuple, frozenset):
         return not all(map(is_constant, value))
     return not is_constant(value)
-
-
-def _has_state(value: Any) -> bool:
-    """Return False for a constant, and for an instance without any attributes."""
-    is_instance = is_user_code(type(value).__module__) and contents.is_updatable(value)
-    return contents.read(value) != (None, {}, {}) if is_instance else _is_mutable(value)
 
 
 def _mutable(arguments: dict[Any, Any]) -> _Variables:

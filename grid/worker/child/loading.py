@@ -32,7 +32,7 @@ from grid.api.pickling import main_module, serialize
 from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.pickling.functions import States, load_function, load_states, unwrap
 from grid.api.session import function_table, initializers, process_state
-from grid.api.settings import idioms, pristine, script_aliases, threads
+from grid.api.settings import pristine, script_aliases, threads
 from grid.api.settings.module_snapshot import Target
 from grid.api.settings.modules import ALIASES, MODULES
 from grid.ipc import file_use, wire
@@ -159,12 +159,8 @@ class Loader:
         is_first = len(self._function_names) == 1 and not self._pool
         if not is_new or is_first or os.environ.get(lost_updates.SETTING) == "0":
             return
-        for (owner, key), (value, settings) in MODULES.left_by_tasks().items():
-            uses = uses_of(function)
-            # The key of an attribute is a tuple of its name.
-            if id(value) in uses.module_ids and not all(
-                type(each) is tuple and idioms.is_scratch(uses.codes, *each) for each in settings
-            ):
+        for (owner, key), value in MODULES.left_by_tasks().items():
+            if id(value) in uses_of(function).module_ids:
                 outside_writes.current.warn(
                     f"{name} uses {owner}.{key}, in which earlier tasks have left their changes, "
                     "so its results may depend on the worker. Have those tasks change a copy"
