@@ -335,6 +335,8 @@ class Executor(concurrent.futures.Executor):
     def _start_map(self, function: Function, iterables: Iterables) -> MapStage | DependentMap:
         """Start an unlimited map of a function from `_prepare`, and return its stage."""
         stage = self._call_options.start(function, iterables, ordered=True, return_exceptions=False)
+        if isinstance(stage, MapStage):
+            stage.may_stop_early = False
         self._stages.add(stage)
         return stage
 

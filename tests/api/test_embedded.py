@@ -415,3 +415,17 @@ def test_change_to_a_modules_value_that_holds_a_lambda_reaches_tasks(tmp_path: P
         """
     done = run(tmp_path, script)
     assert done.stdout == "6\n10\n14\n", done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["Executor", "Pool"])
+def test_stop_iteration_in_a_task_does_not_shorten_the_results_of_a_pool(tmp_path, pool):
+    script = f"""
+        import grid
+        def first(items): return next(iter(items))
+        with grid.{pool}() as pool:
+            print(list(pool.map(first, ["a", "", "c"])))
+        """
+    done = run(tmp_path, script)
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "StopIteration" in done.stderr

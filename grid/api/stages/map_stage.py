@@ -144,6 +144,10 @@ class MapStage(Stage):
         numbers are buffered here, and `pickle_numbers` pickles them together.
         """
         self._return_exceptions = return_exceptions
+        self.may_stop_early = True
+        """If True, a task's `StopIteration` ends the results without an error, as it does in the
+        built-in `map`. Otherwise it becomes a `RuntimeError`, as in the standard executors.
+        """
         self._absorbing = False
         """True once `absorb` was called. The stage then acknowledges each result on arrival, as if
         the caller had read it. This keeps the peer sending while the caller is not reading.
@@ -470,6 +474,8 @@ class MapStage(Stage):
                         yield (error,)
                         continue
                     self.cancel("an error was raised, so the remaining results are not wanted")
+                    if isinstance(error, StopIteration) and not self.may_stop_early:
+                        raise RuntimeError("a task raised StopIteration") from error
                     # The error is raised when `Results` iterates over this batch, so the traceback
                     # doesn't include this generator.
                     yield map(exceptions.throw, (exceptions.adopt(error),))
