@@ -1026,9 +1026,10 @@ class Same(FromChild, tag=36, frozen=True):
 
 
 class Outdated(FromChild, tag=131, frozen=True):
-    """Reports that a worker exits instead of running the tasks of a new process pool.
+    """Reports that a worker exits instead of running tasks that need fresh modules.
 
-    Such tasks expect fresh modules, but earlier tasks may have changed those in this worker.
+    Those are the tasks of a new process pool, and the tasks after a pool. They must not see what
+    earlier tasks may have changed in this worker's modules.
     """
 
 

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
 
 MORE_OWNERS: Final = (
-    "machines that joined with the same invite, and those that they invited, count as one owner; "
+    "a member and everyone whom it invited count as one owner, unless it is you or an admin; "
     "add a machine with: grid invite, or submit with --verify none"
 )
 
