@@ -67,7 +67,7 @@ async def test_follower_of_another_branch_continues_only_after_the_same_output(t
 def test_versions_of_announcements_start_again_in_each_epoch():
     entry = Mock(leader=ALICE.identity.id, announcement=Mock(epoch=2, version=7))
     led = Mock(identity=ALICE.identity, jobs=Mock(board={JOB: entry}))
-    assert [LedJobs._version(led, JOB, epoch) for epoch in (2, 3)] == [8, 1]
+    assert [LedJobs._next_version(led, JOB, epoch) for epoch in (2, 3)] == [8, 1]
 
 
 @pytest.mark.parametrize(("signers", "is_doubted"), [([ALICE], True), ([ALICE, ADMIN], False)])

@@ -53,7 +53,7 @@ async def test_batch_for_an_earlier_leader_counts_only_without_actors(
 def test_failure_that_names_no_arguments_counts_only_in_its_epoch(
     scheduler, completions, epoch, counts
 ):
-    completions._fail(THIEF.id, Mock(segment=b""), epoch)
+    completions._pass_on_failure(THIEF.id, Mock(segment=b""), epoch)
     assert scheduler.gate.failure.called == counts
 
 
