@@ -32,7 +32,7 @@ from grid.platform.memory import has_memfd
 from grid.protocol import limits
 from grid.protocol.errors import NotLeadingError, RefusedError
 from grid.scheduler.extension import Extension, RequestHandler
-from grid.scheduler.producer import Producer, post_body
+from grid.scheduler.producer import PROTOCOL_HINT, Producer, post_body
 
 if TYPE_CHECKING:
     from grid.protocol.job import BlobRef
@@ -149,10 +149,7 @@ async def serve_driver(
         is_clean = True
     except (RefusedError, ValueError) as error:
         driver.kill("protocol")
-        return (
-            f"the driver broke the protocol: {error}. "
-            "Unless that names a limit or a file, this is a bug in peergrid: please report it"
-        )
+        return f"the driver broke the protocol: {error}. {PROTOCOL_HINT}"
     except OSError as error:
         driver.kill("disk")
         return (

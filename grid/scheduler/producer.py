@@ -35,7 +35,7 @@ from __future__ import annotations
 import base64
 from collections.abc import Callable, Sequence
 from itertools import accumulate
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -59,6 +59,10 @@ if TYPE_CHECKING:
     from grid.scheduler.replay.record import First
     from grid.scheduler.replay.replayer import Replayer
 
+PROTOCOL_HINT: Final = (
+    "Unless that names a limit or a file, this is a bug in peergrid: please report it"
+)
+"""Follows the reason for which a process's frame was refused."""
 Post = Callable[[wire.ToChild, Payload], None]
 """Sends a frame and its body to the process, without waiting."""
 DIGEST_THREADS_BYTES = 1 << 20

@@ -37,7 +37,7 @@ from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, Stored
 from grid.protocol.signed import StageOptions
 from grid.scheduler.actors.service import Actors
-from grid.scheduler.producer import Post, Producer, post_body
+from grid.scheduler.producer import PROTOCOL_HINT, Post, Producer, post_body
 from grid.scheduler.tasks.dispatcher import Dispatcher, HelperHooks, Item, PeerTally
 from grid.scheduler.tasks.result_gate import ResultGate
 from grid.storage import payload as payloads
@@ -352,7 +352,7 @@ class Scheduler(Dispatcher):
         try:
             self.relay_from(worker, post, message, body, worker.end)
         except (RefusedError, ValueError) as error:
-            worker.end(str(error))
+            worker.end(f"{error}. {PROTOCOL_HINT}")
 
     # ---- tasks that make calls, on any peer ----
 

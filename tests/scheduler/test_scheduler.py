@@ -625,7 +625,7 @@ async def test_worker_whose_calls_break_the_contract_is_ended_with_the_reason(bu
     child.cell = (0, 1)
     child.say(wire.Cancel(5))
     await settle()
-    assert child.why == "stage 5 was never opened"
+    assert child.why.startswith("stage 5 was never opened. Unless")
     assert busy.scheduler.ledger.stage(0).lost == {0: 1}
 
 

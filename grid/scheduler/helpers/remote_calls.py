@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from grid.ipc import wire
 from grid.protocol.errors import RefusedError
 from grid.protocol.messages import Relay, RelayClosed
+from grid.scheduler.producer import PROTOCOL_HINT
 from grid.storage import payload as payloads
 from grid.storage.job_blobs import JobData, relayed
 from grid.storage.nested_calls import Relays
@@ -84,7 +85,7 @@ class RemoteCalls:
             scheduler.relay_from((peer, token), post, frame, body, partial(self.end, peer, token))
         except RefusedError as error:
             payloads.release(body)
-            self.end(peer, token, str(error))
+            self.end(peer, token, f"{error}. {PROTOCOL_HINT}")
 
     def _may_make_calls(self, peer: PeerId, message: Relay, stage: int, task: int) -> bool:
         """Return whether a task on `peer` may make calls."""

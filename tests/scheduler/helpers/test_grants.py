@@ -861,7 +861,7 @@ async def test_child_that_breaks_the_protocol_at_another_peer_is_ended(make: Mak
     header = frames.encode(wire.Cancel(7))[frames.PREFIX.size :]
     team.helpers.handle(thief.id, Relay(JOB, 3, header))
     await team.deliver()
-    assert child.why == "stage 7 was never opened"
+    assert child.why.startswith("stage 7 was never opened. Unless")
     assert team.scheduler._children == {}
 
 
