@@ -110,12 +110,16 @@ def unit_text(home: Home) -> str:
     variables = loader.variables(loader.library_path()) | owner_variables()
     variables["PATH"] = os.pathsep.join(filter(os.path.isabs, os.get_exec_path())) or os.defpath
     # `_quoted` doubles each "$", but systemd does not expand "$" in Environment=.
-    settings = [_quoted(f"{name}={value}").replace("$$", "$") for name, value in variables.items()]
-    environment = "".join(f"Environment={setting}\n" for setting in settings)
+    assignments = [
+        _quoted(f"{name}={value}").replace("$$", "$") for name, value in variables.items()
+    ]
+    environment = "".join(f"Environment={assignment}\n" for assignment in assignments)
     # systemd reads the value of EnvironmentFile= as a glob pattern, and removes no quotes from it.
-    pattern = re.sub(r"[][*?\\]", r"\\\g<0>", str(home.path / SETTINGS_FILE)).replace("%", "%%")
+    settings_glob = re.sub(r"[][*?\\]", r"\\\g<0>", str(home.path / SETTINGS_FILE)).replace(
+        "%", "%%"
+    )
     return UNIT.format(
-        host=machine_id(), command=_command(home), environment=environment, settings=pattern
+        host=machine_id(), command=_command(home), environment=environment, settings=settings_glob
     )
 
 

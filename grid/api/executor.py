@@ -366,8 +366,8 @@ class Executor(concurrent.futures.Executor):
                 flush_all(session)
                 session.wait(self._idle, lambda: not self._futures)
                 session.wait_for_callbacks()
-            for call in sorted(self._calls_with_output):
-                task_output.show((call, 0))
+            for call_number in sorted(self._calls_with_output):
+                task_output.show((call_number, 0))
             # Wait for the maps, and keep their results for later reading.
             for stage in stages:
                 stage.absorb()
@@ -567,17 +567,17 @@ class Executor(concurrent.futures.Executor):
         """
         chunks = iter(lambda: list(itertools.islice(rows, size)), [])
         function = partial(_each, fn)
-        calls = deque(
+        futures = deque(
             self.submit(function, chunk) for chunk in itertools.islice(chunks, buffersize)
         )
 
         def results() -> Iterator[T]:
             try:
-                while calls:
+                while futures:
                     # Submit one more chunk for the one that is read, unless all are submitted.
                     for chunk in itertools.islice(chunks, 0 if buffersize is None else 1):
-                        calls.append(self.submit(function, chunk))
-                    values = calls.popleft().result(
+                        futures.append(self.submit(function, chunk))
+                    values = futures.popleft().result(
                         None if deadline is None else deadline - time.monotonic()
                     )
                     values.reverse()
@@ -585,8 +585,8 @@ class Executor(concurrent.futures.Executor):
                     while values:
                         yield values.pop()
             finally:
-                for call in calls:
-                    call.cancel()
+                for future in futures:
+                    future.cancel()
 
         return results()
 

@@ -97,31 +97,33 @@ class _Pack:
         return sum(file.state.size for file in self.files)
 
 
-def stage(submission: Submission, found: InputPaths, staging: Path, recipient: Recipient) -> None:
+def stage(
+    submission: Submission, input_paths: InputPaths, staging: Path, recipient: Recipient
+) -> None:
     """Write the manifest and the packs that the peer lacks, and enter them into `submission`.
 
     `found` maps the name of each input file in the manifest to its path. Raises PackError, and
     whatever `recipient.stock` raises.
     """
     folder = staging / "packs"
-    index = folder / "index"
+    hash_list = folder / "index"
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        packs = [*map(_Pack, _group(found, f"{staging}/"))]
+        packs = [*map(_Pack, _group(input_paths, f"{staging}/"))]
         # Look up the hashes of the packs whose files are unchanged, and ask the peer which of them
         # it still has. The file `index` carries the question. Any other pack has the hash b"" for
         # now, so it counts as missing, and gets its hash while it is copied.
         with closing(HashCache()) as cache:
             for pack in packs:
                 pack.hashes = cache.get(pack.states) or b""
-            index.write_bytes(b"".join(dict.fromkeys(pack.blob for pack in packs)))
-            stored_blobs = {*names_in(recipient.stock(index, _total(packs)))}
+            hash_list.write_bytes(b"".join(dict.fromkeys(pack.blob for pack in packs)))
+            stored_blobs = {*names_in(recipient.stock(hash_list, _total(packs)))}
             missing = [pack for pack in packs if pack.blob not in stored_blobs]
             _Copier(folder).run(missing, recipient.show)
             for pack in missing:
                 cache.put(pack.states, pack.hashes, pack.began_ns)
         # The first index had only the cached hashes. Now every pack has its hash.
-        index.write_bytes(b"".join(dict.fromkeys(pack.blob for pack in packs)))
+        hash_list.write_bytes(b"".join(dict.fromkeys(pack.blob for pack in packs)))
         _write_manifest(staging / "manifest.json", packs, f"{staging}/")
     except OSError as error:
         raise PackError(
@@ -129,7 +131,7 @@ def stage(submission: Submission, found: InputPaths, staging: Path, recipient: R
             "check that the file is readable, and that the disk has free space",
         ) from None
     submission.manifest = str(staging / "manifest.json")
-    submission.packs = str(index)
+    submission.packs = str(hash_list)
 
 
 def _total(packs: list[_Pack]) -> int:
@@ -147,15 +149,15 @@ def _is_user_file(file: _File, staging_prefix: str) -> bool:
     return not file.name.startswith(MODELS)
 
 
-def _group(found: InputPaths, staging_prefix: str) -> Iterator[list[_File]]:
+def _group(input_paths: InputPaths, staging_prefix: str) -> Iterator[list[_File]]:
     """Yield the files of each pack.
 
     A model's file is always alone, so that its blob is the same in every job. So is a file that was
     generated for this job, because its pack would otherwise never count as unchanged.
     """
     small_files: list[_File] = []
-    for name in sorted(found):
-        file = _File(name, found[name], FileState.of(os.stat(found[name])))
+    for name in sorted(input_paths):
+        file = _File(name, input_paths[name], FileState.of(os.stat(input_paths[name])))
         if file.state.size < PACK_BYTES and _is_user_file(file, staging_prefix):
             small_files.append(file)
         else:

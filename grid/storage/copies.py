@@ -205,7 +205,7 @@ class CopyHolder:
         ended, there is no room, or the blob cannot be downloaded. `is_file` marks a spread blob,
         which is limited by the disk's free space instead of `bytes_max`.
         """
-        name = BlobId(blob)
+        blob_id = BlobId(blob)
         if job in self._ended_jobs:
             return False
         was_kept = blob in self._kept.get(job, {})
@@ -214,7 +214,7 @@ class CopyHolder:
         if (
             counted_bytes
             and not was_kept
-            and not self.store.pinned(name)
+            and not self.store.pinned(blob_id)
             and (self.kept_bytes + size > self.bytes_max)
         ):
             log.debug(
@@ -231,7 +231,7 @@ class CopyHolder:
             scopes[scope] = blob
             try:
                 store_blob = self.store_file if is_file else self._store_durably
-                await store_blob(name, size, sources, owner_of(job))
+                await store_blob(blob_id, size, sources, owner_of(job))
                 # If `discard` or `release` has cancelled us meanwhile, the copy must not count.
                 await trio.lowlevel.checkpoint_if_cancelled()
             except (*BLOB_ERRORS, OSError) as error:
@@ -250,9 +250,9 @@ class CopyHolder:
         # blob was pinned during the flush, so the release could not delete it. We therefore delete
         # it here.
         if scope.cancel_called:
-            self.store.discard(name)
+            self.store.discard(blob_id)
         # An earlier copy has vanished from the store and wasn't replaced, so it stops counting.
-        if was_kept and not self.store.has(name):
+        if was_kept and not self.store.has(blob_id):
             self.kept_bytes -= self._kept.get(job, {}).pop(blob, 0)
         return False
 

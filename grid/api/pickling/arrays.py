@@ -263,7 +263,7 @@ def _reduce_view(array: Any, place: _Place) -> Reduced:
     )
 
 
-def reduce_tensor(value: Any, shared: _Place | None = None) -> Reduced | None:
+def reduce_tensor(value: Any, shared_place: _Place | None = None) -> Reduced | None:
     """Reduce a PyTorch tensor to its own items. Return None for other values.
 
     `shared` is its place in the buffer of its group, if it overlaps another array.
@@ -278,9 +278,9 @@ def reduce_tensor(value: Any, shared: _Place | None = None) -> Reduced | None:
     # a matrix does. Unless it must share its memory, it is compacted first.
     data = value.detach().cpu()
     start, end = _layout_of(data).bounds
-    if not shared and end - start > data.nbytes:
+    if not shared_place and end - start > data.nbytes:
         data = data.contiguous()
-    buffer, layout = shared or (_pack([data]) or _pack([data.contiguous()]))[0]
+    buffer, layout = shared_place or (_pack([data]) or _pack([data.contiguous()]))[0]
     # 2. Describe `as_strided(frombuffer(buffer), shape, strides)`. Each `CallOnLoad` is a call that
     # the receiver makes. PyTorch counts strides in items, whereas a `Layout` counts bytes.
     start, end = layout.bounds
@@ -291,7 +291,7 @@ def reduce_tensor(value: Any, shared: _Place | None = None) -> Reduced | None:
     # 3. A tensor over a buffer can't be resized, so it is normally cloned. A shared tensor must
     # stay a view. So must one from `expand`, whose repeated items a clone would write out in full.
     tensor = CallOnLoad(
-        torch.detach if shared or end - start < data.nbytes else torch.clone, tensor
+        torch.detach if shared_place or end - start < data.nbytes else torch.clone, tensor
     )
     if not value.is_cpu:
         tensor = CallOnLoad(operator.methodcaller("to", value.device), tensor)

@@ -181,8 +181,8 @@ class Sources:
         if old_version is not None and old_version.module is module and source is None:
             # A reload of the same text may have other effects, as when a variable of the
             # environment has changed. The comment makes workers run that text again too.
-            is_repeated = is_interactive() or old_version.is_reloaded
-            comment = b"\n# Reload %d\n" % next(self._reloads) if is_repeated else b""
+            may_repeat_text = is_interactive() or old_version.is_reloaded
+            comment = b"\n# Reload %d\n" % next(self._reloads) if may_repeat_text else b""
             self.versions[name].is_reloaded = True
             self.reloaded[name] = self.versions[name].source = text + comment
             # Find the globals of other modules that hold one of the old version's objects. The
@@ -257,23 +257,23 @@ class Sources:
         caller sent code goes back to the code in its file. If `sent` is not empty, the modules that
         hold values from a re-executed module are executed again too.
         """
-        previous, self.given, rerun_modules = self.given, sources, set[str]()
+        previous_sources, self.given, rerun_modules = self.given, sources, set[str]()
         # The caller's order comes first, in which a module follows those that it imports.
-        for name in {**sources, **self.versions} if sources != previous else ():
+        for name in {**sources, **self.versions} if sources != previous_sources else ():
             if (module := sys.modules.get(name)) is None:
                 continue
             running_source = self.versions[name].source if name in self.versions else None
             # Use this caller's code if there is any. Otherwise go back to the file if the previous
             # caller had replaced it, or else keep what is running.
             wanted_source = sources.get(
-                name, _read(str(module.__file__)) if name in previous else running_source
+                name, _read(str(module.__file__)) if name in previous_sources else running_source
             )
             # On route 1, a changed entry stands for a reload, which is repeated here even if the
             # module already runs that text.
-            is_reloaded = not self.sent and sources.get(name) != previous.get(name)
+            caller_has_reloaded = not self.sent and sources.get(name) != previous_sources.get(name)
             if wanted_source is not None and (
                 wanted_source != running_source
-                or is_reloaded
+                or caller_has_reloaded
                 or (rerun_modules and rerun_modules & _source_modules(module))
             ):
                 # On route 1 this set stays empty, so that no dependent module is run again.

@@ -353,7 +353,7 @@ class Access:
             entry.helpers.add(peer)
         return True
 
-    def check_cancel(self, run: KnownJob, by: PeerId, force: bool) -> None:
+    def check_cancel(self, known_job: KnownJob, by: PeerId, force: bool) -> None:
         """Raise ControlError unless the member `by` may cancel the job.
 
         A member with the role to submit may cancel a job if the member and the job belong to the
@@ -371,8 +371,8 @@ class Access:
                 "cancel the job on the machine that submitted it",
             )
         is_forced_by_admin = force and rights.certificate.roles & Role.ADMIN
-        if rights.certificate.owner != run.spec.owner and not is_forced_by_admin:
-            owner = self.jobs.owners.label(run.spec.owner.hex(), run.spec.owner_name)
+        if rights.certificate.owner != known_job.spec.owner and not is_forced_by_admin:
+            owner = self.jobs.owners.label(known_job.spec.owner.hex(), known_job.spec.owner_name)
             same_owner_hint = (
                 "if the machines are all yours, join them with an invite from: grid invite "
                 "--same-owner"
@@ -380,7 +380,7 @@ class Access:
             admin_hint = (
                 "this machine is not an admin, so type this on an admin's machine"
                 if force
-                else f"an admin may type: grid cancel --force {short_id(run.job)}"
+                else f"an admin may type: grid cancel --force {short_id(known_job.job)}"
             )
             raise ControlError(
                 "not-owner",

@@ -473,20 +473,22 @@ class ActorTable(msgspec.Struct, array_like=True):
                 self._replace_with_snapshot(actor, first_kept, actor.snapshot)
                 actor.archived = first_kept - old_start
 
-    def checkpointed(self, stages: RangeSet, calls: Range) -> None:
+    def checkpointed(self, kept_stages: RangeSet, skipped_calls: Range) -> None:
         """Drop the answers that nobody will ask for again after a checkpoint of the script.
 
         The script keeps only these `stages`, and will not repeat its calls in the range `calls`.
         """
         if (script := self.callers.get(SCRIPT.identity)) is not None:
-            self.size -= script.drop(*calls)
+            self.size -= script.drop(*skipped_calls)
             # If no call follows the dropped range, a rerun must repeat only the calls before it.
-            if script.end <= calls[1]:
-                script.end = min(script.end, calls[0])
+            if script.end <= skipped_calls[1]:
+                script.end = min(script.end, skipped_calls[0])
         # Drop the tasks of the other stages. A `root` of -1 means that the caller has no stage.
-        self._drop_obsolete_callers(lambda origin: origin.root >= 0 and origin.root not in stages)
+        self._drop_obsolete_callers(
+            lambda origin: origin.root >= 0 and origin.root not in kept_stages
+        )
         for stage, (root, tasks) in list(self.trimmed.items()):
-            if root >= 0 and root not in stages:
+            if root >= 0 and root not in kept_stages:
                 del self.trimmed[stage]
                 self.size -= _trimmed_bytes(tasks)
         # A volume stays if it has calls that the script will repeat, calls of tasks in the kept
@@ -494,8 +496,11 @@ class ActorTable(msgspec.Struct, array_like=True):
         self.volumes = {
             blob: volume
             for blob, volume in self.volumes.items()
-            if (volume.script and not calls[0] <= volume.script[0] <= volume.script[1] <= calls[1])
-            or (volume.roots and stages.touches(*volume.roots))
+            if (
+                volume.script
+                and not skipped_calls[0] <= volume.script[0] <= volume.script[1] <= skipped_calls[1]
+            )
+            or (volume.roots and kept_stages.touches(*volume.roots))
             or any(
                 self._rebuild_repeats(*actor_and_call) for actor_and_call in volume.owners.items()
             )

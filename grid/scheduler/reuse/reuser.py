@@ -199,25 +199,29 @@ class Reuser:
         else:
             self.scheduler.recorder.segments(stage.index, lo, table, data)
         self._last_page_s = trio.current_time()
-        source = self._earlier_stages.get(verdict.source)
+        earlier_stage = self._earlier_stages.get(verdict.source)
         reused_tasks = RangeSet()
         offset = 0
-        if source is not None:
-            source.failed.update((task, task + 1) for task in verdict.unfit)
+        if earlier_stage is not None:
+            earlier_stage.failed.update((task, task + 1) for task in verdict.unfit)
         # 2. Match each segment. `lo` is its first task, and `offset` its place in `data`.
         for (count, size, digest), segment_verdict in zip(table, verdict.segments, strict=True):
             arguments = data[offset : offset + size] if data is not None else None
-            if reason := self._why_not_reusable(stage, source, verdict.is_vouched, segment_verdict):
+            if reason := self._why_not_reusable(
+                stage, earlier_stage, verdict.is_vouched, segment_verdict
+            ):
                 self._reasons[reason] += count
-            elif source is not None:
+            elif earlier_stage is not None:
                 equal_ranges = [
                     *segment_verdict.equal,
-                    *_by_hash(source, lo, count, digest, arguments, segment_verdict.is_seeded),
+                    *_by_hash(
+                        earlier_stage, lo, count, digest, arguments, segment_verdict.is_seeded
+                    ),
                 ]
                 # Access to data outside the job prevents reuse, unless the user has vouched for the
                 # results, or the calls are confined to their function and arguments.
                 is_safe = verdict.is_vouched or segment_verdict.is_confined
-                for match in self._matches(source, lo, lo + count, equal_ranges, is_safe):
+                for match in self._matches(earlier_stage, lo, lo + count, equal_ranges, is_safe):
                     reused_tasks.add(match.lo, match.hi)
                     # Log what the earlier tasks could reach, for a job that reuses this one.
                     if not segment_verdict.is_confined:
@@ -225,7 +229,10 @@ class Reuser:
                             PeerId(match.row.peer), stage.index, match.row.outside
                         )
                     self._start_fetch(
-                        stage, source, match, arguments is not None and kind_of(arguments) == CALL
+                        stage,
+                        earlier_stage,
+                        match,
+                        arguments is not None and kind_of(arguments) == CALL,
                     )
             lo = lo + count
             offset = offset + size
@@ -237,7 +244,7 @@ class Reuser:
     def _why_not_reusable(
         self,
         stage: StageState,
-        source: _EarlierStage | None,
+        earlier_stage: _EarlierStage | None,
         is_vouched: bool,
         segment_verdict: book.Segment,
     ) -> str:
@@ -247,23 +254,23 @@ class Reuser:
         the reason that the script's process has found, if any. `source` is None if the earlier job
         has no corresponding stage.
         """
-        if source is None:
+        if earlier_stage is None:
             return segment_verdict.doubt or book.NEW
         if is_vouched:
             return segment_verdict.doubt
         # A stage is pure if its tasks have no side effects, which reuse would skip.
-        if not (stage.options.pure and source.stage.pure):
+        if not (stage.options.pure and earlier_stage.stage.pure):
             # Once a job has an actor, all of its further stages count as impure.
             return book.ACTOR if self.known.earlier.has_actors else book.IMPURE
-        if resources_of(stage.options) != source.stage.resources:
+        if resources_of(stage.options) != earlier_stage.stage.resources:
             return segment_verdict.doubt or book.FUNCTION
         # Random seeds depend on the stage's index, so a task that uses them must keep it.
-        moved = segment_verdict.is_seeded and stage.index != source.stage.index
+        moved = segment_verdict.is_seeded and stage.index != earlier_stage.stage.index
         return segment_verdict.doubt or (book.MOVED if moved else "")
 
     def _matches(
         self,
-        source: _EarlierStage,
+        earlier_stage: _EarlierStage,
         lo: int,
         hi: int,
         equal: list[tuple[int, int, int]],
@@ -283,10 +290,10 @@ class Reuser:
             # Triples may overlap, but `add` returns only the tasks that no previous one has named.
             for new_lo, new_hi in equal_tasks.add(first, end) if lo <= first < end <= hi else ():
                 for earlier_lo, earlier_hi, row in list(
-                    source.rows(new_lo + shift, new_hi + shift)
+                    earlier_stage.rows(new_lo + shift, new_hi + shift)
                 ):
                     finished_count += earlier_hi - earlier_lo
-                    source.used.add(earlier_lo, earlier_hi)
+                    earlier_stage.used.add(earlier_lo, earlier_hi)
                     # `row.outside` has a flag for each kind of outside data that those tasks could
                     # reach. The first flag's phrase is the reason, and "" means reuse.
                     flags = 0 if is_safe else row.outside
@@ -298,7 +305,7 @@ class Reuser:
                         )
         # A task without an equal is new if it lies beyond the earlier stage's end. Otherwise its
         # arguments have changed.
-        last_segment = source.stage.arguments[-1] if source.stage.arguments else None
+        last_segment = earlier_stage.stage.arguments[-1] if earlier_stage.stage.arguments else None
         first_new_task = max(
             lo, min(hi, last_segment.first + last_segment.count if last_segment else 0)
         )
@@ -311,16 +318,16 @@ class Reuser:
     # ---- taking results ----
 
     def _start_fetch(
-        self, stage: StageState, source: _EarlierStage, match: _Match, is_call: bool
+        self, stage: StageState, earlier_stage: _EarlierStage, match: _Match, is_call: bool
     ) -> None:
         """Start fetching a match's results. `is_call` is True for calls of `grid.submit`."""
         if stage.settled.covers(match.lo, match.hi):
             return
         self._fetching[TaskRange(stage.index, match.lo, match.hi)] = None
-        self.nursery.start_soon(self._fetch, stage, source.stage, match, is_call)
+        self.nursery.start_soon(self._fetch, stage, earlier_stage.stage, match, is_call)
 
     async def _fetch(
-        self, stage: StageState, earlier: book.Stage, match: _Match, is_call: bool
+        self, stage: StageState, book_stage: book.Stage, match: _Match, is_call: bool
     ) -> None:
         """Settle tasks with their earlier results, or queue them if anything is missing."""
         # The results are in the book itself, in a part of a blob, or not kept (None). They are
@@ -329,7 +336,9 @@ class Reuser:
         body: Payload | None = None
         try:
             async with self._fetch_slots:
-                if all([await self._is_available(part) for _, part in match.among(earlier.blobs)]):
+                if all(
+                    [await self._is_available(part) for _, part in match.among(book_stage.blobs)]
+                ):
                     body = (
                         await self.copies.fetch(self._stored(data))
                         if isinstance(data, book.Part)
@@ -351,7 +360,7 @@ class Reuser:
         work = TaskRange(stage.index, match.lo, match.hi)
         del self._fetching[work]
         if body is not None:
-            self._settle(stage, earlier, match, body)
+            self._settle(stage, book_stage, match, body)
         elif stage.index in self.scheduler.ledger:
             # `_matches` has counted these tasks as reused (""), so move them to the true reason.
             self._reasons.update({"": -work.size, book.NOT_KEPT: work.size})
@@ -372,7 +381,9 @@ class Reuser:
     def _stored(self, part: book.Part) -> Stored:
         return Stored(part.blob, part.blob_size, part.offset, part.size, self.known.holders)
 
-    def _settle(self, stage: StageState, earlier: book.Stage, match: _Match, body: Payload) -> None:
+    def _settle(
+        self, stage: StageState, book_stage: book.Stage, match: _Match, body: Payload
+    ) -> None:
         """Log and deliver the earlier results in `body`, as if this job had computed them."""
         scheduler = self.scheduler
         (lo, hi, earlier_lo, row) = match
@@ -381,7 +392,7 @@ class Reuser:
             return
         # A reused task doesn't run, so it opens none of its nested stages. Later stages would then
         # get lower indexes than before, and thus other seeds. Empty stages use up those indexes.
-        for task, name in match.among(earlier.nested):
+        for task, name in match.among(book_stage.nested):
             index = scheduler.ledger.next_stage
             parent = (stage.index, task)
             scheduler.ledger.next_stage += 1
@@ -392,7 +403,7 @@ class Reuser:
             )
             scheduler.recorder.again(StageClosed(index, 0))
         # The blobs that the earlier tasks stored now count as stored by the new ones.
-        for task, part in match.among(earlier.blobs):
+        for task, part in match.among(book_stage.blobs):
             self.counts.add(part.blob, (stage.index, task))
             stored_by = scheduler.me, (stage.index, task)
             scheduler.recorder.stored(*stored_by, part.blob, part.size, part.is_file)
@@ -431,13 +442,18 @@ def _has_files(body: Payload) -> bool:
 
 
 def _by_hash(
-    source: _EarlierStage, lo: int, count: int, digest: bytes, data: bytes | None, is_seeded: bool
+    earlier_stage: _EarlierStage,
+    lo: int,
+    count: int,
+    digest: bytes,
+    data: bytes | None,
+    is_seeded: bool,
 ) -> Iterator[tuple[int, int, int]]:
     """Yield (lo, hi, earlier lo) for calls that equal earlier ones of which only a hash is known.
 
     Submitted calls may be grouped differently in each run, so they are also looked up one by one.
     """
-    if not source.starts_by_hash:
+    if not earlier_stage.starts_by_hash:
         return
     # Each lookup is (first task, number of tasks, hash). A call's key is the hash that a segment
     # with only that call would have.
@@ -445,7 +461,7 @@ def _by_hash(
     keys_by_call = Arguments().keys_of(count, b"", data) if count > 1 else None
     lookups += [(task, 1, key) for task, keys in enumerate(keys_by_call or (), lo) for key in keys]
     for first, size, key in lookups:
-        starts = source.starts_by_hash.get(key, [])
+        starts = earlier_stage.starts_by_hash.get(key, [])
         # Prefer the same position. Calls that may use their seeds can match only there, because a
         # seed depends on the position.
         if starts and (first in starts or not is_seeded):

@@ -229,13 +229,13 @@ def _pivot_statement(node: exp.Expr) -> None:
         )
         select = _unpivot(node.this, node.expressions, name, values, keeps_nulls=False)
     else:
-        totals = node.args.get("using") or [call("count", exp.Star())]
-        select = _pivot(node.this, node.expressions, totals, node.args.get("group"))
+        aggregates = node.args.get("using") or [call("count", exp.Star())]
+        select = _pivot(node.this, node.expressions, aggregates, node.args.get("group"))
     node.replace(select)
 
 
 def _pivot(
-    source: exp.Expr, keys: list[exp.Expr], totals: list[exp.Expr], group: exp.Expr | None
+    source: exp.Expr, keys: list[exp.Expr], aggregates: list[exp.Expr], group: exp.Expr | None
 ) -> exp.Select:
     """Return a query with a column for each of `totals` and each combination of the `keys`.
 
@@ -254,12 +254,14 @@ def _pivot(
             exp.NullSafeEQ(this=exp.paren(key.this), expression=_constant(value.unalias()))
             for key, value in zip(keys, values, strict=True)
         ]
-        for total in totals:
-            item = exp.Alias(this=total.unalias().copy())
+        for aggregate in aggregates:
+            item = exp.Alias(this=aggregate.unalias().copy())
             for each in list(filter(is_aggregate, item.find_all(exp.Anonymous))):
                 with_filter(each, exp.and_(*tests))
             name_parts = [value.alias or _label(value) for value in values]
-            name_parts += [total.alias or write(total)] if total.alias or totals[1:] else []
+            name_parts += (
+                [aggregate.alias or write(aggregate)] if aggregate.alias or aggregates[1:] else []
+            )
             item.set("alias", identifier("_".join(name_parts)))
             items.append(item)
     if group:
@@ -267,7 +269,7 @@ def _pivot(
         return select_from(source, *group_keys, *items).group_by(*group.expressions, copy=False)
     used_columns = [
         column
-        for each in [*(key.this for key in keys), *totals]
+        for each in [*(key.this for key in keys), *aggregates]
         for column in each.find_all(exp.Column)
     ]
     select = select_from(source, _all_except(used_columns), *items)
@@ -305,9 +307,9 @@ def _unpivot(
     The two lists are unnested in step. A label is first written as `alias(jan)`, which a later rule
     replaces with the column's name as its table spells it.
     """
-    plain = [each.unalias() for each in columns]
-    is_plain = all(isinstance(each, exp.Column) for each in plain)
-    if not is_plain or len(values) != 1 or not values[0].name:
+    bare_columns = [each.unalias() for each in columns]
+    are_all_columns = all(isinstance(each, exp.Column) for each in bare_columns)
+    if not are_all_columns or len(values) != 1 or not values[0].name:
         raise _RefusedError(
             "UNPIVOT takes a list of columns and makes one column of values. "
             "Write a UNION ALL for anything else",
@@ -320,9 +322,9 @@ def _unpivot(
     value = identifier(values[0].name)
     select = select_from(
         source,
-        _all_except(plain),
+        _all_except(bare_columns),
         aliased(call("unnest", exp.Array(expressions=labels)), name.name),
-        exp.Alias(this=call("unnest", exp.Array(expressions=plain)), alias=value),
+        exp.Alias(this=call("unnest", exp.Array(expressions=bare_columns)), alias=value),
     )
     if keeps_nulls:
         return select

@@ -209,7 +209,9 @@ def _filtered_total(node: exp.Expr, context: Context) -> Replacement:
     # outermost.
     enclosing = node.find_ancestor(exp.From, exp.Join, exp.CTE, exp.Select)
     is_operand_of_in = node.parent is not None and node.parent.arg_key == "query"
-    is_table = is_operand_of_in or (enclosing is not None and not isinstance(enclosing, exp.Select))
+    is_written_as_table = is_operand_of_in or (
+        enclosing is not None and not isinstance(enclosing, exp.Select)
+    )
     group = node.args.get("group")
     # 2. Decide whether a filter could do harm. For a ROLLUP the LIMIT is costly: it is too large
     # for a distributed plan, so one task runs the query. A ROLLUP therefore gets it only if some
@@ -222,8 +224,8 @@ def _filtered_total(node: exp.Expr, context: Context) -> Replacement:
     )
     # A filter on a random key would draw that key again (apache/datafusion#25415).
     needs_limit = has_total or (group and any(map(is_volatile, [group, *node.expressions])))
-    is_read_as_table = is_table or (enclosing is not None and is_total(node))
-    if not is_read_as_table or not needs_limit or is_correlated(node) or node.args.get("limit"):
+    is_planned_as_table = is_written_as_table or (enclosing is not None and is_total(node))
+    if not is_planned_as_table or not needs_limit or is_correlated(node) or node.args.get("limit"):
         return None
     # 3. Add a LIMIT that drops nothing: a total has one row, and no query has 2**62 groups. Within
     # a UNION, brackets keep the LIMIT from applying to the whole union.

@@ -69,26 +69,26 @@ class Layout(NamedTuple):
 
 
 def guess(
-    blocks: Iterator[bytes], kind: str, options: Options, model: Layout | None = None
+    blocks: Iterator[bytes], file_format: str, options: Options, model: Layout | None = None
 ) -> tuple[Layout, Iterator[bytes]]:
     """Return the layout of the file whose lines are in `blocks`, and the blocks from its header on.
 
     `model` is the layout of the table's first file. An empty file's layout has no names.
     """
-    skip = options.get("skip", 0)
-    blocks = without_lines(blocks, skip)
+    user_skip = options.get("skip", 0)
+    blocks = without_lines(blocks, user_skip)
     # Look at the start of the file, and put it back for the caller.
     head = _head(blocks)
     blocks = itertools.chain([head], blocks)
-    if model and not skip and _has_layout(head, model):
+    if model and not user_skip and _has_layout(head, model):
         return model, blocks
     # 1. Find the delimiter and the quoting. A delimiter such as ", " means a comma with padding.
     sample, skipped_lines, declared_delim = _sample(head)
-    delim = options.get("delim") or declared_delim or ("\t" if kind == "tsv" else "")
+    delim = options.get("delim") or declared_delim or ("\t" if file_format == "tsv" else "")
     is_padded = len(delim) == 2 and delim[1] == " " != delim[0]
     syntax = _syntax(sample, delim[0] if is_padded else delim, options)
     raw_rows, rows = _rows(sample, syntax)
-    doubts = _doubts_of_tabs(sample, syntax, rows, options) if kind == "tsv" else {}
+    doubts = _doubts_of_tabs(sample, syntax, rows, options) if file_format == "tsv" else {}
     # 2. Skip the title. A row with quotes may span several lines, and `skip` counts lines.
     title_row_count = 0 if "skip" in options else title_rows(rows, options.get("header", True))
     skipped_lines += _line_count(raw_rows[:title_row_count])
@@ -108,7 +108,7 @@ def guess(
         return Layout(syntax, (), 0, b"", 0, is_padded=False, doubts={}), blocks
     # 3. Decide whether the next row is a header. The layout's `names`, `header` and `unnamed` are
     # placeholders until `_with_names` has done so.
-    layout = Layout(syntax, (), skip + skipped_lines, b"", 0, is_padded, doubts)
+    layout = Layout(syntax, (), user_skip + skipped_lines, b"", 0, is_padded, doubts)
     first_line, model_names = (
         raw_rows[title_row_count].rstrip(b"\r\n"),
         model.names if model else (),
@@ -312,9 +312,9 @@ def _delimiter_score(rows: list[Row]) -> tuple[float, bool, float, int]:
     For example, ";" and "," both split `a;b,c` in two. But if the next row is `1;2`, only ";" gives
     it the same width.
     """
-    title = title_rows(rows, has_header=True)
-    has_title = any(map(any, rows[:title]))
-    rows = [row for row in rows[title:] if row != [""]]
+    title_row_count = title_rows(rows, has_header=True)
+    has_title = any(map(any, rows[:title_row_count]))
+    rows = [row for row in rows[title_row_count:] if row != [""]]
     if not rows or len(rows[0]) == 1:
         return 0, False, 0, 0
     width = len(rows[0])
