@@ -115,8 +115,8 @@ def notable_tasks(trace: JobTrace) -> NotableTasks:
     }
     # A machine that has gone silent may still be running its copy.
     places = {(row.key, row.peer) for row in rows if row.state in (kinds.RUNNING, LOST)}
-    machines = Counter(key for key, _ in places)
-    copied = {row.key: None for row in running if machines[row.key] > 1}
+    machine_counts = Counter(key for key, _ in places)
+    copied = {row.key: None for row in running if machine_counts[row.key] > 1}
     notable = [row for row in rows if row.state in (kinds.RUNNING, LOST, kinds.FAILED)]
     return NotableTasks(notable, [*slow], [*copied])
 
@@ -202,15 +202,15 @@ def _charge_script(job: _Job) -> _Charges:
     seconds_by_leader: dict[str, float] = defaultdict(float)
     for lane in job.trace.lanes:
         # Keep the spans whose average step is longer than the ordinary cost of making a call.
-        steps = [
+        script_spans = [
             (lane, span)
             for _, span in lane.spans(kinds.SCRIPT)
             if span.busy_us >= span.count * SCRIPT_STEP_MIN_S * 1e6
         ]
-        if steps:
+        if script_spans:
             downloads = lane.spans(kinds.DOWNLOAD)
             seconds_by_leader[lane.peer] += job.total(
-                job.profile(steps), unless=job.profile(downloads)
+                job.profile(script_spans), unless=job.profile(downloads)
             )
     # Each new leader runs the script again. The longest run shows what the script costs by itself,
     # and the others are the cost of the takeovers.
@@ -382,7 +382,7 @@ def _idle_s(job: _Job, peer: str, transfers: _Transfers) -> float:
     worker_count = len({span.track for _, span in task_spans}) or 1
     # A backlog is a long, unbroken series of several transfers of results. The link is then the
     # bottleneck, and workers whose results only join that queue are as good as idle.
-    backlog_profile = job.profile(
+    queue_profile = job.profile(
         (lane, span)
         for series in _long_series(transfers, QUEUE_MIN_S)
         if sum(span.count for _, span in series) > 1
@@ -391,9 +391,9 @@ def _idle_s(job: _Job, peer: str, transfers: _Transfers) -> float:
     )
     # In each slice, `level / worker_count` of the workers were busy. Their work counts only for the
     # part of the slice without a backlog, which is `1 - share`.
-    levels = zip(job.profile(task_spans), backlog_profile, strict=True)
+    levels = zip(job.profile(task_spans), queue_profile, strict=True)
     return job.total(
-        transfer_profile, unless=(level / worker_count * (1 - share) for level, share in levels)
+        transfer_profile, unless=(busy / worker_count * (1 - queued) for busy, queued in levels)
     )
 
 

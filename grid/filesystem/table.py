@@ -301,13 +301,13 @@ class Table:
         if isinstance(entry, PackedFile):
             return 1
         self.bytes += sign * cost(key, entry)
-        files = 0
+        file_count = 0
         for file, count, _ in origins(entry):
-            files += count
+            file_count += count
             self.links[file.blob] += sign * count
             if not self.links[file.blob]:
                 self.links.pop(file.blob)
-        return files
+        return file_count
 
 
 def is_below(path: str, folder: str) -> bool:
@@ -376,20 +376,22 @@ def _decompress(key: str, block: Block) -> Sequence[tuple[str, File]]:
     merged, and an exception would stop every replica.
     """
     prefix = shared_start(key, block.last)
-    files = [file for file, _, _ in block.origins]
+    origin_records = [file for file, _, _ in block.origins]
     try:
         # The limit stops a decompression bomb. It is twice what the paths of a full block can take.
         data = zlib.decompressobj().decompress(block.columns, 2 * BLOCK_FILES_MAX * PATH_BYTES_MAX)
-        names, origin_indexes, gaps, sizes = msgspec.msgpack.decode(data, type=_Columns)
+        path_endings, origin_indexes, gaps, sizes = msgspec.msgpack.decode(data, type=_Columns)
         # The running total of gaps and sizes is the offset at which each file ends in its pack.
         ends = accumulate(map(sum, zip(gaps, sizes, strict=True)))
-        rows = zip(names, map(files.__getitem__, origin_indexes), ends, sizes, strict=True)
+        rows = zip(
+            path_endings, map(origin_records.__getitem__, origin_indexes), ends, sizes, strict=True
+        )
         return [
             (
-                prefix + name,
+                prefix + ending,
                 PackedFile(origin.blob, origin.modified_s, origin.dot, b"", (end - size, size)),
             )
-            for name, origin, end, size in rows
+            for ending, origin, end, size in rows
             if size <= end <= BLOB_BYTES_MAX
         ][:BLOCK_FILES_MAX]
     except (zlib.error, ValueError, IndexError):

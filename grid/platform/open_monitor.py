@@ -310,19 +310,21 @@ class _Process:
         else:
             call.resume()
 
-    def _log_call(self, call: PausedCall, file: int, path: str, missing: str) -> None:
+    def _log_call(self, call: PausedCall, file: int, path: str, missing_suffix: str) -> None:
         """Log how a call uses a file in the process's folder, and adopt a lower file for a write.
 
         `file` is a descriptor of `path`. If the call's file doesn't exist, they belong to the
         deepest folder that does, and `missing` is the rest of the path.
         """
-        name = os.path.normpath(os.path.join(self._name(path), missing))
-        size = open_log.ABSENT if missing else os.fstat(file).st_size
+        name = os.path.normpath(os.path.join(self._name(path), missing_suffix))
+        size = open_log.ABSENT if missing_suffix else os.fstat(file).st_size
         if call.purpose == LINK:
             open_log.ask_for_scan(self.watched.root)
-        elif call.purpose == REMOVE and missing:
+        elif call.purpose == REMOVE and missing_suffix:
             self._log_once(Entry(open_log.REMOVED, name))
-        elif _only_reads(call) and not missing and self._log_once(Entry(open_log.READ, name)):
+        elif (
+            _only_reads(call) and not missing_suffix and self._log_once(Entry(open_log.READ, name))
+        ):
             self._read_bytes += size
         # These entries say whether a write appends to the file or keeps its content.
         for kind in open_log.kinds_of_open(call.flags, size):
@@ -438,19 +440,19 @@ class _Process:
             return True
         return os.fstat(file).st_size > 2 * bytes_max and call.program not in COPYING_PROGRAMS
 
-    def _answer_with_shared(self, call: PausedCall, own: str, shared: str) -> str:
+    def _answer_with_shared(self, call: PausedCall, stub_path: str, shared_path: str) -> str:
         """Answer a call with the file `shared`, or return that path if it must be filled first.
 
         `own` is the path of the process's own stub, which the call was about to open.
         """
         assert self._table is not None
-        with open(shared, "rb", buffering=0) as file:
+        with open(shared_path, "rb", buffering=0) as file:
             if self._table.content_of(file.fileno()) is not None:
-                return shared
+                return shared_path
             # The worker must hear from inotify that its file was read, in case it is written later.
-            with open(own, "rb", buffering=0) as stub:
+            with open(stub_path, "rb", buffering=0) as stub:
                 stub.read(1)
-            self._shared_inputs.add(shared)
+            self._shared_inputs.add(shared_path)
             _answer_with_file(call, f"/proc/self/fd/{file.fileno()}")
         return ""
 
@@ -460,9 +462,9 @@ class _Process:
         Memory maps and the descriptors of another process can't be changed, and get a warning.
         """
         for number in _descriptors(call.pid, call.outdates):
-            with open(f"/proc/{call.pid}/fdinfo/{number}", "rb") as facts:
+            with open(f"/proc/{call.pid}/fdinfo/{number}", "rb") as fdinfo:
                 # The text begins with "pos: OFFSET flags: OCTAL".
-                _, offset, _, flags, *_ = facts.read().split()
+                _, offset, _, flags, *_ = fdinfo.read().split()
             with open(path, "rb", buffering=0) as file:
                 file.seek(int(offset))
                 call.replace(number, file.fileno(), int(flags, 8))

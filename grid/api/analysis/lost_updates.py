@@ -210,12 +210,12 @@ def _plan_checks(
         return {}
     # Step 2. `plain` turns a key of `uses.variables` into the name that the user wrote.
     reseeded_names = _generator_names(uses)
-    name = getattr(function, "__qualname__", "")
-    if reseeded_names and name not in _notified:
-        _notified.add(name)
+    function_name = getattr(function, "__qualname__", "")
+    if reseeded_names and function_name not in _notified:
+        _notified.add(function_name)
         generator_names = ", ".join(sorted(set(map(plain, reseeded_names))))
         tell(
-            f"{name} draws from {generator_names}, which is reseeded for each task, "
+            f"{function_name} draws from {generator_names}, which is reseeded for each task, "
             "so the random numbers differ from those of a plain loop. "
             "If they must match, give each call its own seed and generator"
         )
@@ -232,7 +232,7 @@ def _plan_checks(
         given,
         argument_parts,
         reseeded_ids,
-        lambda: {name.rpartition(".")[2]} | mentioned(uses.codes),
+        lambda: {function_name.rpartition(".")[2]} | mentioned(uses.codes),
         later_reads,
     )
     entries = library_updates.plan(values, argument_parts, later_reads)
@@ -297,7 +297,7 @@ def _lazy_reads(later: Later) -> tuple[tuple[str, Path], ...]:
 
 
 def _paths_read_later(
-    uses: Uses, given: Iterable[Any], later: Callable[[], Later]
+    uses: Uses, given: Iterable[Any], later_reads: Callable[[], Later]
 ) -> tuple[_Reads, _Reads]:
     """Return the script's later reads of everything that tasks can change.
 
@@ -326,11 +326,11 @@ def _paths_read_later(
     paths_by_id: dict[int, set[Path]] = {
         id(each): set() for each in changeable if _is_mutable(each)
     }
-    for value, paths in later().roots:
+    for value, paths in later_reads().roots:
         for path in paths:
             _follow_path(value, path, paths_by_id, DEPTH_MAX)
     # 3. For each variable, add the reads of its name.
-    paths_by_name = later().paths
+    paths_by_name = later_reads().paths
     closure_names = {name for code in uses.codes for name in code.co_freevars}
     variable_reads = {}
     argument_reads = _Reads()
@@ -357,9 +357,9 @@ def _paths_read_later(
     # 4. Merge the reads of the arguments by category, since an `id` means nothing to a worker.
     for item in sample_arguments:
         paths = paths_by_id[id(item)] | paths_by_id.get(id(bases.get(id(item))), set())
-        name = sort_of(item)
-        if watched_paths := distinct(item, paths.union(argument_reads.get(name, ()))):
-            argument_reads[name] = watched_paths
+        category = sort_of(item)
+        if watched_paths := distinct(item, paths.union(argument_reads.get(category, ()))):
+            argument_reads[category] = watched_paths
     return variable_reads, argument_reads
 
 

@@ -219,8 +219,8 @@ def _copy(source: str, path: str) -> None:
     with FileIO(source) as file, FileIO(path, "w") as target, contextlib.ExitStack() as stack:
         offset, size, origin = 0, os.fstat(file.fileno()).st_size, file
         if content := table.content_of(file.fileno()):
-            blob = requests.current().fetch(content.blob.hex(), content.blob_size)
-            offset, origin = content.offset, stack.enter_context(FileIO(blob))
+            blob_path = requests.current().fetch(content.blob.hex(), content.blob_size)
+            offset, origin = content.offset, stack.enter_context(FileIO(blob_path))
         copy_range(origin.fileno(), target.fileno(), offset, size)
     shutil.copystat(source, path)
 
@@ -258,9 +258,9 @@ def drop_unused(root: str) -> None:
 
 
 @contextlib.contextmanager
-def locked(root: str) -> Iterator[str]:
+def locked(sibling: str) -> Iterator[str]:
     """Lock the folder `SHARED` beside `root` against other processes, and yield its path."""
-    os.makedirs(folder := os.path.join(os.path.dirname(root), SHARED), exist_ok=True)
+    os.makedirs(folder := os.path.join(os.path.dirname(sibling), SHARED), exist_ok=True)
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)

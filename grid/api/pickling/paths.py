@@ -100,12 +100,12 @@ def portable_file(path: Any) -> Any:
 
 
 @functools.lru_cache(maxsize=1024)
-def _portable_file(path: str, search: tuple[str, ...]) -> Any:
+def _portable_file(path: str, sys_path: tuple[str, ...]) -> Any:
     portable_path = portable(path)
     if portable_path is not path:
         return portable_path
     for folder in sorted(
-        {entry.rstrip(os.sep) for entry in search if os.path.isabs(entry)}, key=len, reverse=True
+        {entry.rstrip(os.sep) for entry in sys_path if os.path.isabs(entry)}, key=len, reverse=True
     ):
         if path.startswith(folder + os.sep):
             return PortablePath(_PATH + path[len(folder) :])

@@ -343,21 +343,21 @@ def chunks_of(
     single item) and buffers.
     """
     view = memoryview(data)
-    kind, _, rows, out_of_band, start, classes_length = read_tables(view)
-    offset = start + classes_length
+    kind, _, rows, out_of_band, classes_start, classes_length = read_tables(view)
+    offset = classes_start + classes_length
     first_buffer = 0
     chunks = []
-    for length, count, buffer_count in rows:
+    for length, scalar_count, buffer_count in rows:
         chunks.append(
             (
                 view[offset : offset + length],
-                count,
+                scalar_count,
                 out_of_band[first_buffer : first_buffer + buffer_count],
             )
         )
         offset = offset + length
         first_buffer = first_buffer + buffer_count
-    return kind, view[start : start + classes_length], chunks
+    return kind, view[classes_start : classes_start + classes_length], chunks
 
 
 def load_segment(
@@ -416,8 +416,8 @@ def _load_chunks(
     loads = pickle.loads
     items: list[Any] = []
     index = first_buffer = 0
-    for length, count, buffer_count in rows:
-        end_index = index + (count or 1)
+    for length, scalar_count, buffer_count in rows:
+        end_index = index + (scalar_count or 1)
         if end_index > lo and (hi is None or index < hi):
             chunk = view[start : start + length]
             try:
@@ -436,7 +436,7 @@ def _load_chunks(
                     error_type,
                 )
                 raise
-            if not count:
+            if not scalar_count:
                 items.append(value)
             elif index < lo or (hi is not None and end_index > hi):
                 items.extend(value[max(lo - index, 0) : None if hi is None else hi - index])

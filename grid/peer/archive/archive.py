@@ -146,15 +146,15 @@ class Archive(Mapping[JobId, ArchivedJob]):
         return len(self.entries)
 
     def __getitem__(self, job: JobId) -> ArchivedJob:
-        archived_job = self._loaded.get(job)
-        if archived_job is None:
+        ended = self._loaded.get(job)
+        if ended is None:
             contents = self._read(self._path(job)) if job in self else None
             if contents is None:
                 raise KeyError(job)
             _, spec, outcome, description = contents
-            archived_job = ArchivedJob(job, spec, outcome, self._folder / job.hex(), description)
-        self._cache(archived_job)
-        return archived_job
+            ended = ArchivedJob(job, spec, outcome, self._folder / job.hex(), description)
+        self._cache(ended)
+        return ended
 
     # ---- starting ----
 
@@ -247,12 +247,12 @@ class Archive(Mapping[JobId, ArchivedJob]):
         return ended_s if abs(now_s - ended_s) < JUST_ENDED_S else now_s
 
     def _record(
-        self, job: JobId, spec: JobSpec, outcome: Outcome, shown: Description
+        self, job: JobId, spec: JobSpec, outcome: Outcome, description: Description
     ) -> IndexRecord:
         """Build a job's index entry and its row of `grid jobs`. This reads the job's folder."""
         path = self._path(job)
         since_s = folders.kept_since(path, self._since_s(job, outcome.ended_s))
-        row = summary(describe(job, spec, outcome.state, outcome, shown))
+        row = summary(describe(job, spec, outcome.state, outcome, description))
         # `blobs` maps ids to sizes, and its order matters. The first `output_blobs` hold output
         # files: those that the outcome names, and this machine's part of those that are spread over
         # the grid (`held_sizes`). The rest are kept only for `--reuse`.
@@ -344,12 +344,12 @@ class Archive(Mapping[JobId, ArchivedJob]):
         return Notice(job, end=replace(end, spec=SignedSpec(b"", b"", ())))
 
     def bury_running(
-        self, spec: JobSpec, shown: Description, why: str, order: Notice | None
+        self, spec: JobSpec, description: Description, why: str, order: Notice | None
     ) -> None:
         """Leave a tombstone for a job that was removed before this peer had archived it."""
-        job = bytes.fromhex(shown.id)
-        entry = Entry(job, spec.owner, name_hash(shown.name), spec.created_s, time.time())
-        self._tombstones.put([(entry, _tombstone(shown, why, order))], durable=True)
+        job = bytes.fromhex(description.id)
+        entry = Entry(job, spec.owner, name_hash(description.name), spec.created_s, time.time())
+        self._tombstones.put([(entry, _tombstone(description, why, order))], durable=True)
 
     def bury(self, job: JobId, tombstone: Tombstone) -> None:
         """Replace the details of a job's tombstone."""

@@ -98,13 +98,13 @@ async def enrol(
         addresses = _newest(*addresses, *via)
         write_file(home.roster, roster.dump())
     else:
-        root = Identity.generate()
+        root_key = Identity.generate()
         now_s = time.time()
-        membership = Membership.found(identity, root, now_s)
+        membership = Membership.found(identity, root_key, now_s)
         addresses = []
         write_file(
             home.roster,
-            codec.encode([self_admitted(membership.chain, identity, name, root, now_s)]),
+            codec.encode([self_admitted(membership.chain, identity, name, root_key, now_s)]),
         )
     save(home, membership, addresses)
     return membership, addresses
@@ -162,8 +162,8 @@ def take_new_identity(home: Home, *, invited: bool) -> None:
     else:
         home.membership.unlink(missing_ok=True)
     write_file(home.identity, new_identity.seed)
-    for job in sorted({journal.parent for journal in home.jobs.glob("*/raft-*")}):
-        aside.set_aside(job, reason="")
+    for job_folder in sorted({journal.parent for journal in home.jobs.glob("*/raft-*")}):
+        aside.set_aside(job_folder, reason="")
 
 
 def load(home: Home, identity: Identity) -> tuple[Membership, list[Address]] | None:
@@ -297,16 +297,16 @@ def role_despite(home: Home, invite_text: str) -> str:
     if saved is None or saved[0].grid != invite.grid:
         return ""
     if any(
-        each.claim.key == identity.public
-        for each in load_roster(home, saved[0]).uses(invite.key.public, invite.terms)
+        admission.claim.key == identity.public
+        for admission in load_roster(home, saved[0]).uses(invite.key.public, invite.terms)
     ):
         return ""
     return ROLE_NAMES.get(saved[0].roles, "member")
 
 
-def save(home: Home, membership: Membership, known: list[Address]) -> None:
+def save(home: Home, membership: Membership, addresses: list[Address]) -> None:
     """Durably write the membership and other members' addresses (`known`). Raises OSError."""
-    write_file(home.membership, codec.encode((membership.grid, membership.chain, tuple(known))))
+    write_file(home.membership, codec.encode((membership.grid, membership.chain, tuple(addresses))))
 
 
 def _parse_invite(text: str) -> Invite:

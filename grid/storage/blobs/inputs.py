@@ -224,39 +224,43 @@ class InputTree:
             # If the file was removed or changed, the pack is extracted and counted anew.
             self._used_bytes -= self._extracted.pop(pack.blob, 0)
             files = pack.files
-            size = sum(each.size for each in files)
+            files_bytes = sum(each.size for each in files)
             is_evictable = self._is_evictable(pack.blob)
             # Make room by evicting the oldest packs, unless this one could never fit anyway.
-            while is_evictable and size <= self.room_bytes and self._needs_eviction(size):
+            while (
+                is_evictable
+                and files_bytes <= self.room_bytes
+                and self._needs_eviction(files_bytes)
+            ):
                 if (oldest := next(filter(self._is_evictable, self._extracted), None)) is None:
                     break
                 await self._evict(oldest)
             # An evictable pack only has to fit by itself. The total may then exceed the room while
             # several packs are being fetched, because those can't be evicted yet.
-            if size + (0 if is_evictable else self._used_bytes) > self.room_bytes:
+            if files_bytes + (0 if is_evictable else self._used_bytes) > self.room_bytes:
                 raise StoreFull(
                     self.folder,
-                    size,
+                    files_bytes,
                     "the job's input files exceed its disk limit: on that machine, free some space "
                     "or raise the limit with grid set --scratch",
                 )
             # Count the bytes before the download, so that concurrent calls see them as taken.
-            self._used_bytes += size
+            self._used_bytes += files_bytes
             try:
-                path = await self._blobs.path(pack.blob, pack.size)
+                pack_path = await self._blobs.path(pack.blob, pack.size)
                 # A pack that is one large file is hard-linked, which leaves nothing to extract.
-                if self.links and may_link and self._link(path, pack, files[0]):
+                if self.links and may_link and self._link(pack_path, pack, files[0]):
                     del files[0]
                 if files:
-                    await self._store.disk.run(self._extract, path, files)
+                    await self._store.disk.run(self._extract, pack_path, files)
             except BaseException as error:
-                self._used_bytes -= size
+                self._used_bytes -= files_bytes
                 if isinstance(error, OSError) and is_full(error):
                     raise StoreFull(
                         self.folder, pack.size, "the disk is full; free some space"
                     ) from None
                 raise
-            self._extracted[pack.blob] = size
+            self._extracted[pack.blob] = files_bytes
 
     def _needs_eviction(self, size: int) -> bool:
         """Return True if files should be evicted before this many more bytes are extracted."""
@@ -290,7 +294,7 @@ class InputTree:
                 else:
                     extractor.defer(file, self.manifest.packs[file.pack].size, self._stubs)
 
-    def _link(self, path: Path, pack: Pack, file: InputFile) -> bool:
+    def _link(self, pack_path: Path, pack: Pack, file: InputFile) -> bool:
         """Link a file if it is the whole pack at `path`, and return False if it needs a copy.
 
         Hard links share their mode and time, so the blob is first given those of the input file
@@ -301,17 +305,17 @@ class InputTree:
             return False
         with suppress(OSError), closing(Extractor(self.folder)) as extractor:
             if self._store.restamp(pack.blob, mode_of(file), time_of(file)):
-                extractor.link(path, file)
+                extractor.link(pack_path, file)
                 return True
         return False
 
-    def _extract(self, path: Path, files: Sequence[InputFile]) -> None:
+    def _extract(self, pack_path: Path, files: Sequence[InputFile]) -> None:
         with closing(Extractor(self.folder)) as extractor:
             for file in files:
                 if self._stubs is not None and not self._is_command_file(file.name):
-                    fill(self.folder / file.name, path, self._stubs)
+                    fill(self.folder / file.name, pack_path, self._stubs)
                 else:
-                    extractor.extract(path, file)
+                    extractor.extract(pack_path, file)
 
     def _is_in_place(self, file: InputFile) -> bool:
         """Return whether an extracted file is still in place, with its size and mode.

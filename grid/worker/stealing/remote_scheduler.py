@@ -217,11 +217,11 @@ class RemoteScheduler:
         # not have set that hash for tasks that it ran itself.
         for stage, lo, hi in task_ranges:
             if held_stage := self.runner.store.stages.get(stage):
-                for held in (
+                for held_segment in (
                     held_stage.held[segment.first]
                     for segment in held_stage.segments.overlapping(lo, hi)
                 ):
-                    held.blob = held.digest or hash_of(held.body or b"")
+                    held_segment.blob = held_segment.digest or hash_of(held_segment.body or b"")
         grant = Grant(self.job, self.epoch, self._me, 0, task_ranges, ())
         self.intake.chains.add([Link(self._me, grant, sign(grant, GRANT_DOMAIN, self._identity))])
         self._stored_blobs.extend(stored)
@@ -328,11 +328,11 @@ class RemoteScheduler:
         # `Have` messages get no acknowledgement, so we repeat those of all tasks that we still
         # hold. A leader that got a result without its `Have` would not know of the task's blobs,
         # and would let them be deleted at the next checkpoint.
-        held = self.held()
+        held_tasks = self.held()
         blobs = [
             (blob, size, (stage, index), is_file)
             for blob, size, (stage, index), is_file in self._stored_blobs
-            if index in held.get(stage, ())
+            if index in held_tasks.get(stage, ())
         ]
         haves = self._have_messages(blobs)
         for message in (*self.intake.proofs(), *haves, *self.completions.unacknowledged()):
@@ -389,7 +389,7 @@ class RemoteScheduler:
             # them first, so that the leader never finds them unclaimed.
             self._claim()
         self._outgoing.post(granter, GrantTaken(self.job, grant.number))
-        count = sum(work.size for work in task_ranges)
+        count = sum(task_range.size for task_range in task_ranges)
         # Record the transfer in this machine's part of the job's timeline.
         self._data.lane.mark(trace.STEAL, granter, count)
         self._forget_old_stages()
@@ -401,10 +401,10 @@ class RemoteScheduler:
         The leader doesn't say when a stage has ended. We do this only after a grant, because a
         request for tasks lists the known stages, and its answer relies on that list.
         """
-        old = sorted(self.runner.store.stages)[: -limits.HELPER_STAGES_KEPT]
-        if old and not self.intake.accepting:
-            held = self.held()
-            self.intake.remove([stage for stage in old if stage not in held])
+        old_stages = sorted(self.runner.store.stages)[: -limits.HELPER_STAGES_KEPT]
+        if old_stages and not self.intake.accepting:
+            held_tasks = self.held()
+            self.intake.remove([stage for stage in old_stages if stage not in held_tasks])
 
     # ---- reports from the runner ----
 
@@ -556,8 +556,8 @@ class RemoteScheduler:
                     for lo, hi in parts
                     if lo < hi
                 ]
-                for work in task_ranges:
-                    self.runner.drop(*work, lets_load=True)
+                for task_range in task_ranges:
+                    self.runner.drop(*task_range, lets_load=True)
                 self.granter.forget(task_ranges)
                 self._release_segments(task_ranges)
             case TaskSaved():
@@ -584,12 +584,16 @@ class RemoteScheduler:
         a saved state from which the script can resume.
         """
         store = self.runner.store
-        granted = {work.stage for work in self.granter.held()}
+        granted_stages = {task_range.stage for task_range in self.granter.held()}
         if self.intake.accepting:
             # A grant that is being accepted may need this data. The next checkpoint will free it.
             return
         self.intake.remove(
-            [stage for stage in store.stages if stage < message.next_stage and stage not in granted]
+            [
+                stage
+                for stage in store.stages
+                if stage < message.next_stage and stage not in granted_stages
+            ]
         )
         if self.runner.is_retired or self._siblings:
             # Blobs are protected from deletion for the job as a whole, and this workspace can't
@@ -599,10 +603,10 @@ class RemoteScheduler:
         # stage's tasks may have stored blobs that are missing from the leader's list of needed
         # blobs.
         if all(stage < message.next_stage for stage in store.stages):
-            segments = (
-                held.blob for stage in store.stages.values() for held in stage.held.values()
+            segment_blobs = (
+                segment.blob for stage in store.stages.values() for segment in stage.held.values()
             )
-            needed = Needed([*store.functions, *segments], message.needed)
+            needed = Needed([*store.functions, *segment_blobs], message.needed)
             self._data.release(needed)
             self._stored_blobs = deque(
                 (each for each in self._stored_blobs if each[0] in needed), STORED_BLOBS_MAX
@@ -614,20 +618,20 @@ class RemoteScheduler:
         `path` is the downloaded body, if that was too large for the message. A result is then
         passed to the worker as a link to that file. Any other body is sent through the socket.
         """
-        frame = relayed(message, wire.to_child_decoder)
+        to_worker = relayed(message, wire.to_child_decoder)
         self._has_actor_answers |= message.has_actors
         for worker in self.runner.workers:
             if worker.token == message.token:
-                if path is not None and isinstance(frame, wire.Result):
-                    frame = wire.Result(
-                        frame.stage,
-                        frame.lo,
-                        frame.hi,
+                if path is not None and isinstance(to_worker, wire.Result):
+                    to_worker = wire.Result(
+                        to_worker.stage,
+                        to_worker.lo,
+                        to_worker.hi,
                         self.runner.spool.link(str(path)),
-                        frame.skip,
+                        to_worker.skip,
                     )
                     path = None
-                worker.post(frame, path.read_bytes() if path else message.body)
+                worker.post(to_worker, path.read_bytes() if path else message.body)
                 return
 
     def _end_worker(self, peer: PeerId, token: int, why: str) -> None:
@@ -675,8 +679,8 @@ class RemoteScheduler:
         self._claimed_s = trio.current_time()
         own_tasks = self.held()
         self.intake.chains.keep(own_tasks)
-        all_tasks = [TaskRange(stage, 0, limits.TASKS_MAX) for stage in self.runner.store.stages]
-        self._release_unused_segments(own_tasks, all_tasks)
+        whole_stages = [TaskRange(stage, 0, limits.TASKS_MAX) for stage in self.runner.store.stages]
+        self._release_unused_segments(own_tasks, whole_stages)
         claimed_ranges = tuple(
             (stage, tuple(ranges)) for stage, ranges in self._with_siblings(own_tasks).items()
         )
@@ -769,12 +773,12 @@ class RemoteScheduler:
         """Return the tasks that this peer claims, including unacknowledged results, by stage."""
         return by_stage(self.completions.ranges(), self._unfinished())
 
-    def _with_siblings(self, table: StageTasks) -> StageTasks:
+    def _with_siblings(self, tasks_by_stage: StageTasks) -> StageTasks:
         """Add the tasks of the job's other workspaces to `table`, and return it."""
         for sibling in self._siblings:
             for stage, tasks in sibling.held().items():
-                table.setdefault(stage, RangeSet()).update(tasks)
-        return table
+                tasks_by_stage.setdefault(stage, RangeSet()).update(tasks)
+        return tasks_by_stage
 
     def _unfinished(self) -> StageTasks:
         return by_stage(self.granter.held(), self.runner.held())
@@ -787,12 +791,12 @@ class RemoteScheduler:
         """Free the segments in `ranges` that none of the `held` tasks uses."""
         store = self.runner.store
         nothing = RangeSet()
-        for index, lo, hi in ranges:
-            held_tasks = held.get(index, nothing)
-            stage = store.stages.get(index)
+        for stage_number, lo, hi in ranges:
+            held_tasks = held.get(stage_number, nothing)
+            stage = store.stages.get(stage_number)
             for segment in stage.segments.overlapping(lo, hi) if stage is not None else ():
                 if not held_tasks.touches(segment.first, segment.end):
-                    store.forget(index, segment.first, segment.end)
+                    store.forget(stage_number, segment.first, segment.end)
 
 
 def _bytes_per_character(text: str) -> int:
