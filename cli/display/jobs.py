@@ -96,17 +96,17 @@ def in_order(jobs: Sequence[JobRow]) -> list[JobRow]:
     )
 
 
-def by_urgency(jobs: Sequence[JobRow], failed_most: int | None = None) -> list[JobRow]:
+def by_urgency(jobs: Sequence[JobRow], urgent_failures_max: int | None = None) -> list[JobRow]:
     """Return the recently failed jobs, and then the stuck, running, queued and other ones.
 
-    Failed jobs that were retried, or are beyond the newest `failed_most`, follow the queue.
+    Failed jobs that were retried, or are beyond the newest `urgent_failures_max`, follow the queue.
     """
     since_s = time.time() - FAILURE_NEWS_S
     newest_first = in_order(jobs)
-    retried = {job.reuses for job in jobs}
-    failed = [job for job in newest_first if job.state == "failed" and job.id not in retried]
+    retried_ids = {job.reuses for job in jobs}
+    failed = [job for job in newest_first if job.state == "failed" and job.id not in retried_ids]
     urgent_failures = {
-        job.id for job in failed[:failed_most] if (job.ended_s or job.submitted_s) > since_s
+        job.id for job in failed[:urgent_failures_max] if (job.ended_s or job.submitted_s) > since_s
     }
 
     def rank(job: JobRow) -> tuple[int, int]:

@@ -145,8 +145,8 @@ class HostedJob:
         is_running = False
         if self.replica is not None:
             job_state = self.replica.job_state
-            entry = self._registry.board.get(self.job)
-            is_announced = entry is not None and entry.announcement.state == RUNNING
+            board_entry = self._registry.board.get(self.job)
+            is_announced = board_entry is not None and board_entry.announcement.state == RUNNING
             # Output shows that the script runs, unless the job goes through the queue. Such a job
             # may be waiting again, with the output of an earlier start.
             has_output = any(job_state.output_length.values()) and not queueing.queues(self.spec)
@@ -178,14 +178,14 @@ class HostedJob:
             self._row = row if answers.valid_row(row) else None
         return self._row
 
-    def enter(self, branch: bytes, same: tuple[int, int]) -> None:
+    def enter(self, branch: bytes, common_lengths: tuple[int, int]) -> None:
         """Switch the output files to another branch of the job.
 
-        The output of the two branches has a common prefix. `same` gives its length in bytes for
-        stdout and for stderr. The files are truncated to those lengths.
+        The output of the two branches has a common prefix. `common_lengths` gives its length in
+        bytes for stdout and for stderr. The files are truncated to those lengths.
         """
         self.output.filling = None
-        for fd, length in enumerate(same, start=1):
+        for fd, length in enumerate(common_lengths, start=1):
             self.output.log(fd).shorten(length)
         self.history = branch
         # If this write fails, the output is fetched from other peers again after a restart.
@@ -208,16 +208,16 @@ class HostedJob:
                 replica.branch.name.hex(),
                 list(replica.job_state.needs),
             )
-        elif (record := self.dormant) is not None:
-            description.epoch, description.leader = record.term, (record.leader or b"").hex()
-            description.replicas = [peer.hex() for peer in record.members]
+        elif (dormant := self.dormant) is not None:
+            description.epoch, description.leader = dormant.term, (dormant.leader or b"").hex()
+            description.replicas = [peer.hex() for peer in dormant.members]
         description.phase = self.life.phase.value
         description.waits_for = [dependency.label for dependency in self.pending_dependencies()]
-        if (final := self.shown) is not None:
+        if (final_description := self.shown) is not None:
             description = replace(
-                final,
-                needs=final.needs or description.needs,
-                branch=final.branch or description.branch,
+                final_description,
+                needs=final_description.needs or description.needs,
+                branch=final_description.branch or description.branch,
             )
         return describe(self.job, self.spec, self.state, self.output.outcome, description)
 
@@ -397,11 +397,16 @@ class JobRegistry:
                 error,
             )
         # Pass the existing `JobOutput` on, because the tasks' prints exist only in its memory.
-        source = run or hosted or archived_job
+        known_job = run or hosted or archived_job
         self._write_end(job)
         self.archived.add(
             ArchivedJob(
-                job, spec, outcome, folder, shown, source.output if source is not None else None
+                job,
+                spec,
+                outcome,
+                folder,
+                shown,
+                known_job.output if known_job is not None else None,
             )
         )
         for listener in self.on_archived:
@@ -441,15 +446,15 @@ class JobRegistry:
 
     def _write_end(self, job: JobId) -> bool:
         """Save an ended job's final announcement. Return True if it differs from the saved one."""
-        entry = self.board.get(job)
+        board_entry = self.board.get(job)
         folder = self.folder / job.hex()
         if (
-            entry is None
-            or entry.announcement.state not in FINAL
+            board_entry is None
+            or board_entry.announcement.state not in FINAL
             or not (folder / "outcome").exists()
         ):
             return False
-        end = codec.encode(entry.announcement)
+        end = codec.encode(board_entry.announcement)
         if end == folders.read(folder / END, optional=True):
             return False
         with contextlib.suppress(OSError):
@@ -494,15 +499,15 @@ class JobRegistry:
     def has_ended(self, job: JobId) -> bool:
         """Return True if this peer knows that a job has ended, or has been removed."""
         hosted = self.hosted.get(job)
-        entry = self.board.get(job)
-        if (hosted and hosted.life.phase is Phase.ENDED) or (entry and not entry.live):
+        board_entry = self.board.get(job)
+        if (hosted and hosted.life.phase is Phase.ENDED) or (board_entry and not board_entry.live):
             return True
         return job in self.archived or self.archived.was_removed(job)
 
-    def count_ahead(self, held: HostedJob) -> int:
+    def count_ahead(self, hosted: HostedJob) -> int:
         """Return the number of its owner's queued jobs that come before a job."""
-        rank = queueing.rank_of(held.spec)
-        owner = held.spec.owner
+        rank = queueing.rank_of(hosted.spec)
+        owner = hosted.spec.owner
         queued = (each.spec for each in self.hosted.values() if each.life.phase is Phase.QUEUED)
         return sum(spec.owner == owner and queueing.rank_of(spec) < rank for spec in queued)
 
@@ -511,9 +516,9 @@ class JobRegistry:
         pending = {
             job: hosted.spec for job, hosted in self.hosted.items() if hosted.state == PENDING
         }
-        for job, entry in self.board.entries():
-            if entry.announcement.state == PENDING:
-                pending[job] = entry.spec
+        for job, board_entry in self.board.entries():
+            if board_entry.announcement.state == PENDING:
+                pending[job] = board_entry.spec
         dependents: dict[bytes, dict[JobId, JobSpec]] = {}
         for job, spec in pending.items():
             for dependency in spec.after:
@@ -526,26 +531,26 @@ class JobRegistry:
 
     def owner_of(self, job: JobId) -> bytes | None:
         """Return the owner of a job that this peer has, had or has heard of, and otherwise None."""
-        if (entry := self.archived.entry_of(job)) is not None:
-            return entry.owner
+        if (archive_entry := self.archived.entry_of(job)) is not None:
+            return archive_entry.owner
         record = self.get(job) or self.board.get(job)
         return None if record is None else record.spec.owner
 
     def describe(self, job: JobId) -> Description:
         """Return a job's description, which is empty if `get` doesn't find the job."""
-        source = self.get(job)
-        entry = self.board.get(job)
-        if source is None:
+        known_job = self.get(job)
+        board_entry = self.board.get(job)
+        if known_job is None:
             return Description()
-        description = source.describe()
-        if source.output.outcome is not None:
+        description = known_job.describe()
+        if known_job.output.outcome is not None:
             description.kept_until_s = self.archived.kept_until_s(
-                job, source.output.outcome.ended_s
+                job, known_job.output.outcome.ended_s
             )
-        if entry is not None and entry.conflict is not None:
+        if board_entry is not None and board_entry.conflict is not None:
             description.conflicts = [
                 Conflict(each.branch.hex(), each.state, each.leader.hex())
-                for each in entry.conflicts
+                for each in board_entry.conflicts
             ]
         return description
 
@@ -619,11 +624,11 @@ class JobRegistry:
             )
         table |= self.archived.rows(jobs)
         for job in filter(self.is_open, jobs):
-            if (source := self.get(job)) is None:
+            if (known_job := self.get(job)) is None:
                 continue
-            row = summary(source.describe())
-            if source.output.outcome is not None:
-                row.kept_until_s = self.archived.kept_until_s(job, source.output.outcome.ended_s)
+            row = summary(known_job.describe())
+            if known_job.output.outcome is not None:
+                row.kept_until_s = self.archived.kept_until_s(job, known_job.output.outcome.ended_s)
             # The replica here knows no leader, so show the announced one as unreachable.
             if not row.leader and row.state not in FINAL and job in table:
                 row = replace(
@@ -642,8 +647,8 @@ class JobRegistry:
         """Return a job's numbers of finished tasks and of all tasks, or (0, 0) if unknown."""
         # We prefer the replica's record to the leader's run. Just after this peer has taken over
         # the job, the replica's log knows of more tasks than the new run does.
-        record = self.hosted.get(job) or self.get(job)
-        stages = record.describe().stages if record is not None else ()
+        known_job = self.hosted.get(job) or self.get(job)
+        stages = known_job.describe().stages if known_job is not None else ()
         return sum(stage.done for stage in stages), sum(stage.total for stage in stages)
 
     def stranded(self, connected: Collection[PeerId] = ()) -> tuple[list[KnownJob], list[JobRun]]:

@@ -74,17 +74,17 @@ QUIET_LOOKS_MAX: Final = 60
 class Checkpoints(Extension):
     """Serves the checkpoints of one run of a job that has no log.
 
-    `place` has the job's blobs on this machine. `copies` tracks the job's blobs on all machines,
-    and replicates them. Its `watched` returns their sizes, and a `vital` blob is one that can't be
-    computed again.
+    `workspace.data` has the job's blobs on this machine. `copies` tracks the job's blobs on all
+    machines, and replicates them. Its `watched` returns their sizes, and a `vital` blob is one that
+    can't be computed again.
     """
 
     def __init__(
-        self, scheduler: Scheduler, place: Workspace, copies: CopyManager | None = None
+        self, scheduler: Scheduler, workspace: Workspace, copies: CopyManager | None = None
     ) -> None:
         self.requests = {wire.Resume: self._serve, wire.Checkpoint: self._serve}
         self._scheduler = scheduler
-        self._workspace = place
+        self._workspace = workspace
         self._copies = copies
         self._loop = -1
         """The number of the current loop, or -1 before the first call of `grid.resume`."""
@@ -129,10 +129,10 @@ class Checkpoints(Extension):
 
     async def _resume(self, request: int) -> wire.Reply:
         """Begin a loop, and note the stages and blobs that its checkpoints must keep."""
-        data = self._workspace.data
+        job_blobs = self._workspace.data
         self._loop += 1
         self._stages_before_loop = self._scheduler.ledger.opened.copy()
-        self._blobs_before_loop = list(data.store.pinned_by(data.owner))
+        self._blobs_before_loop = list(job_blobs.store.pinned_by(job_blobs.owner))
         if self._copies is not None:
             self._blobs_before_loop += self._copies.watched()
         return wire.Reply(request)
@@ -158,17 +158,17 @@ class LoggedCheckpoints(Checkpoints):
     def __init__(
         self,
         scheduler: Scheduler,
-        place: Workspace,
+        workspace: Workspace,
         copies: CopyManager,
         replica: Replica,
         output: DriverOutput,
     ) -> None:
-        super().__init__(scheduler, place, copies)
+        super().__init__(scheduler, workspace, copies)
         self._replica = replica
         assert isinstance(scheduler.recorder, EventRecorder), "logged checkpoints need a log"
         self._recorder = scheduler.recorder
         self._output = output
-        self._files = RecordedFiles(replica.job_state, self._recorder, place.data)
+        self._files = RecordedFiles(replica.job_state, self._recorder, workspace.data)
         """The script's recorded requests to the shared file system, `grid://`. A checkpoint drops
         these records along with the other events that it replaces.
         """
@@ -282,22 +282,25 @@ class LoggedCheckpoints(Checkpoints):
         )
         self._files.forget()
         # Delete nothing if a rival log may need the blobs, or a stage that was opened meanwhile.
-        state = self._replica.job_state
-        if state.provisional is None and scheduler.ledger.next_stage == next_stage:
-            self._release([*message.used, *(stored.blob for stored in state.blobs())])
+        job_state = self._replica.job_state
+        if job_state.provisional is None and scheduler.ledger.next_stage == next_stage:
+            self._release([*message.used, *(stored.blob for stored in job_state.blobs())])
 
-    async def _replicate(self, blobs: BlobSizes, count: int) -> str:
+    async def _replicate(self, blobs: BlobSizes, referenced_count: int) -> str:
         """Copy a checkpoint's blobs to a majority of the replicas. Return why that failed, or "".
 
-        The checkpoint refers to `count` blobs. `blobs` has the size of each one that is known to
-        this peer.
+        The checkpoint refers to `referenced_count` blobs. `blobs` has the size of each one that is
+        known to this peer.
         """
         if self._loop >= limits.LOOPS_MAX:
             return (
                 f"the script has called grid.resume more than {limits.LOOPS_MAX} times; "
                 "call it once before the loop, not inside it"
             )
-        if max(count, sum(1 for _ in self._stages_before_loop)) > limits.CHECKPOINT_BLOBS_MAX:
+        if (
+            max(referenced_count, sum(1 for _ in self._stages_before_loop))
+            > limits.CHECKPOINT_BLOBS_MAX
+        ):
             return (
                 f"the checkpoint has more than {limits.CHECKPOINT_BLOBS_MAX} files "
                 "and stored objects; combine them, or call grid.discard on unneeded ones"
@@ -306,7 +309,7 @@ class LoggedCheckpoints(Checkpoints):
         # harmless: either the script has discarded them, or they don't belong to this job. But if
         # this peer's table of blobs is full, a needed blob may have been left out of the table.
         # Such a blob can't be copied, so the checkpoint is skipped.
-        if len(blobs) < count and len(self._copies.watched()) >= BLOBS_MAX:
+        if len(blobs) < referenced_count and len(self._copies.watched()) >= BLOBS_MAX:
             return (
                 f"the job has stored more than {BLOBS_MAX} objects; "
                 "combine them into fewer, larger ones"

@@ -263,10 +263,10 @@ class Ledger:
             raise RefusedError(
                 f"tasks [{lo}, {hi}) are out of range: stage {index} has {stage.declared} tasks"
             )
-        new = stage.settled.add(lo, hi)
-        stage.done += size_of(new)
+        newly_settled = stage.settled.add(lo, hi)
+        stage.done += size_of(newly_settled)
         _forget_failures(stage, lo, hi)
-        return new
+        return newly_settled
 
     def fail(self, index: int, function: bytes, task: int, kind: str) -> bool | None:
         """Count a failure of a task, and decide whether the task is retried.

@@ -189,7 +189,9 @@ class LayerBuilder:
         files that its tasks returned. Without the saved value, the tasks' files would count as the
         script's own writes.
         """
-        return {name: number for name, number in self._own_fingerprints.items() if number}
+        return {
+            name: fingerprint for name, fingerprint in self._own_fingerprints.items() if fingerprint
+        }
 
     @own.setter
     def own(self, own: _Fingerprints) -> None:
@@ -241,14 +243,14 @@ class LayerBuilder:
             with self._copy.arrivals.lock:
                 self._pending_changes = [*self._pending_changes, *self._take_layer()]
             if self._pending_changes:
-                stored = store(
+                layer_blob = store(
                     [
                         self._store_deferred(change) if change.kind == DEFERRED else change
                         for change in self._pending_changes
                     ]
                 )
                 self._pending_changes = []
-                self._layers = *self._layers, (*stored, self._written_fingerprint)
+                self._layers = *self._layers, (*layer_blob, self._written_fingerprint)
                 self._layer_facts.append(self._pending_facts)
                 self._pending_facts = _LayerFacts()
             self.contents = self._layers, self._files_fingerprint, self._folders_fingerprint
@@ -367,16 +369,16 @@ class LayerBuilder:
         `old_states` maps each name in the new layer to its previous state. The result also covers
         the names in the dropped layers. It gives each name's state before the oldest dropped layer.
         """
-        sizes = [len(facts.before) for facts in self._layer_facts]
+        name_counts = [len(facts.before) for facts in self._layer_facts]
         # Start at the oldest layer that is small, or no larger than all newer ones together.
         merge_starts = (
             index
-            for index, size in enumerate(sizes)
-            if size <= max(SMALL_LAYER_NAMES, sum(sizes[index + 1 :]) + len(old_states))
+            for index, name_count in enumerate(name_counts)
+            if name_count <= max(SMALL_LAYER_NAMES, sum(name_counts[index + 1 :]) + len(old_states))
         )
-        first = next(merge_starts, 0)
-        dropped = self._layer_facts[first:]
-        self._layer_facts = self._layer_facts[:first]
+        merge_start = next(merge_starts, 0)
+        dropped = self._layer_facts[merge_start:]
+        self._layer_facts = self._layer_facts[:merge_start]
         self._layers = self._layers[: -len(dropped)]
         # Go from new to old, so that each name ends up with its oldest state.
         for facts in reversed(dropped):
@@ -398,8 +400,8 @@ class LayerBuilder:
         if state.is_link:
             return Change(name, LINK, state.mode, changes.target_of(path, self._copy.root))
         time_ns = changes.explicit_mtime_ns(path, self._copy.since_ns)
-        if not is_own and (stored := large_files.stored_as(path)):
-            return Change(name, DEFERRED, state.mode, stored, time_ns=time_ns)
+        if not is_own and (stub_blob := large_files.stored_as(path)):
+            return Change(name, DEFERRED, state.mode, stub_blob, time_ns=time_ns)
         if self._eager_bytes + state.size > EAGER_BYTES_MAX:
             return Change(name, DEFERRED, state.mode, changes.read(path), time_ns=time_ns)
         self._eager_bytes += state.size

@@ -166,8 +166,8 @@ class Leftovers:
             return
         with self._lock:
             if version.sandbox == own_sandbox:
-                last, held = self._local_files.get(version.name, (call, False))
-                self._local_files[version.name] = max(call, last), held or version.held
+                last_call, held = self._local_files.get(version.name, (call, False))
+                self._local_files[version.name] = max(call, last_call), held or version.held
                 return
             copies = self._copies.setdefault(version.name, {})
             copy = copies.setdefault(version.sandbox, _Copy(version, self._new_path(), call))
@@ -254,11 +254,11 @@ class Leftovers:
         considered. Files that are gone from their own sandbox (size -1) are left out.
         """
         with self._lock:
-            start = f"{below}/" if below else ""
+            prefix = f"{below}/" if below else ""
             names = (
                 [below]
                 if below in self._copies
-                else [name for name in self._copies if name.startswith(start)]
+                else [name for name in self._copies if name.startswith(prefix)]
             )
             copies = [
                 copy
@@ -339,23 +339,23 @@ class Leftovers:
                 self._previewed |= {name: largest[name].version for name in paths_by_name}
                 tell(f"what tasks left in their sandbox is in {FOLDER}/: {listed(paths_by_name)}")
 
-    def deliver(self, own: dict[str, str], workdir: str) -> None:
+    def deliver(self, local_paths: dict[str, str], workdir: str) -> None:
         """Place all files in `grid-outside/` below `workdir`, and print a summary.
 
-        `own` maps the names of the files in this process's sandbox to their paths. Raises GridError
-        if a file can't be written. If some files are lost or too large, it delivers the others and
-        then raises GridError.
+        `local_paths` maps the names of the files in this process's sandbox to their paths. Raises
+        GridError if a file can't be written. If some files are lost or too large, it delivers the
+        others and then raises GridError.
         """
         try:
-            _close(own.values())
+            _close(local_paths.values())
             # Python's streams are closed, so any file that is still open belongs to C code.
             open_paths = {f"/{name}" for name in open_inodes("/").values()}
-            if names := [name for name, path in own.items() if path in open_paths]:
+            if names := [name for name, path in local_paths.items() if path in open_paths]:
                 tell(
                     f"the script didn't close {listed(names)}: the returned copy may be "
                     "incomplete. Close such files before the script ends"
                 )
-            self._deliver(own, workdir)
+            self._deliver(local_paths, workdir)
         except OSError as error:
             raise GridError(
                 f"the files that the job left in /tmp or ~ can't be put into {FOLDER}/: {error}. "
@@ -364,10 +364,10 @@ class Leftovers:
         finally:
             self._cleanup.close()
 
-    def _deliver(self, own: dict[str, str], workdir: str) -> None:
+    def _deliver(self, local_paths: dict[str, str], workdir: str) -> None:
         """Choose the copies of each file to keep, write them, and report what is incomplete."""
         # The files to deliver under each name. The script's own is first, so it gets no suffix.
-        paths_by_name = {name: [path] for name, path in own.items() if exists(path)}
+        paths_by_name = {name: [path] for name, path in local_paths.items() if exists(path)}
         duplicate_names = set[str]()
         incomplete_names = set[str]()
         lost_names = set[str]()
@@ -433,14 +433,15 @@ class Leftovers:
             )
 
 
-def _copy_out(found: dict[str, list[str]], workdir: str) -> None:
-    """Copy the files in `found`, which lists the source paths of each name, to `grid-outside/`.
+def _copy_out(paths_by_name: dict[str, list[str]], workdir: str) -> None:
+    """Copy the source files that `paths_by_name` lists for each name to `grid-outside/`.
 
     A file gets a suffix such as `.~1~` if its name is taken by another machine's file or folder.
     """
     # `.config` becomes `_.config`, and `_.config` becomes `__.config`, so the two can't collide.
     sources_by_target = {
-        re.sub(r"/(?=_*\.)", "/_", f"{FOLDER}/{name}"): paths for name, paths in found.items()
+        re.sub(r"/(?=_*\.)", "/_", f"{FOLDER}/{name}"): paths
+        for name, paths in paths_by_name.items()
     }
     # Reserve the names of all parent folders first. One machine's file may be another's folder.
     used_names = {

@@ -222,9 +222,12 @@ class Process:
             if module in sys.modules:
                 self._changed(name)
         self._sample()
-        if (targets := assigned()) != self._targets:
-            self._targets, self._assigned = targets, frozenset(target.name for target in targets)
-            self.assigns_imported = any(target.imported for target in targets)
+        if (assignments := assigned()) != self._targets:
+            self._targets, self._assigned = (
+                assignments,
+                frozenset(assignment.name for assignment in assignments),
+            )
+            self.assigns_imported = any(assignment.imported for assignment in assignments)
         # Fetch the names again, because a worker replaces its `__main__` module after it has
         # started.
         self._names = vars(sys.modules["__main__"]).keys()
@@ -386,22 +389,22 @@ class Process:
             if self._table[name].read() != self._seen.values.get(name):
                 self._changed(name)
 
-    def _read(self, seen: _Reading) -> None:
-        """Update `seen` with each setting that may have changed. Drop its pickle if any has."""
+    def _read(self, reading: _Reading) -> None:
+        """Update `reading` with each setting that may have changed. Drop its pickle if any has."""
         self._watch()
         # Take the version before the values. If another thread calls a setter while we read, this
         # reading is then out of date, and is repeated.
         version = self._version
         context = contextvars.copy_context()
-        has_changed = seen.effects != self._effects.version
-        seen.effects = self._effects.version
+        has_changed = reading.effects != self._effects.version
+        reading.effects = self._effects.version
         polled_copy = tuple(
             part.copy() if isinstance(part, list | dict) else part for part in polled_values()
         )
-        same_context = seen.context == context
-        same_polled = seen.polled_values == polled_copy
+        same_context = reading.context == context
+        same_polled = reading.polled_values == polled_copy
         for name, setting in self._table.items():
-            is_touched = seen.versions.get(name) != self._versions[name] or (
+            is_touched = reading.versions.get(name) != self._versions[name] or (
                 setting.contextual and not same_context
             )
             # The decimal context is not among the polled values, so it is always read.
@@ -412,17 +415,17 @@ class Process:
             )
             if not is_touched and not is_poll_due:
                 continue
-            seen.versions[name] = self._versions[name]
+            reading.versions[name] = self._versions[name]
             value = setting.read()
-            if name not in seen.values or value != seen.values[name]:
-                seen.values[name] = value
+            if name not in reading.values or value != reading.values[name]:
+                reading.values[name] = value
                 has_changed = True
-        seen.version = version
-        seen.polled_values = polled_copy
-        seen.context = context
+        reading.version = version
+        reading.polled_values = polled_copy
+        reading.context = context
         if has_changed:
-            seen.state = _UNKNOWN
-            seen.changes += 1
+            reading.state = _UNKNOWN
+            reading.changes += 1
 
     def _dump(self, packed: Values) -> bytes:
         """Pickle the operating system's settings separately, so that `_load` can apply them

@@ -98,18 +98,18 @@ class Admission:
 
     def check_may_invite(self, role: str) -> None:
         """Raise ControlError unless this member may make one more invite with this role."""
-        member = self.membership
+        membership = self.membership
         if role not in ROLES:
             raise ControlError(
                 "usage", f"{role!r} is not a role", f"choose one of: {', '.join(ROLES)}"
             )
-        if not member.roles & Role.INVITE:
+        if not membership.roles & Role.INVITE:
             raise ControlError(
                 "refused",
                 "this machine may not invite other machines",
                 "run this command on a machine that joined as a member or an admin",
             )
-        if ROLES[role] & ~member.roles:
+        if ROLES[role] & ~membership.roles:
             raise ControlError(
                 "refused",
                 f"this machine lacks the role {role}, so it can't grant that role in an invite",
@@ -129,13 +129,13 @@ class Admission:
         Raises ControlError if this member is not allowed to make such an invite.
         """
         self.check_may_invite(role)
-        member = self.membership
+        membership = self.membership
         still_open = self._open()
         lifetime_s = int(min(max(expires_s, 1.0), INVITE_LIFETIME_S_MAX))
-        owner = bytes(member.owner) if same_owner else b""
+        owner = bytes(membership.owner) if same_owner else b""
         try:
             invite, grant = make_invite(
-                member,
+                membership,
                 self.addresses(),
                 ROLES[role],
                 owner,
@@ -204,12 +204,12 @@ class Admission:
             for grant in self._open()
         ]
 
-    async def find(self, prefix: str, key: bytes, terms: bytes) -> Grant:
+    async def find(self, prefix: str, key: bytes, terms_hash: bytes) -> Grant:
         """Return the terms of the invite that the user wants to withdraw. Raises ControlError.
 
-        `prefix` is the start of the invite's id. `key` is the invite's public key, and `terms` is
-        the hash of its terms. Both are empty unless the user has given the invite's whole text.
-        With them, an admin can also find an invite that another machine made.
+        `prefix` is the start of the invite's id. `key` is the invite's public key, and
+        `terms_hash` is the hash of its terms. Both are empty unless the user has given the invite's
+        whole text. With them, an admin can also find an invite that another machine made.
         """
         matches = [
             grant
@@ -223,7 +223,7 @@ class Admission:
                     "another machine made that invite",
                     "run this command on that machine, or on an admin's machine",
                 )
-            matches = [grant] if (grant := await self._look_up(key, terms)) else []
+            matches = [grant] if (grant := await self._look_up(key, terms_hash)) else []
         if len(matches) != 1:
             what = "several invites" if matches else "no invite"
             raise ControlError(
@@ -292,7 +292,7 @@ class Admission:
                 "Type grid doctor there, or ask for a new invite",
             ) from None
 
-    async def _look_up(self, invite: bytes, terms: bytes) -> Grant | None:
+    async def _look_up(self, invite_key: bytes, terms_hash: bytes) -> Grant | None:
         """Search the DHT for an invite's terms, within the rate limit. Return them, or None."""
         wait_s = self._lookup_limiter.wait_s(None, trio.current_time())
         self._lookup_limiter.take(None, trio.current_time())
@@ -300,7 +300,7 @@ class Admission:
         try:
             await trio.sleep(wait_s)
             with trio.move_on_after(LOOKUP_S):
-                return await invites.find_terms(self.node, invite, terms)
+                return await invites.find_terms(self.node, invite_key, terms_hash)
         finally:
             self._lookups -= 1
         return None
@@ -311,7 +311,7 @@ class Admission:
         This method must not await, because two concurrent admissions could then both take the
         invite's last use.
         """
-        member = self.membership
+        membership = self.membership
         now_s = self.sync.wall_s()
         # A plain `grid invite` would give the machine another owner than the one that was meant.
         remedy = ASK_AGAIN.replace("invite", "invite --same-owner") if grant.owner else ASK_AGAIN
@@ -319,29 +319,31 @@ class Admission:
             raise RemoteError("expired", f"this invite has expired: {remedy}")
         if self.sync.roster.withdrawals(grant.key, grant.chain[-1].key):
             raise RemoteError("withdrawn", f"this invite was revoked: {remedy}")
-        if claim.key in member.amendments.revoked:
+        if claim.key in membership.amendments.revoked:
             raise RemoteError(
                 "refused",
                 "this machine's key was revoked: add --new-identity to join with a new key",
             )
-        check_grant(member.grid, grant, now_s, member.amendments)
+        check_grant(membership.grid, grant, now_s, membership.amendments)
         uses = self.uses(grant)
         for admission in uses:
-            if admission.claim.key == claim.key and member.amendments.holds(admission.chain, now_s):
+            if admission.claim.key == claim.key and membership.amendments.holds(
+                admission.chain, now_s
+            ):
                 # The joining machine was admitted before, but evidently never received the answer.
                 # Send it the same certificates again, without counting another use.
                 return admission.chain
         if len(uses) >= grant.uses:
             raise RemoteError("used", f"this invite has been used: {remedy}")
-        chain = member.admit(claim.key, Role(grant.roles), grant.owner, now_s)
+        chain = membership.admit(claim.key, Role(grant.roles), grant.owner, now_s)
         self.sync.add(
             signed(
                 Admitted(chain, claim, grant.chain, replace(grant, chain=()), int(now_s)),
-                member.identity,
+                membership.identity,
             )
         )
         # Exempt the new member's first datagrams from the DHT's rate limit for strangers.
         self.node.expect(chain)
-        if grant.owner and grant.chain[-1].key == member.identity.public:
+        if grant.owner and grant.chain[-1].key == membership.identity.public:
             self.used()
         return chain

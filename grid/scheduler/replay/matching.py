@@ -174,12 +174,12 @@ class RecordMatcher:
         the tasks that it started.
         """
         # Fill that table from the compacted stages and from the live ones.
-        stored = {
+        blobs_by_stage = {
             index: blobs for index, (_, blobs) in job_state.compacted_history.task_blobs.items()
         }
-        stored |= {index: stage.blobs for index, stage in record.live.items()}
-        for index in sorted(stored, reverse=True):
-            for task, blobs in stored[index].items():
+        blobs_by_stage |= {index: stage.blobs for index, stage in record.live.items()}
+        for index in sorted(blobs_by_stage, reverse=True):
+            for task, blobs in blobs_by_stage[index].items():
                 self._attribute_blobs((index, task), blobs)
         # Collect the turns for which delivery must wait: those of recorded outcomes, of lost
         # results, and of the actors' answers to the script. Lost results need a second pass,
@@ -195,10 +195,10 @@ class RecordMatcher:
                 turns.update(self._lost_turns(stage, turns))
         self.order: Order[Any] = Order(turns, record.compacted_turns())
         self._has_actors = bool(job_state.actors.actors)
-        script = job_state.actors.callers.get(SCRIPT.identity)
+        script_calls = job_state.actors.callers.get(SCRIPT.identity)
         # `order` shares the set `turns`, so it expects these additions too. `ACTOR_CALLS` stands in
         # for the number of a stage.
-        for lo, hi, turn in script.turns() if script is not None else ():
+        for lo, hi, turn in script_calls.turns() if script_calls is not None else ():
             turns.add(turn, turn + hi - lo)
             self.order.place(ACTOR_CALLS, lo, hi, turn)
 
@@ -214,15 +214,15 @@ class RecordMatcher:
             # Requiring a lower index keeps an invalid log from causing an endless loop.
             task = stage.parent if stage and stage.parent and stage.parent[0] < index else None
 
-    def _lost_turns(self, stage: StageRecord, turns: RangeSet) -> list[Range]:
+    def _lost_turns(self, stage_record: StageRecord, turns: RangeSet) -> list[Range]:
         """Return the turns of a stage's lost results, except for those that are among `turns`.
 
         If a lost result's turn is among `turns`, the result has been recorded again at a different
         position. Its entry is therefore removed from `stage.lost`.
         """
-        assert stage.lost is not None
+        assert stage_record.lost is not None
         lost_turns: list[Range] = []
-        for lost in list(stage.lost.all()):
+        for lost in list(stage_record.lost.all()):
             end = lost.turn + lost.hi - lost.lo
             # The new entry may be compacted, so first add the compacted turns near this range.
             for compacted in self.record.compacted_turns(lost.turn):
@@ -234,8 +234,8 @@ class RecordMatcher:
             for a, b in turns.intersect(lost.turn, end):
                 lo = lost.lo + a - lost.turn
                 hi = lost.lo + b - lost.turn
-                stage.lost.cut(lo, hi)
-                self._moved_tasks.setdefault(stage.index, RangeSet()).add(lo, hi)
+                stage_record.lost.cut(lo, hi)
+                self._moved_tasks.setdefault(stage_record.index, RangeSet()).add(lo, hi)
         return lost_turns
 
     # ---- stages ----
@@ -346,8 +346,8 @@ class RecordMatcher:
 
     def is_alike(self, stage: int, first: int, count: int, digest: bytes) -> bool:
         """Return True if this very segment was recorded at this position."""
-        record = self.record.view(stage, first, first + count)
-        piece = record.segments.starting(first) if record is not None else None
+        stage_record = self.record.view(stage, first, first + count)
+        piece = stage_record.segments.starting(first) if stage_record is not None else None
         return piece is not None and (piece.count, piece.digest) == (count, digest)
 
     def segment(
@@ -361,9 +361,11 @@ class RecordMatcher:
         then identifies that task's arguments.
         """
         end = first + count
-        record = self.record.view(stage, first, end)
-        recorded_entries = entries(record, first, end) if record is not None else []
-        cancelled = record.cancelled_ranges.intersect(first, end) if record is not None else []
+        stage_record = self.record.view(stage, first, end)
+        recorded_entries = entries(stage_record, first, end) if stage_record is not None else []
+        cancelled = (
+            stage_record.cancelled_ranges.intersect(first, end) if stage_record is not None else []
+        )
         is_unchanged = self.is_alike(stage, first, count, digest)
         is_call = self._is_call(stage, count, data)
         if is_call:
@@ -374,9 +376,9 @@ class RecordMatcher:
                 self._used.setdefault(stage, RangeSet()).add(*tasks)
         # Rule 2 at the top of this file: an unchanged segment gets its recorded results.
         if (
-            record
+            stage_record
             and is_unchanged
-            and not (is_call and self._should_match_singly(record, first, end))
+            and not (is_call and self._should_match_singly(stage_record, first, end))
         ):
             return Verdict(
                 same=True,
@@ -403,10 +405,10 @@ class RecordMatcher:
             if not all(map(self._is_used, recorded_entries)):
                 function, _, parent = self._kinds[stage]
                 self._functions_with_skips.add((function, parent))
-        if record is None:
+        if stage_record is None:
             return Verdict(same=False, reuse=reuse)
         # Rule 5: find the recorded arguments that the script's process should compare by value.
-        unmatched = list(self._unmatched(record, first, end, reuse))
+        unmatched = list(self._unmatched(stage_record, first, end, reuse))
         if is_call and unmatched:
             self.diverged.add(stage)
         # Submitted calls can be cut out of their segments and compared singly. A map's items can't,
@@ -422,32 +424,32 @@ class RecordMatcher:
         # their turns. Submitted calls keep their turns, because the script may still make those
         # calls later.
         if not is_call and (unmatched or data):
-            self._drop_turns(record, first, end)
+            self._drop_turns(stage_record, first, end)
         return Verdict(same=False, reuse=reuse)
 
     def _unmatched(
-        self, record: StageRecord, lo: int, hi: int, reuse: list[Reuse]
+        self, stage_record: StageRecord, lo: int, hi: int, reuse: list[Reuse]
     ) -> Iterator[Piece]:
         """Yield the parts of recorded segments in [lo, hi) that have unused results or failures for
         tasks that `reuse` does not cover.
         """
         covered = RangeSet((part.lo, part.hi) for part in reuse)
-        for piece in pieces(record, lo, hi):
+        for piece in pieces(stage_record, lo, hi):
             a = max(lo, piece.lo)
             b = min(hi, piece.hi)
             # Comparing is worthwhile only for a failure or a stored value, not a bare or lost one.
             if any(
                 isinstance(entry.what, TaskFailed) or (entry.what and entry.what[1] is not None)
-                for entry in self._unused_in(record, covered.gaps(a, b))
+                for entry in self._unused_in(stage_record, covered.gaps(a, b))
             ):
                 yield msgspec.structs.replace(piece, lo=a, hi=b)
 
-    def _unused_in(self, record: StageRecord, parts: Iterable[Range]) -> Iterator[Entry]:
+    def _unused_in(self, stage_record: StageRecord, parts: Iterable[Range]) -> Iterator[Entry]:
         """Yield the entries of these tasks whose results have not been handed out."""
-        used = self._used.get(record.index, RangeSet())
+        used = self._used.get(stage_record.index, RangeSet())
         for part in parts:
             for gap in used.gaps(*part):
-                yield from itertools.filterfalse(self._is_used, entries(record, *gap))
+                yield from itertools.filterfalse(self._is_used, entries(stage_record, *gap))
 
     def has_same_call(
         self, stage: int, task: int, name: bytes, segment: Segment, digest: bytes, data: bytes
@@ -458,14 +460,24 @@ class RecordMatcher:
         this run's, with its `digest` and `data`. The two may differ even if the call doesn't,
         because timing decides which calls share a segment.
         """
-        record = self.record.view(stage, task, task + 1)
-        if record is None or self._has_actors or not self._is_call(stage, segment.count, data):
+        stage_record = self.record.view(stage, task, task + 1)
+        if (
+            stage_record is None
+            or self._has_actors
+            or not self._is_call(stage, segment.count, data)
+        ):
             return False
-        for piece in pieces(record, task, task + 1):
-            old = self._arguments.keys(piece)
-            new = self._arguments.keys_of(segment.count, digest[:DIGEST_BYTES], data)
-            if old and new and name.startswith(segment_name(piece.first, piece.digest)):
-                return not set(old[task - piece.first]).isdisjoint(new[task - segment.first])
+        for piece in pieces(stage_record, task, task + 1):
+            recorded_keys = self._arguments.keys(piece)
+            new_keys = self._arguments.keys_of(segment.count, digest[:DIGEST_BYTES], data)
+            if (
+                recorded_keys
+                and new_keys
+                and name.startswith(segment_name(piece.first, piece.digest))
+            ):
+                return not set(recorded_keys[task - piece.first]).isdisjoint(
+                    new_keys[task - segment.first]
+                )
         return False
 
     def _is_call(self, stage: int, count: int, data: bytes | None) -> bool:
@@ -477,21 +489,21 @@ class RecordMatcher:
             and (kind_of(data) == CALL if data else count == 1)
         )
 
-    def _should_match_singly(self, record: StageRecord, lo: int, hi: int) -> bool:
+    def _should_match_singly(self, stage_record: StageRecord, lo: int, hi: int) -> bool:
         """Return True if an unchanged segment's calls should still be matched one by one.
 
         That is worthwhile if some of the calls have no unused result at their own position, while
         an equal call at another position may have one.
         """
-        stage = record.index
-        recorded_entries = entries(record, lo, hi)
+        stage = stage_record.index
+        recorded_entries = entries(stage_record, lo, hi)
         # Another call has taken a result from this position, or a result was recorded elsewhere.
         if any(map(self._is_used, recorded_entries)) or (
             stage in self._moved_tasks and self._moved_tasks[stage].touches(lo, hi)
         ):
             return True
         settled = sum(entry.hi - entry.lo for entry in recorded_entries)
-        if settled + size_of(record.cancelled_ranges.intersect(lo, hi)) == hi - lo:
+        if settled + size_of(stage_record.cancelled_ranges.intersect(lo, hi)) == hi - lo:
             return False
         function, _, parent = self._kinds[stage]
         # Some of the calls have no entry. Search for them only if spare results may exist: in
@@ -509,14 +521,14 @@ class RecordMatcher:
 
     def bare(self, stage: int, lo: int, hi: int) -> list[Range]:
         """Return the tasks of [lo, hi) that are recorded as done, but whose values weren't kept."""
-        record = self.record.view(stage, lo, hi)
-        results = record.results.of(lo, hi) if record is not None else ()
+        stage_record = self.record.view(stage, lo, hi)
+        results = stage_record.results.of(lo, hi) if stage_record is not None else ()
         return list(RangeSet((done.lo, done.hi) for done in results if done.result is None))
 
     def outcomes(self, stage: int, lo: int, hi: int) -> list[RangeDone | TaskFailed]:
         """Return the events that record the outcomes of tasks [lo, hi) as they were."""
-        record = self.record.view(stage, lo, hi)
-        recorded_entries = entries(record, lo, hi) if record is not None else ()
+        stage_record = self.record.view(stage, lo, hi)
+        recorded_entries = entries(stage_record, lo, hi) if stage_record is not None else ()
         return [event for entry in recorded_entries if (event := self._event(entry)) is not None]
 
     def compared(self, stage: int, first: int, count: int, equal: Iterable[Range]) -> list[Reuse]:
@@ -527,19 +539,19 @@ class RecordMatcher:
         the results of `order.ready()`.
         """
         end = first + count
-        record = self.record.view(stage, first, end)
-        if record is None:
+        stage_record = self.record.view(stage, first, end)
+        if stage_record is None:
             return []
         parts = RangeSet(
             (max(lo, first), min(hi, end)) for lo, hi in equal if lo < end and first < hi
         )
         reuse = self._hand_out(
-            stage, [(entry.lo, entry) for entry in self._unused_in(record, parts)]
+            stage, [(entry.lo, entry) for entry in self._unused_in(stage_record, parts)]
         )
         # Submitted calls keep their turns as in `segment`. But if the very first one differs, the
         # script has probably diverged, and should not wait until the order is abandoned.
         if stage not in self._submit_stages or first == 0:
-            self._drop_turns(record, first, end)
+            self._drop_turns(stage_record, first, end)
         return reuse
 
     def unused(self) -> int:
@@ -623,11 +635,11 @@ class RecordMatcher:
 
     def _calls_in(self, stage: int, lo: int, hi: int) -> Iterator[tuple[Keys, Entry]]:
         """Yield the keys and the entry of each recorded call in [lo, hi)."""
-        if (record := self.record.view(stage, lo, hi)) is None:
+        if (stage_record := self.record.view(stage, lo, hi)) is None:
             return
-        for piece in pieces(record, lo, hi):
+        for piece in pieces(stage_record, lo, hi):
             if (keys := self._arguments.keys(piece)) is not None:
-                for entry in entries(record, max(lo, piece.lo), min(hi, piece.hi)):
+                for entry in entries(stage_record, max(lo, piece.lo), min(hi, piece.hi)):
                     for task in range(entry.lo, entry.hi):
                         yield keys[task - piece.first], entry.part(task, task + 1)
 
@@ -648,8 +660,8 @@ class RecordMatcher:
             pool = Pool(calls, self._used_count + len(calls) // 2 if is_cut else math.inf)
             self._pools.renew((function, parent), pool)
         call = pool.take(keys, self._is_call_used)
-        record = call and self.record.view(call.stage, call.task, call.task + 1)
-        return entries(record, call.task, call.task + 1)[0] if call and record else None
+        stage_record = call and self.record.view(call.stage, call.task, call.task + 1)
+        return entries(stage_record, call.task, call.task + 1)[0] if call and stage_record else None
 
     def _unused_calls(self, function: bytes, parent: Parent) -> Iterator[tuple[Keys, Call]]:
         """Yield the unused recorded calls of this function and parent, each with its keys."""
@@ -708,14 +720,15 @@ class RecordMatcher:
         """Return the event that has recorded an entry, or None if its result is lost."""
         if not isinstance(entry.what, tuple):
             return entry.what
-        stored = self._task_blobs.get(entry.stage, {})
+        blobs_by_task = self._task_blobs.get(entry.stage, {})
         blobs = tuple(
-            (task - entry.lo, tuple(stored[task])) for task in among(stored, entry.lo, entry.hi)
+            (task - entry.lo, tuple(blobs_by_task[task]))
+            for task in among(blobs_by_task, entry.lo, entry.hi)
         )
         return RangeDone(entry.stage, entry.lo, entry.hi, *entry.what, entry.turn, blobs)
 
-    def _drop_turns(self, record: StageRecord, lo: int, hi: int) -> None:
+    def _drop_turns(self, stage_record: StageRecord, lo: int, hi: int) -> None:
         """Stop the delivery from waiting for the unused recorded results of tasks [lo, hi)."""
-        for entry in entries(record, lo, hi):
+        for entry in entries(stage_record, lo, hi):
             if entry.turn >= 0:
                 self.order.strike_turns(self._used_turns.gaps(*entry.turns))

@@ -400,13 +400,13 @@ class BlobStore:
 
     def unpin(self, owner: str, blob: BlobId | None = None) -> None:
         """Drop the owner's pin on `blob`, or else all its pins. Unpinned blobs may be evicted."""
-        for freed in self.pins.drop(owner, blob):
-            self.extend_quota(-self._exempt_bytes.pop(freed, 0))
+        for unpinned in self.pins.drop(owner, blob):
+            self.extend_quota(-self._exempt_bytes.pop(unpinned, 0))
             # A doomed blob is one that was marked for deletion while it was pinned.
-            if freed in self.pins.doomed:
-                self.pins.doomed.remove(freed)
-                self._forget(freed)
-            self._touch(freed)
+            if unpinned in self.pins.doomed:
+                self.pins.doomed.remove(unpinned)
+                self._forget(unpinned)
+            self._touch(unpinned)
 
     def pinned_by(self, owner: str) -> list[BlobId]:
         """Return the blobs that `owner` has pinned."""
@@ -550,12 +550,12 @@ class BlobStore:
         if durable:
             self._sync_count += 1
             # This temporary pin prevents eviction while the blob is being flushed.
-            pin = f"sync {self._sync_count}"
-            self.pin(pin, blob)
+            sync_owner = f"sync {self._sync_count}"
+            self.pin(sync_owner, blob)
             try:
                 await self._sync(blob, synced)
             finally:
-                self.unpin(pin)
+                self.unpin(sync_owner)
         return blob
 
     async def _sync(self, blob: BlobId, synced: bool) -> None:
@@ -676,13 +676,13 @@ class BlobStore:
         for blob in spilled:
             self._touch(blob)
 
-    def _evict(self, wanted: int) -> int:
+    def _evict(self, wanted_bytes: int) -> int:
         freed = 0
-        while freed < wanted and self._evictable:
+        while freed < wanted_bytes and self._evictable:
             freed += self._delete(next(iter(self._evictable)))
         return freed
 
-    def _free_spill_files(self, wanted: int) -> int:
+    def _free_spill_files(self, wanted_bytes: int) -> int:
         try:
             return self._small.compact()
         except OSError:

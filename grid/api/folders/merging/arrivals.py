@@ -105,7 +105,7 @@ class Arrivals:
         self._pieces: dict[str, list[_Piece]] = {}
         """The pieces of each file, in call order."""
 
-    def make(self, found: Sequence[FileChange], key: Key, keep_links: bool = False) -> None:
+    def make(self, task_changes: Sequence[FileChange], key: Key, keep_links: bool = False) -> None:
         """Apply the changes of the task at position `key`.
 
         A task may create a folder where `root` has a link to a folder. With `keep_links`, the link
@@ -113,7 +113,7 @@ class Arrivals:
 
         Raises GridError if a file can't be written or if the changes conflict with another task's.
         """
-        queue = deque(found)
+        queue = deque(task_changes)
         try:
             while queue:
                 # Several threads may read results at once.
@@ -179,8 +179,8 @@ class Arrivals:
 
         The peer reads that log when it collects the output files (see `grid.platform.open_log`).
         """
-        basis = change.basis
-        if basis is Basis.DAMAGED:
+        original_basis = change.basis
+        if original_basis is Basis.DAMAGED:
             self._refuse_damaged(change)
             return
         if change.kind == APPENDED and not change.is_stored:
@@ -193,7 +193,7 @@ class Arrivals:
         #   CONTINUED   It was written whole here, but the task has appended to it.
         if change.name in self.inputs:
             opens.record(open_log.SENT, path)
-        elif change.basis in _DOUBTFUL or basis is Basis.ASSUMED_HEADER:
+        elif change.basis in _DOUBTFUL or original_basis is Basis.ASSUMED_HEADER:
             opens.record(open_log.KEPT, path)
         elif change.is_stored and change.kind != WHOLE:
             opens.record(open_log.CONTINUED if change.kind == APPENDED else open_log.KEPT, path)
@@ -210,13 +210,13 @@ class Arrivals:
         index = bisect(pieces, key, key=lambda piece: piece.key)
         later_pieces = pieces[index:]
         kind = change.kind
-        length = 0
+        piece_bytes = 0
         # A stored change's `data` is (blob, size). `kind <= EDIT` holds for the three kinds with
         # contents: `WHOLE`, `APPENDED` and `EDIT`.
         if change.is_stored:
-            length = change.data[1] - change.header_bytes
+            piece_bytes = change.data[1] - change.header_bytes
         elif kind <= EDIT:
-            length = memoryview(change.data).nbytes
+            piece_bytes = memoryview(change.data).nbytes
         is_superseded = any(piece.kind != APPENDED for piece in later_pieces)
         tail_bytes = sum(piece.size for piece in later_pieces)
         # 2. If an overwrite may have been meant as an append, save the losing version. That is this
@@ -243,13 +243,13 @@ class Arrivals:
             changes.make(self.root, change)
         # 4. Record the new piece. Anything but an append replaces all earlier pieces.
         if kind != APPENDED:
-            pieces[:index] = [_Piece(key, kind, length)]
+            pieces[:index] = [_Piece(key, kind, piece_bytes)]
         elif index and pieces[index - 1][:2] == ((key[0], key[1] - 1), APPENDED):
             # The previous piece was appended by the task just before this one. No other task's
             # bytes can belong between the two, so they are merged into one piece.
-            pieces[index - 1] = _Piece(key, APPENDED, pieces[index - 1].size + length)
+            pieces[index - 1] = _Piece(key, APPENDED, pieces[index - 1].size + piece_bytes)
         else:
-            pieces.insert(index, _Piece(key, kind, length))
+            pieces.insert(index, _Piece(key, kind, piece_bytes))
 
     def _may_lose_data(self, change: FileChange, path: str) -> bool:
         """Return True if a task that wrote a whole file might have extended one that it had seen.
@@ -283,23 +283,23 @@ class Arrivals:
         """
         # A size of 0 means that the worker saw no header. Nothing is stripped then, and the first
         # line is compared only for the sake of a warning.
-        header_size = change.header_bytes
+        header_bytes = change.header_bytes
         data = memoryview(change.data)
         is_assumed = change.basis is Basis.ASSUMED_FIRST_LINE
-        header = bytes(data[:header_size]) or kinds.first_line(data)
+        header = bytes(data[:header_bytes]) or kinds.first_line(data)
         # This is the first change to give the file any contents.
         if not os.path.isfile(path) or not os.path.getsize(path):
-            if is_assumed or not header_size:
+            if is_assumed or not header_bytes:
                 return change
             kind = WHOLE if change.basis is Basis.ASSUMED_HEADER else APPENDED
             changes.make(self.root, change._replace(kind=kind, data=header))
-            return change._replace(data=data[header_size:])
+            return change._replace(data=data[header_bytes:])
         # The file has contents, so the question is whether they begin with the same header.
         is_repeated = header.endswith(b"\n") and _beginning(path, len(header)) == header
-        if is_repeated and header_size and is_assumed:
+        if is_repeated and header_bytes and is_assumed:
             # Two programs began with the same line. It is probably a header, but might be data.
             self._keep_every_line(change, path)
-        elif is_repeated and header_size:
+        elif is_repeated and header_bytes:
             self._warn(
                 "several tasks began {} with the same header, so it is kept once, with the rows of "
                 "all tasks: to avoid this message, write the header before the tasks start",
@@ -312,7 +312,7 @@ class Arrivals:
                 change.name,
             )
             return change
-        elif header_size:
+        elif header_bytes:
             # The task wrote a separate header, and it doesn't match the start of the file.
             return change._replace(kind=WHOLE, basis=Basis.UNSURE)
         elif is_repeated and self._is_all_appended(change.name, path):
@@ -321,7 +321,7 @@ class Arrivals:
                 "if that is a header, write it before the tasks start",
                 change.name,
             )
-        return change._replace(data=data[header_size:])
+        return change._replace(data=data[header_bytes:])
 
     def _is_all_appended(self, name: str, path: str) -> bool:
         """Return True if all of a file's bytes belong to the pieces of tasks."""
