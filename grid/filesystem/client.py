@@ -275,9 +275,9 @@ class CatalogueClient:
             # There are replicas but no leader. Settle for stale answers if the wait is over, or if
             # no group has a reachable majority that could elect one.
             awaits_election = patient and any(
-                2 * sum(each.node in group_view.members for each in all_standings)
-                > len(group_view.members)
-                for group_view in credible_standings
+                2 * sum(each.node in standing.members for each in all_standings)
+                > len(standing.members)
+                for standing in credible_standings
             )
             if not awaits_election:
                 # Prefer the history (the version of the catalogue after a network split) with the

@@ -92,7 +92,7 @@ def pack(
     Raises PackError if the script can't be submitted as it is.
     """
     # 1. Find the imports, the packages, and the paths that the code and its arguments mention.
-    text, collector, script_imports, code, specs, submission, _, launcher = prepare(
+    text, collector, script_imports, source_files, specs, submission, _, launcher = prepare(
         Path(script), args, options, staging, recipient, module
     )
     script_path = collector.script
@@ -102,8 +102,10 @@ def pack(
     words = dict.fromkeys(word.partition("=")[0] for word in submission.argv)
     # Warn of an option of `grid submit` among the arguments. The check reads the script to see
     # whether the option is its own, so it is skipped for an installed tool or module.
-    if script_path in code:
-        checks.check_misplaced([word for word in words if word in option_names], code, notes)
+    if script_path in source_files:
+        checks.check_misplaced(
+            [word for word in words if word in option_names], source_files, notes
+        )
 
     # 2. Expand the `--file` options, and divide all files between the tarball and the packs.
     input_files = inputs.find(specs, script_path.parent, notes)
@@ -113,44 +115,49 @@ def pack(
         notes.append(script_header.UNSEEDED)
     checks.check_dotenv(collector, submission.env, input_sizes)
 
-    # `snapshot` lists the tarball's contents, and `oversized` the paths that fit nowhere.
+    # `tarball_contents` lists the tarball's contents, and `oversized` the paths that fit nowhere.
     sent_descriptions: list[str] = []
-    snapshot, pack_files, oversized = _divide_files(
-        collector, code, input_sizes, sent_descriptions, submission
+    tarball_contents, pack_files, oversized = _divide_files(
+        collector, source_files, input_sizes, sent_descriptions, submission
     )
     checks.check_absolute(collector, notes)
     checks.check_variables(collector, submission.options | {"env": submission.env}, notes)
     # 3. A SQLite file may be incomplete without its WAL, so send a consistent copy in place of
     # both. A copy that turns out too large moves from the tarball to the packs.
-    copies = databases.Copies(
-        [*map(str, snapshot.files), *pack_files, *input_files.values()], staging
+    database_copies = databases.Copies(
+        [*map(str, tarball_contents.files), *pack_files, *input_files.values()], staging
     )
-    pack_files |= copies.into_tarball(snapshot)
+    pack_files |= database_copies.into_tarball(tarball_contents)
     # 4. List the files that stay behind. The job uses the list to notice that it misses one, and
     # the user gets a summary. The WALs of step 3 (`superseded`) count as sent.
     scan = unsent.Scan(
-        snapshot, collector.bases, [*pack_files, *copies.superseded], oversized=oversized
+        tarball_contents,
+        collector.bases,
+        [*pack_files, *database_copies.superseded],
+        oversized=oversized,
     )
     submission.unsent = scan.write(staging)
     notes += sent_line.describe(sent_descriptions, scan, collector, submission)
     # 5. Complete and write the tarball. It gets files that recreate the user's import path. URLs in
     # the script's header are blanked, because all members could read a password in them.
-    job_path.add(snapshot, collector, script_imports, staging)
-    snapshot.hide_header_urls(script_path, staging)
-    script_name = add_launcher(snapshot, launcher) if launcher else snapshot.name(script_path)
-    snapshot.write(staging / TARBALL)
+    job_path.add(tarball_contents, collector, script_imports, staging)
+    tarball_contents.hide_header_urls(script_path, staging)
+    script_name = (
+        add_launcher(tarball_contents, launcher) if launcher else tarball_contents.name(script_path)
+    )
+    tarball_contents.write(staging / TARBALL)
     submission = dataclasses.replace(
         submission,
         script=script_name,
-        cwd=snapshot.name(collector.cwd),
+        cwd=tarball_contents.name(collector.cwd),
         lay_out=_must_lay_out(collector, pack_files),
         models=inputs.models(specs),
-        platforms=libraries.platforms([*snapshot.files, *input_sizes]),
+        platforms=libraries.platforms([*tarball_contents.files, *input_sizes]),
     )
     # 6. Write the packs and the manifest.
     if specs or pack_files:
-        files = copies.among_inputs(
-            _by_manifest_name(input_files, pack_files, (snapshot.root / script_name).parent)
+        files = database_copies.among_inputs(
+            _by_manifest_name(input_files, pack_files, (tarball_contents.root / script_name).parent)
         )
         add_inputs(submission, files, staging, recipient)
     return submission
@@ -193,27 +200,33 @@ def prepare(
         job.py, job.ipynb    None       False            that file
         -m mine.fit          set        False            mine/fit.py
         -m pytest            set        True             none
-        --as-is -- pylint    set        True             `tool`, the launcher .venv/bin/pylint
+        --as-is -- pylint    set        True             its `launcher`, .venv/bin/pylint
 
     Installed code reaches other machines as a package. Its `script_path` is only a label, such as
-    "-m pytest" in the working folder, so it is left out of `code`.
+    "-m pytest" in the working folder, so it is left out of `source_files`.
     """
     is_installed = module is not None and module.is_installed
-    tool = module.tool if module else None
-    text, tree = ("", ast.parse("")) if is_installed and not tool else _read_script(tool or path)
+    launcher = module.tool if module else None
+    text, tree = (
+        ("", ast.parse("")) if is_installed and not launcher else _read_script(launcher or path)
+    )
     header = script_header.read(path, text)
     merged_options, specs = with_header(header, options, path.absolute().parent)
     script_path = path.resolve() if module is None else module.script
-    collector = FileCollector(Path.cwd(), script_path, module.name if module and not tool else "")
+    collector = FileCollector(
+        Path.cwd(), script_path, module.name if module and not launcher else ""
+    )
     # `--as-is` leaves out keys and credentials, even from a folder that the code mentions.
     if "as-is" in options:
         collector.is_withheld = whole_project.is_secret
     script_imports = imports.walk(tree, collector, declared_by(header, options), module)
-    code = list(script_imports.files) if is_installed else [script_path, *script_imports.files]
+    source_files = (
+        list(script_imports.files) if is_installed else [script_path, *script_imports.files]
+    )
     # Errors suggest a command line, which must say "-m mine.fit" and not the module's path.
     typed = collector.typed if module else ""
     # `grid.sql` and notebooks need packages that the script doesn't import.
-    implied_packages = implied.requirements(code)
+    implied_packages = implied.requirements(source_files)
     if is_notebook := script_path.suffix == ".ipynb":
         implied_packages += cells.REQUIREMENTS
     wanted = Wanted(
@@ -230,29 +243,39 @@ def prepare(
     if is_notebook:
         submission.needs.append(features.NOTEBOOKS)
     return Prepared(
-        text, collector, script_imports, code, specs, submission, shipment.has_conda, tool
+        text,
+        collector,
+        script_imports,
+        source_files,
+        specs,
+        submission,
+        shipment.has_conda,
+        launcher,
     )
 
 
-def add_launcher(snapshot: tarball.FolderSnapshot, launcher: Path) -> str:
+def add_launcher(tarball_contents: tarball.FolderSnapshot, launcher: Path) -> str:
     """Add a Python tool's script to the tarball, and return its name there."""
     name = f"{LAUNCHERS}/{launcher.name}"
-    snapshot.substitutes[name] = launcher
+    tarball_contents.substitutes[name] = launcher
     return name
 
 
 def add_project(
-    collector: FileCollector, packed: list[str], large: Iterable[str], submission: Submission
+    collector: FileCollector,
+    in_tarball: list[str],
+    pack_files: Iterable[str],
+    submission: Submission,
 ) -> Sizes:
-    """Return the files that `--as-is` adds to those `packed` in the tarball and the `large` ones.
+    """Return the files that `--as-is` adds to those `in_tarball` and the `pack_files`.
 
     They all go into the tarball, so that the job may change them. Raises PackError.
     """
     if "as-is" not in submission.options:
         return {}
-    room = tarball.BYTES_MAX - sum(map(os.path.getsize, packed))
+    room = tarball.BYTES_MAX - sum(map(os.path.getsize, in_tarball))
     files, line = whole_project.choose(
-        collector, {*packed, *large}, room, is_dry_run="dry-run" in submission.options
+        collector, {*in_tarball, *pack_files}, room, is_dry_run="dry-run" in submission.options
     )
     submission.notes.append(line)
     return files
@@ -274,19 +297,23 @@ def add_inputs(
     stage(submission, files, staging, recipient)
 
 
-def _by_manifest_name(named: InputPaths, large: Iterable[str], folder: Path) -> InputPaths:
+def _by_manifest_name(
+    input_files: InputPaths, pack_files: Iterable[str], script_folder: Path
+) -> InputPaths:
     """Return the files that go into packs, by their names in the manifest.
 
-    The `large` files are named relative to `folder`, the script's folder. `named` has all `--file`
-    inputs. It adds those that have no path relative to the script, such as /data/a.csv, and that
+    The `pack_files` are named relative to `script_folder`. `input_files` has all `--file` inputs.
+    It adds those that have no path relative to the script, such as /data/a.csv, and that
     `_divide_files` has therefore not seen.
     """
-    prefix = f"{folder}/"
-    path_by_name = {name: path for name, path in named.items() if not inputs.has_place(name)}
-    for path in large:
+    prefix = f"{script_folder}/"
+    path_by_name = {name: path for name, path in input_files.items() if not inputs.has_place(name)}
+    for path in pack_files:
         # The shortcut saves seconds for a large data set.
         name = (
-            path.removeprefix(prefix) if path.startswith(prefix) else os.path.relpath(path, folder)
+            path.removeprefix(prefix)
+            if path.startswith(prefix)
+            else os.path.relpath(path, script_folder)
         )
         path_by_name[patterns.manifest_name(name)] = path
     return path_by_name
@@ -294,19 +321,19 @@ def _by_manifest_name(named: InputPaths, large: Iterable[str], folder: Path) -> 
 
 def _divide_files(
     collector: FileCollector,
-    modules: Iterable[Path],
-    placed: Sizes,
-    sent: list[str],
+    source_files: Iterable[Path],
+    input_sizes: Sizes,
+    sent_descriptions: list[str],
     submission: Submission,
 ) -> tuple[tarball.FolderSnapshot, Sizes, set[str]]:
     """Divide the job's files among the tarball, the packs, and those that are not sent.
 
-    `modules` has the script, its local modules and the data files of local packages. `placed` has
-    the sizes of the `--file` inputs that have a path relative to the script.
+    `source_files` has the script, its local modules and the data files of local packages.
+    `input_sizes` has the sizes of the `--file` inputs that have a path relative to the script.
 
     Return the tarball's contents, the sizes of the files that go into packs, and the paths that are
-    too large to send. Two arguments are changed: `sent` gains a phrase that lists the automatically
-    sent files, and `submission` gains notes and the omitted folders (`left`).
+    too large to send. Two arguments are changed: `sent_descriptions` gains a phrase that lists the
+    automatically sent files, and `submission` gains notes and the omitted folders (`left`).
 
     The room in the tarball is given out in this order:
 
@@ -323,7 +350,7 @@ def _divide_files(
     """
     notes = submission.notes
     # Steps 1 to 3 choose `priority_files`. `fit` returns the files that fit and the room left.
-    code = {path for path in modules if path.suffix in inputs.CODE or path == collector.script}
+    code = {path for path in source_files if path.suffix in inputs.CODE or path == collector.script}
     room = tarball.BYTES_MAX - sum(map(os.path.getsize, code))
     if room < 0:
         largest = max(code, key=os.path.getsize)
@@ -332,30 +359,32 @@ def _divide_files(
             f"the largest is {os.path.relpath(largest)}: "
             "move data out of the code, and send it with --file",
         )
-    bulky = inputs.bulky(placed, collector.script.parent)
-    tarball_inputs, room = tarball.fit({path: placed[path] for path in placed.keys() - bulky}, room)
-    package_data, room = tarball.fit(tarball.sizes_of({*modules} - code), room)
+    bulky = inputs.bulky(input_sizes, collector.script.parent)
+    tarball_inputs, room = tarball.fit(
+        {path: input_sizes[path] for path in input_sizes.keys() - bulky}, room
+    )
+    package_data, room = tarball.fit(tarball.sizes_of({*source_files} - code), room)
     priority_files = {*map(str, code), *tarball_inputs, *package_data}
     # Steps 4 to 6 choose `automatic_files`, the rest of the tarball. `included` and `omitted` are
     # the groups that did and didn't fit.
-    automatic_files, included, omitted = collector.choose(room, {*priority_files, *placed})
+    automatic_files, included, omitted = collector.choose(room, {*priority_files, *input_sizes})
     mentioned_sizes = tarball.sizes_of(automatic_files)
     bulky = inputs.bulky(mentioned_sizes, collector.script.parent)
     automatic_files = [path for path in automatic_files if path not in bulky]
     # The packs take the inputs that step 2 left over, and the bulky files of step 4.
-    pack_files = {path: size for path, size in placed.items() if path not in priority_files}
+    pack_files = {path: size for path, size in input_sizes.items() if path not in priority_files}
     pack_files |= {path: mentioned_sizes[path] for path in sorted(bulky)}
     automatic_files += add_libraries(
-        collector, {*priority_files, *automatic_files}, placed, included, omitted, notes
+        collector, {*priority_files, *automatic_files}, input_sizes, included, omitted, notes
     )
     project_files = add_project(
         collector, [*priority_files, *automatic_files], pack_files, submission
     )
     automatic_files += project_files
     # Tell the user what is sent and what is not.
-    checks.check_outside(collector, placed | project_files, notes)
+    checks.check_outside(collector, input_sizes | project_files, notes)
     if included:
-        sent.append(auto_files.listed(included))
+        sent_descriptions.append(auto_files.listed(included))
     for group in omitted:
         # Opening a missing file fails, but a listing would just be empty, and the script would
         # silently give a wrong result.
@@ -367,7 +396,7 @@ def _divide_files(
             )
     # Data files of local packages that found no room count as omitted too.
     handled_paths = {*priority_files, *pack_files, *(each.path for each in omitted)}
-    for path in sorted({path for path in modules if str(path) not in handled_paths}):
+    for path in sorted({path for path in source_files if str(path) not in handled_paths}):
         omitted.append(Group(str(path), collector.shown(path), tarball.sizes_of([path])))
     if omitted:
         file_options = " ".join(map(file_option, omitted[: auto_files.SHOWN_MAX]))
@@ -392,10 +421,10 @@ def _divide_files(
     }
     # The third argument lists folders to create even if they stay empty. A job with `--after`
     # inherits other jobs' files, which may lie anywhere, so its tarball's root is that of the disk.
-    snapshot = tarball.FolderSnapshot(
+    tarball_contents = tarball.FolderSnapshot(
         folders, files, [*collector.folders, *omitted_folders], "after" in submission.options
     )
-    return snapshot, pack_files, oversized
+    return tarball_contents, pack_files, oversized
 
 
 def file_option(group: Group) -> str:
@@ -405,49 +434,51 @@ def file_option(group: Group) -> str:
 
 def add_libraries(
     collector: FileCollector,
-    packed: set[str],
-    placed: Iterable[str],
+    in_tarball: set[str],
+    input_paths: Iterable[str],
     included: list[Group],
     omitted: list[Group],
     notes: Notes,
 ) -> list[str]:
-    """Return the shared libraries that the job's files need, as far as they fit beside `packed`.
+    """Return the shared libraries that the job needs, as far as they fit beside `in_tarball`.
 
     Those that fit are added to `included`, and the others to `omitted`.
     """
-    library_paths = libraries.neighbours([*packed, *placed], collector.cwd, notes, collector.groups)
+    library_paths = libraries.neighbours(
+        [*in_tarball, *input_paths], collector.cwd, notes, collector.groups
+    )
     if not library_paths:
         return []
     sizes = tarball.sizes_of(library_paths)
-    fitting_paths, _ = tarball.fit(sizes, tarball.BYTES_MAX - sum(map(os.path.getsize, packed)))
+    fitting_paths, _ = tarball.fit(sizes, tarball.BYTES_MAX - sum(map(os.path.getsize, in_tarball)))
     for path, size in sizes.items():
         group = Group(path, collector.shown(path), {path: size})
         (included if path in fitting_paths else omitted).append(group)
     return fitting_paths
 
 
-def _must_lay_out(collector: FileCollector, large: Sizes) -> bool:
-    """Return whether the `large` files must be at their paths before a task starts.
+def _must_lay_out(collector: FileCollector, pack_files: Sizes) -> bool:
+    """Return whether the `pack_files` must be at their paths before a task starts.
 
-    `large` has the files in packs. If together they are within the tarball's size limit, we have
-    every machine download them, so that the script finds them just as if they were in the tarball.
+    If together they are within the tarball's size limit, we have every machine download them, so
+    that the script finds them just as if they were in the tarball.
 
     Beyond that size, the download is skipped if the script reaches every file only through
     `grid.files` or `grid.sql`, which fetch on demand. A file that neither covers, or that the code
     also mentions elsewhere, may be passed to a plain `open`.
     """
-    if sum(large.values()) <= tarball.BYTES_MAX:
-        return bool(large)
+    if sum(pack_files.values()) <= tarball.BYTES_MAX:
+        return bool(pack_files)
     on_demand_patterns = [path for path, group in collector.groups.items() if group.is_input]
     direct_patterns = [path for path, group in collector.groups.items() if not group.is_input]
 
-    def covers(named: str, path: str) -> bool:
-        return path == named or path.startswith(auto_files.fixed_prefix(named) + "/")
+    def covers(pattern: str, path: str) -> bool:
+        return path == pattern or path.startswith(auto_files.fixed_prefix(pattern) + "/")
 
     return any(
-        not any(covers(named, path) for named in on_demand_patterns)
-        or any(covers(named, path) for named in direct_patterns)
-        for path in large
+        not any(covers(pattern, path) for pattern in on_demand_patterns)
+        or any(covers(pattern, path) for pattern in direct_patterns)
+        for path in pack_files
     )
 
 

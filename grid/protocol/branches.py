@@ -284,17 +284,17 @@ def wins(a: Standing, b: Standing) -> bool:
        still had a majority. Otherwise the branch wins.
     5. Between any other two branches, `precedes` decides.
     """
-    branch_a, *order_a, final_a = a
-    branch_b, *order_b, final_b = b
+    branch_a, *order_a, ended_a = a
+    branch_b, *order_b, ended_b = b
     # `order_a` is [epoch, version]. Rule 1 applies if exactly one side is a minority failure.
-    if final_a == MINORITY_FAILURE and final_b != MINORITY_FAILURE:
+    if ended_a == MINORITY_FAILURE and ended_b != MINORITY_FAILURE:
         return not outlives(b, branch_a)
-    if final_b == MINORITY_FAILURE and final_a != MINORITY_FAILURE:
+    if ended_b == MINORITY_FAILURE and ended_a != MINORITY_FAILURE:
         return outlives(a, branch_b)
-    if final_a != final_b:
-        return bool(final_a)
+    if ended_a != ended_b:
+        return bool(ended_a)
     if branch_a.name == branch_b.name:
-        return order_a > order_b and not final_b
+        return order_a > order_b and not ended_b
     if branch_a.name in branch_b.ancestors:
         return _parent_wins(a, branch_b)
     if branch_b.name in branch_a.ancestors:
@@ -314,10 +314,10 @@ def outlives(other: Standing, failed: Branch) -> bool:
     return branch.name != failed.name
 
 
-def _parent_wins(parent: Standing, child: Branch) -> bool:
-    """Return True if the ancestor has ended, or has announced anything since `child` left it."""
-    branch, epoch, version, final = parent
-    return bool(final) or (epoch, version) > child.base(branch.name)
+def _parent_wins(ancestor: Standing, descendant: Branch) -> bool:
+    """Return whether `ancestor` has ended or announced anything since `descendant` left it."""
+    branch, epoch, version, ended = ancestor
+    return bool(ended) or (epoch, version) > descendant.base(branch.name)
 
 
 def precedes(a: Branch, b: Branch) -> bool:

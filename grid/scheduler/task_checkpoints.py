@@ -193,8 +193,8 @@ class TaskCheckpoints(Extension):
         """Tell a task the digest for its key, and where its latest checkpoint is if it has one."""
         scheduler = self._scheduler
         stage = request.stage
-        stored_stage = scheduler.runner.store.stages.get(stage)
-        if stored_stage is None or stored_stage.segments.at(request.index) is None:
+        held_stage = scheduler.runner.store.stages.get(stage)
+        if held_stage is None or held_stage.segments.at(request.index) is None:
             # The leader lacks the task's arguments. Either the task has its final result, or the
             # script, which a new leader runs again, has not got as far as this call yet.
             return
@@ -224,48 +224,51 @@ class TaskCheckpoints(Extension):
         therefore covers only the task's own arguments if they can be isolated, and otherwise the
         whole segment.
         """
-        stage = self._scheduler.ledger.stage(request.stage)
-        function = stage.function
-        stored_stage = self._scheduler.runner.store.stages[request.stage]
-        segment = stored_stage.segments.at(request.index)
+        ledger_stage = self._scheduler.ledger.stage(request.stage)
+        function = ledger_stage.function
+        held_stage = self._scheduler.runner.store.stages[request.stage]
+        segment = held_stage.segments.at(request.index)
         assert segment is not None, f"task {request.stage}:{request.index} has no segment"
-        segment_data = stored_stage.held[segment.first]
-        assert segment_data.body is not None, f"the leader lacks the arguments of {segment}"
+        held_segment = held_stage.held[segment.first]
+        assert held_segment.body is not None, f"the leader lacks the arguments of {segment}"
         # Other arguments can take a task's number in only two ways: by a replay, which needs a log
         # (`recorder.keeps`), or when the task that made this call runs again. Otherwise the
         # function is enough, which saves hashing the arguments.
-        may_differ = self._scheduler.recorder.keeps or stage.parent is not None
-        if not segment_data.digest and may_differ:
-            segment_data.digest = payloads.hash_of(segment_data.body)
+        may_differ = self._scheduler.recorder.keeps or ledger_stage.parent is not None
+        if not held_segment.digest and may_differ:
+            held_segment.digest = payloads.hash_of(held_segment.body)
         # Begin with the identity of the whole segment, and narrow it to the one call further down.
-        arguments = segment_name(segment.first, segment_data.digest)
-        if segment_data.digest and request.runs not in (b"", function + arguments):
+        arguments_id = segment_name(segment.first, held_segment.digest)
+        if held_segment.digest and request.runs not in (b"", function + arguments_id):
             # The sender got the task from an earlier leader, perhaps with other arguments.
             # `request.runs` identifies the function and segment that the sender is running. They
             # are not ours, so its checkpoints get a key of their own.
             return blake3(request.runs).digest()
         if segment.count == 1:
-            arguments = segment_data.digest[:DIGEST_BYTES]
+            arguments_id = held_segment.digest[:DIGEST_BYTES]
         elif segment.size <= limits.SEGMENT_INLINE_BYTES:
             # The first of a call's keys is the hash of a segment with only that call, as in the
             # branch above. A map's segment can't be split, and keeps the identity of the whole.
             with contextlib.suppress(items.NotItemsError, IndexError):
-                keys_by_call = items.split(payloads.read(segment_data.body))
-                arguments = keys_by_call[request.index - segment.first][0]
-        return blake3(function + arguments if may_differ else function).digest()
+                hashes_by_call = items.split(payloads.read(held_segment.body))
+                arguments_id = hashes_by_call[request.index - segment.first][0]
+        return blake3(function + arguments_id if may_differ else function).digest()
 
     def _lineage(self, key: Key) -> Lineage | None:
         """Return the lineage of a task, or None if the script has made the call itself."""
         ledger = self._scheduler.ledger
         path = []
-        index, task = key.stage, key.task
+        stage_number, task = key.stage, key.task
         # Climb from the call to the script's own task. The ledger lists the open stages. A stage's
         # `place` is its position among its parent's stages, which is the same in every attempt.
-        while index in ledger and (stage := ledger.stage(index)).parent is not None:
-            path.append((stage.place, task))
-            index, task = stage.parent
+        while (
+            stage_number in ledger
+            and (ledger_stage := ledger.stage(stage_number)).parent is not None
+        ):
+            path.append((ledger_stage.place, task))
+            stage_number, task = ledger_stage.parent
         digest = blake3(codec.encode((path, key.call, key.owner))).digest(DIGEST_BYTES)
-        return Lineage((index, task), digest) if path else None
+        return Lineage((stage_number, task), digest) if path else None
 
     def _inherit(self, key: Key) -> None:
         """Give a nested call the checkpoint that an earlier run of its parent has left behind."""

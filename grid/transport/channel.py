@@ -169,9 +169,9 @@ class _Input:
 class _Unwrapped(HalfCloseableStream):
     """The stream under a channel, starting with the bytes that the channel had read ahead."""
 
-    def __init__(self, stream: HalfCloseableStream, source: _Input) -> None:
+    def __init__(self, stream: HalfCloseableStream, reader: _Input) -> None:
         self._stream = stream
-        self._input = source
+        self._input = reader
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
         limit = max_bytes or RECEIVE_BYTES
@@ -199,7 +199,7 @@ class SecureChannel:
     def __init__(
         self,
         stream: HalfCloseableStream,
-        source: _Input,
+        reader: _Input,
         states: tuple[CipherState, CipherState],
         hello: Hello,
         *,
@@ -208,7 +208,7 @@ class SecureChannel:
     ) -> None:
         self.path = path
         self._stream = stream
-        self._input = source
+        self._input = reader
         self._encryptor, self._decryptor = states
         self.hello = hello
         self.peer: PeerId = hello.id
@@ -344,16 +344,16 @@ async def initiate(
     """
     async with _closing_on_failure(stream):
         with _deadline(HANDSHAKE_S):
-            source = _Input(stream)
+            reader = _Input(stream)
             noise = _noise(credentials, initiator=True)
             opening = noise.write_message(bytes(OPENING_BYTES))
             await stream.send_all(_preamble() + _framed(_tag(credentials.grid, opening) + opening))
-            await _read_preamble(source, stream)
-            answer = await _read_framed(source)
+            await _read_preamble(reader, stream)
+            answer = await _read_framed(reader)
             # A two-byte answer is the responder's request for that many bytes of padding.
             if len(answer) == _SHORT.size:
                 await stream.send_all(bytes(_SHORT.unpack(answer)[0]))
-                answer = await _read_framed(source)
+                answer = await _read_framed(reader)
             try:
                 payload = noise.read_message(answer)
             except NoiseError as error:
@@ -371,7 +371,7 @@ async def initiate(
             own_hello = credentials.hello(purpose, invite, path.seen, ticket)
             await stream.send_all(_framed(noise.write_message(own_hello)))
         with _deadline(verdict_s):
-            channel = SecureChannel(stream, source, noise.split(), hello, initiator=True, path=path)
+            channel = SecureChannel(stream, reader, noise.split(), hello, initiator=True, path=path)
             verdict = codec.decode(await channel.receive(), Verdict)
             if verdict.code != Code.OK:
                 if verdict.statements:
@@ -397,12 +397,12 @@ async def respond(
     """
     async with _closing_on_failure(stream):
         with _deadline(HANDSHAKE_S) as scope:
-            source = _Input(stream)
-            await _read_preamble(source, stream, answer=True)
-            first_message = await _read_framed(source)
+            reader = _Input(stream)
+            await _read_preamble(reader, stream, answer=True)
+            first_message = await _read_framed(reader)
             if serve_code is not None and first_message.startswith(CODE_TAG):
                 scope.deadline = math.inf  # Each step of the exchange has its own deadline.
-                await serve_code(PlainChannel(stream, (source, first_message[TAG_BYTES:])))
+                await serve_code(PlainChannel(stream, (reader, first_message[TAG_BYTES:])))
                 raise NoHandshake
             if not hmac.compare_digest(
                 first_message[:TAG_BYTES], _tag(credentials.grid, first_message[TAG_BYTES:])
@@ -416,13 +416,13 @@ async def respond(
             # Ask for padding first, so that a stranger cannot use this peer to amplify traffic.
             if len(answer) > len(first_message):
                 await stream.send_all(_preamble() + _framed(_SHORT.pack(len(answer))))
-                await source.exactly(len(answer))
+                await reader.exactly(len(answer))
                 await stream.send_all(_framed(answer))
             else:
                 await stream.send_all(_preamble() + _framed(answer))
-            payload = noise.read_message(await _read_framed(source))
+            payload = noise.read_message(await _read_framed(reader))
             hello = credentials.read(payload, noise.remote_static)
-            return SecureChannel(stream, source, noise.split(), hello, initiator=False, path=path)
+            return SecureChannel(stream, reader, noise.split(), hello, initiator=False, path=path)
 
 
 def _noise(credentials: Credentials, *, initiator: bool) -> HandshakeState:
@@ -449,14 +449,14 @@ def _framed(message: bytes) -> bytes:
 
 
 async def _read_preamble(
-    source: _Input, stream: HalfCloseableStream, *, answer: bool = False
+    reader: _Input, stream: HalfCloseableStream, *, answer: bool = False
 ) -> None:
     """Read and check the other side's preamble.
 
     If `answer` is true and the versions differ, send our own preamble before raising, so that the
     other side can report the mismatch too.
     """
-    magic, their_version = _PREAMBLE.unpack(await source.exactly(_PREAMBLE.size))
+    magic, their_version = _PREAMBLE.unpack(await reader.exactly(_PREAMBLE.size))
     if magic != MAGIC:
         raise NotAPeer("the other end does not speak the grid's protocol")
     if their_version != PROTOCOL_VERSION:
@@ -477,10 +477,10 @@ async def _drain(stream: HalfCloseableStream) -> None:
                 return
 
 
-async def _read_framed(source: _Input) -> bytes:
+async def _read_framed(reader: _Input) -> bytes:
     """Return the next handshake message. Its 16-bit length can't exceed Noise's own limit."""
-    (size,) = _SHORT.unpack(await source.exactly(_SHORT.size))
-    return bytes(await source.exactly(size))
+    (size,) = _SHORT.unpack(await reader.exactly(_SHORT.size))
+    return bytes(await reader.exactly(size))
 
 
 @asynccontextmanager

@@ -70,11 +70,11 @@ class _Snapshot:
     definitions is reused if they are the same.
     """
 
-    def __init__(self, values: Namespace, previous: _Snapshot | None) -> None:
+    def __init__(self, script_globals: Namespace, previous: _Snapshot | None) -> None:
         # 1. Find the definitions. If they are unchanged, their analysis and pickle are reused.
-        self.count = len(values)
+        self.count = len(script_globals)
         self.definitions = {
-            name: value for name, value in values.items() if _is_definition(name, value)
+            name: value for name, value in script_globals.items() if _is_definition(name, value)
         }
         self._class_attributes = [
             (value, _attributes_of(value))
@@ -88,7 +88,9 @@ class _Snapshot:
         self._mentioned_names: set[str]
         """The names that the code of the definitions mentions."""
         if reusable_snapshot is None:
-            codes = (code for value in self.definitions.values() for code in _codes(value, 0))
+            codes = (
+                code_hash for value in self.definitions.values() for code_hash in _codes(value, 0)
+            )
             self._mentioned_names = mentioned(codes)
         else:
             self._mentioned_names = reusable_snapshot._mentioned_names
@@ -100,7 +102,7 @@ class _Snapshot:
         )
         other_globals = {
             name: value
-            for name, value in values.items()
+            for name, value in script_globals.items()
             if name[:2] != "__" and name not in self.definitions
         }
         imported = {
@@ -141,20 +143,20 @@ class _Snapshot:
         """A pre-filled memo (pickle's table of objects already written) for `_fingerprint`."""
         self._confirmed_fingerprint: object = None
         """The last result of `_fingerprint` for which the data matched `_data_pickles`."""
-        # 5. Pickle the definitions. `code` is a hash of their code objects.
+        # 5. Pickle the definitions. `code_hash` is a hash of their code objects.
         self._pickled_definitions: tuple[bytes, Missing, bytes] = (
             reusable_snapshot._pickled_definitions
             if reusable_snapshot
             else _dump_definitions(self.definitions)
         )
-        definitions, omitted_definitions, code = self._pickled_definitions
+        definitions_pickle, omitted_definitions, code_hash = self._pickled_definitions
         missing.update(omitted_definitions)
         # If a task asks for an omitted definition by name, it gets an error. But if the code finds
         # classes through `__subclasses__()`, an omitted one is silently absent, so warn here.
         for name, reason in (
             omitted_definitions.items() if main_module.SUBCLASSES in mentioned_names else ()
         ):
-            if getattr(values[name], "__base__", object) is not object:
+            if getattr(script_globals[name], "__base__", object) is not object:
                 loss = f"in tasks, __subclasses__() lacks the class {name}"
                 warn(
                     f"{loss}, which can't be sent: {reason}. "
@@ -168,12 +170,12 @@ class _Snapshot:
             imported,
             _submodules(imported.values(), mentioned_names),
             self._data_pickles,
-            definitions,
+            definitions_pickle,
             missing,
         )
         unusable_names = _users_of(missing, self.definitions)
         names = tuple(name for name in self.definitions if name not in unusable_names)
-        script = Script(_describe(values), names, pickle.dumps(tuple(rest), 5), code)
+        script = Script(_describe(script_globals), names, pickle.dumps(tuple(rest), 5), code_hash)
         # Callers compare scripts by identity, so keep the old object if nothing has changed.
         if (
             previous is not None
@@ -198,12 +200,12 @@ class _Snapshot:
             )
         )
 
-    def same_bindings(self, values: Namespace) -> bool:
+    def same_bindings(self, script_globals: Namespace) -> bool:
         """Return True if the number of globals is unchanged, and no definition or data global of
         the snapshot has been rebound.
         """
-        return len(values) == self.count and all(
-            map(is_, map(values.get, self._bindings), self._bindings.values())
+        return len(script_globals) == self.count and all(
+            map(is_, map(script_globals.get, self._bindings), self._bindings.values())
         )
 
     def _fingerprint(self) -> object:
@@ -214,9 +216,9 @@ class _Snapshot:
         This runs for every map, so it must be fast. It pickles all data at once, and `_memo` turns
         each definition into a back reference, which saves the search for its name.
         """
-        size = 2 * VALUE_BYTES_MAX * len(self._mutable_data)
+        max_bytes = 2 * VALUE_BYTES_MAX * len(self._mutable_data)
         try:
-            return size and dump(self._mutable_data, size, main_module.DATA, self._memo)
+            return max_bytes and dump(self._mutable_data, max_bytes, main_module.DATA, self._memo)
         except Exception:
             return object()
 
@@ -258,10 +260,14 @@ class Definitions:
         module = main_module.current()
         if module is not None:
             return module.script
-        values = main_module.namespace()
+        script_globals = main_module.namespace()
         snapshot = self._last
-        if snapshot is None or not snapshot.same_bindings(values) or not snapshot.unchanged():
-            snapshot = self._last = _Snapshot(dict(values), snapshot)
+        if (
+            snapshot is None
+            or not snapshot.same_bindings(script_globals)
+            or not snapshot.unchanged()
+        ):
+            snapshot = self._last = _Snapshot(dict(script_globals), snapshot)
         return snapshot.script
 
     def changed(self, state: Script | None) -> bool:
@@ -369,15 +375,15 @@ def _codes(value: Any, depth: int) -> Iterator[types.CodeType]:
                 yield from _codes(part, depth + 1)
 
 
-def _submodules(packages: Iterable[ImportName], used: set[str]) -> tuple[str, ...]:
+def _submodules(imports: Iterable[ImportName], mentioned_names: set[str]) -> tuple[str, ...]:
     """Return the loaded submodules that the script's functions may reach as attributes of a
     package.
 
     For example, `concurrent.futures` works in a worker only if the submodule is imported there too.
     """
-    prefixes = tuple(f"{module}." for module, attribute in packages if not attribute)
+    prefixes = tuple(f"{module}." for module, attribute in imports if not attribute)
     names = [name for name in sys.modules if name.startswith(prefixes)]
-    return tuple(sorted(name for name in names if used.issuperset(name.split(".")[1:])))
+    return tuple(sorted(name for name in names if mentioned_names.issuperset(name.split(".")[1:])))
 
 
 def _users_of(missing: Iterable[str], definitions: Namespace) -> set[str]:
@@ -396,27 +402,31 @@ def _users_of(missing: Iterable[str], definitions: Namespace) -> set[str]:
     return affected_names
 
 
-def _describe(values: Namespace) -> Namespace:
+def _describe(script_globals: Namespace) -> Namespace:
     """Return the module attributes of `__main__`, such as `__file__`, in a form that is valid on
     every machine.
     """
-    attributes = {name: paths.portable_file(values[name]) for name in _ATTRIBUTES if name in values}
-    spec = values.get("__spec__")
+    attributes = {
+        name: paths.portable_file(script_globals[name])
+        for name in _ATTRIBUTES
+        if name in script_globals
+    }
+    spec = script_globals.get("__spec__")
     return {**attributes, "__spec__": spec.name} if spec is not None else attributes
 
 
 # ---- pickling ----
 
 
-def dump(value: Any, size: int, part: str, memo: dict[int, Any] | None = None) -> bytes:
-    """Pickle a value in at most `size` bytes.
+def dump(value: Any, max_bytes: int, part: str, memo: dict[int, Any] | None = None) -> bytes:
+    """Pickle a value in at most `max_bytes` bytes.
 
     `part` says how the script's functions and classes are written: by name for `main_module.DATA`,
     and in full for `main_module.DEFINITIONS`. Raise OverflowError if the value is too large. Any
     error from pickling propagates. A pickle that is made with a `memo` can only be compared, and
     not loaded.
     """
-    out = BoundedBuffer(size)
+    out = BoundedBuffer(max_bytes)
 
     def keep_in(buffer: pickle.PickleBuffer) -> bool:
         """Count a buffer against the size limit, and keep it inside the pickle."""
@@ -451,14 +461,14 @@ def _dump_definitions(definitions: Namespace) -> tuple[bytes, Missing, bytes]:
     """
     missing: Missing = {}
     codes = cloud_dumps([(name, list(_codes(value, 0))) for name, value in definitions.items()])
-    digest = hashlib.blake2b(codes, digest_size=16).digest()
+    code_hash = hashlib.blake2b(codes, digest_size=16).digest()
     # If the first attempt fails, drop the definitions that fail individually and try once more.
     for _ in range(2):
         try:
             return (
                 dump(definitions, DEFINITIONS_BYTES_MAX, main_module.DEFINITIONS),
                 missing,
-                digest,
+                code_hash,
             )
         except Exception:
             for name, value in definitions.items():
@@ -469,4 +479,4 @@ def _dump_definitions(definitions: Namespace) -> tuple[bytes, Missing, bytes]:
             definitions = {
                 name: value for name, value in definitions.items() if name not in missing
             }
-    return pickle.dumps({}, 5), missing, digest
+    return pickle.dumps({}, 5), missing, code_hash

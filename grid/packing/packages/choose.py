@@ -180,39 +180,43 @@ class _Chooser:
 
     def choose(self) -> Choice:
         """Solve conda's environment files, if there are any, and then choose pip's packages."""
-        files = [file for file in self._requirement_files if file.suffix.lower() in CONDA_SUFFIXES]
-        if not files:
+        conda_files = [
+            file for file in self._requirement_files if file.suffix.lower() in CONDA_SUFFIXES
+        ]
+        if not conda_files:
             return self._without_conda()
         from grid.packing.packages import conda
 
         wanted = self._wanted
         resolver = self._resolver
-        declared = conda.read(files)
+        conda_spec = conda.read(conda_files)
         # From here on, the `pip:` sections count as if they were given with `-r` and `--with`.
         # Options such as `--index-url` are valid only in a file, so they get a temporary one.
         self._requirement_files = [
-            file for file in self._requirement_files if file not in files
-        ] + declared.pip_files
-        for text, folder in declared.pip:
+            file for file in self._requirement_files if file not in conda_files
+        ] + conda_spec.pip_files
+        for text, folder in conda_spec.pip:
             self._declared += _requirements([text], folder)
-        if declared.pip_options:
+        if conda_spec.pip_options:
             self._requirement_files.append(resolver.temporary / "pip-section.txt")
-            self._requirement_files[-1].write_text("\n".join(declared.pip_options), "utf-8")
-        solved = conda.solve(declared, resolver, wanted.runs_script)
-        choice = self._for_conda(solved, declared.names) if solved.python else self._without_conda()
-        return replace(choice, conda=solved, variables=declared.variables)
+            self._requirement_files[-1].write_text("\n".join(conda_spec.pip_options), "utf-8")
+        solved = conda.solve(conda_spec, resolver, wanted.runs_script)
+        choice = (
+            self._for_conda(solved, conda_spec.names) if solved.python else self._without_conda()
+        )
+        return replace(choice, conda=solved, variables=conda_spec.variables)
 
-    def _for_conda(self, solved: Solved, files: str) -> Choice:
+    def _for_conda(self, solved: Solved, file_names: str) -> Choice:
         """Return the packages that conda's Python needs in addition to conda's own.
 
-        `solved` is conda's solution, and `files` names its environment files for messages.
+        `solved` is conda's solution, and `file_names` names its environment files for messages.
         """
         wanted = self._wanted
         resolver = self._resolver
         requires = wanted.header.requires_python
         if not sources.allows(requires, solved.python, f"in the header of {wanted.script}"):
             raise PackError(
-                f"{wanted.script} requires Python {requires}, but {files} has {solved.python}",
+                f"{wanted.script} requires Python {requires}, but {file_names} has {solved.python}",
                 "change the version of python there, or requires-python in the script's header",
             )
         named = self._named
@@ -223,7 +227,8 @@ class _Chooser:
             return Choice(resolver)
         if solved.is_free_threaded:
             raise PackError(
-                f"{files} has a free-threaded Python, for which a job can't have packages from pip",
+                f"{file_names} has a free-threaded Python, "
+                "for which a job can't have packages from pip",
                 "add the package python-gil to the file",
             )
         resolver.settings = self._settings()
@@ -450,22 +455,22 @@ class _Chooser:
         names_with_url = {name_of(text) for text in named if "@" in text}
         # uv may overrule a preferred version. A private pin therefore also becomes a constraint,
         # `name @ URL`, which keeps uv from consulting an index for it.
-        private = [each for each in pins if not resolver.is_default(each)]
+        private_pins = [each for each in pins if not resolver.is_default(each)]
         if self._wanted.header.exists:
             # The header's own settings say where its packages come from.
-            private = []
+            private_pins = []
         request = Request(
             named,
             self._requirement_files,
             preferred=[each for each in pins if each.version],
-            constraints=[each.exact for each in private if each.name not in names_with_url],
+            constraints=[each.exact for each in private_pins if each.name not in names_with_url],
         )
         resolution = resolver.resolve(request)
         chosen: Packages = []
         for package in resolution:
             # uv saw only one URL of a private package. Restore the pinned entry, which has the
             # index and the files for other platforms, but keep the platform marker that uv chose.
-            pin = next((each for each in private if each.name == package.name), None)
+            pin = next((each for each in private_pins if each.name == package.name), None)
             if pin is not None and package.name not in names_with_url:
                 marker = {"marker": package.entry["marker"]} if "marker" in package.entry else {}
                 package = pin.changed(**marker)
@@ -480,10 +485,10 @@ class _Chooser:
         in a way that not even its files show.
         """
         imported = self._imports.foreign
-        declared = {*map(name_of, self._declared)}
-        absent = provided.missing(imported, declared | names_in(packages))
+        declared_names = {*map(name_of, self._declared)}
+        absent = provided.missing(imported, declared_names | names_in(packages))
         # A path or URL has the name "", which matches no import.
-        is_certain = not provided.has_unexplained(imported, declared)
+        is_certain = not provided.has_unexplained(imported, declared_names)
         # In doubt, trust the user if rules 3 and 4 could add nothing anyway: a header rules them
         # out, or there is nothing to search. That saves fetching the wheels.
         if not is_certain and (
@@ -597,11 +602,11 @@ class _Chooser:
         )
         return packages
 
-    def _warn_of_other_versions(self, found: Sequence[Package], environment: Installed) -> None:
+    def _warn_of_other_versions(self, packages: Sequence[Package], environment: Installed) -> None:
         """Add a warning for each imported package that `python` would run in another version."""
         owners = environment.owners(*self._imports.foreign) - self._names_with_version
         for installed in environment.versions():
-            versions = [each.version for each in found if each.name == installed.name]
+            versions = [each.version for each in packages if each.name == installed.name]
             if installed.name in owners and any(versions) and installed.version not in versions:
                 self._notes.append(
                     warning_note(
@@ -664,16 +669,16 @@ class _Chooser:
         """Return the first of the user's environments that has all of these modules."""
         return next((each for each in self._environments if all(map(each.has, modules))), None)
 
-    def _choose_python(self, installed: Installed | None) -> None:
+    def _choose_python(self, environment: Installed | None) -> None:
         """Give the job the Python of the user's environment, or else the project's."""
         resolver = self._resolver
         default_python = self._resolver.python
         if not self._wanted.any_python:
             return
-        if installed is not None and installed.environment.version != default_python:
-            version = installed.environment.version
+        if environment is not None and environment.environment.version != default_python:
+            version = environment.environment.version
             if sources.is_supported(version):
-                resolver.python, resolver.interpreter = version, str(installed.environment.python)
+                resolver.python, resolver.interpreter = version, str(environment.environment.python)
             else:
                 self._notes.append(
                     warning_note(
@@ -687,7 +692,7 @@ class _Chooser:
                     resolver.python, resolver.interpreter = project_python
             except PackError:
                 # The script runs in the user's environment, whatever its project declares.
-                if installed is None or not _is_users_environment(installed):
+                if environment is None or not _is_users_environment(environment):
                     raise
         if resolver.python != default_python:
             self._notes.append(f"the job runs on Python {resolver.python}")

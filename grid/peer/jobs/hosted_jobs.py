@@ -332,8 +332,8 @@ class HostedJobs:
                     self.begin_filling(hosted.job, hosted.output, hosted.history)
                     if run := self.jobs.led.get(replica.job):
                         run.disk_failed(error)
-            case Checkpointed(blobs=named):
-                for blob, _ in named:
+            case Checkpointed(blobs=checkpoint_blobs):
+                for blob, _ in checkpoint_blobs:
                     self._pin_if_stored(replica.job, blob)
             # A volume is a blob into which finished work was compacted out of the job's state.
             case _ if isinstance(event, NEW_VOLUME):
@@ -341,8 +341,8 @@ class HostedJobs:
             case Confirmed():
                 # The branch is confirmed, so the output that was withheld may be shown.
                 hosted.output.hold(None)
-            case Ended(outcome, shown):
-                hosted.shown = unpack_shown(shown)
+            case Ended(outcome, description):
+                hosted.shown = unpack_shown(description)
                 self._ended(hosted, replica, unpack_outcome(outcome), replica.branch.name)
 
     def _write_output(self, output: JobOutput, fd: int, at: int, data: bytes) -> None:
@@ -594,13 +594,13 @@ class HostedJobs:
                 self.restored(other)
             return
         outcome = hosted.output.outcome
-        # Release the job's blobs except `files`: its output files, and what `--reuse` needs. The
-        # latter is extracted from this replica's log, so the outcome must be of the same branch.
-        files = [file.blob.id for file in outcome.files] if outcome is not None else []
+        # Release the job's blobs except its output files and what `--reuse` needs. The latter is
+        # extracted from this replica's log, so the outcome must be of the same branch.
+        kept_blobs = [file.blob.id for file in outcome.files] if outcome is not None else []
         if outcome is not None and hosted.history == replica.branch.name:
             with contained(f"keeping the results of job {short_id(replica.job)}"):
-                files += keeping.keep(replica, hosted.folder, self.led.identity, self.store)
-        self.copy_holder.release(replica.job, files, final=outcome is not None)
+                kept_blobs += keeping.keep(replica, hosted.folder, self.led.identity, self.store)
+        self.copy_holder.release(replica.job, kept_blobs, final=outcome is not None)
         if outcome is not None and replica.job not in self.jobs.archived:
             self.jobs.archive(replica.job, replica.spec, outcome, hosted.describe())
         self.jobs.release(
@@ -770,12 +770,12 @@ class HostedJobs:
         """
         branch = entry.announcement.branch
         failed_job = self.jobs.archived.get(job)
-        answer = await self.replicas.survey(entry.leader, Survey(job, branch.name))
+        leader_state = await self.replicas.survey(entry.leader, Survey(job, branch.name))
         is_unchanged = self.jobs.archived.get(job) is failed_job and not self.jobs.is_open(job)
-        if answer is None or not answer.led:
+        if leader_state is None or not leader_state.led:
             return False
         # `incarnation` is 0 if the announced leader has no usable replica.
-        if answer.incarnation and is_unchanged:
+        if leader_state.incarnation and is_unchanged:
             log.warning(
                 "job %s has gone on elsewhere, so its failure here is discarded. "
                 "No action is needed",

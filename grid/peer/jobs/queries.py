@@ -147,9 +147,11 @@ class JobQueries:
 
     async def show(self, job: JobId) -> Description:
         """Return a job's description. Raises ControlError, as `ask` does."""
-        shown: Description = (await self.ask(job, "show", {}))[0]
-        shown.owner_label = self.local.jobs.owners.label(shown.owner, shown.owner_name)
-        return shown
+        description: Description = (await self.ask(job, "show", {}))[0]
+        description.owner_label = self.local.jobs.owners.label(
+            description.owner, description.owner_name
+        )
+        return description
 
     async def request(self, peer: PeerId, job: JobId, method: str, params: QueryParams) -> Reply:
         """Ask one peer, and return its answer.
@@ -433,8 +435,8 @@ class _Search:
         others = [peer for peer in self._queries.holders(self._job) if peer not in known_replicas]
         return await self._ask_concurrently(others[:OTHERS_ASKED])
 
-    async def _ask_concurrently(self, holders: list[PeerId]) -> Reply | None:
-        """Ask `holders` concurrently, and return the first useful answer.
+    async def _ask_concurrently(self, peers: list[PeerId]) -> Reply | None:
+        """Ask `peers` concurrently, and return the first useful answer.
 
         A *refusal* is an error whose code is not in `TRY_ELSEWHERE`. The first refusal is raised if
         no peer gives a useful answer. With neither, the result is None.
@@ -446,12 +448,12 @@ class _Search:
             and self._job in self._jobs.hosted
             and self._error.code != "not-here"
         )
-        if waits_here or not holders:
+        if waits_here or not peers:
             return None
         params = self._current_params(HOLDER_POLL_S)
 
         async def ask_all() -> Reply | None:
-            replies: list[Reply] = []
+            useful_answers: list[Reply] = []
             refusals: list[ControlError] = []
             async with trio.open_nursery() as nursery:
 
@@ -472,14 +474,14 @@ class _Search:
                     else:
                         if not self._is_useful(answer, peer):
                             return
-                        replies.append(answer)
+                        useful_answers.append(answer)
                     nursery.cancel_scope.cancel()
 
-                for peer in holders:
+                for peer in peers:
                     nursery.start_soon(ask, peer)
-            if refusals and not replies:
+            if refusals and not useful_answers:
                 raise refusals[0]
-            return replies[0] if replies else None
+            return useful_answers[0] if useful_answers else None
 
         return await self._attempt(ask_all)
 

@@ -145,19 +145,19 @@ class Source:
             self._requested_bitmap[index // 8] >> index % 8 & 1
         )
 
-    def learn(self, found: Chunks) -> bool:
+    def learn(self, report: Chunks) -> bool:
         """Record a partial source's report of its chunks, and return whether they have changed."""
         assert self.chunks is not None
-        old_bitmap = self._stored_bitmap.ljust(len(found.here), b"\0")
-        self._stored_bitmap = found.here
-        self._requested_bitmap = found.coming
+        old_bitmap = self._stored_bitmap.ljust(len(report.here), b"\0")
+        self._stored_bitmap = report.here
+        self._requested_bitmap = report.coming
         # Bit i stands for chunk i. `chunks.add` returns the part that is new, which is on offer.
-        for byte, (old, new) in enumerate(zip(old_bitmap, found.here, strict=False)):
+        for byte, (old, new) in enumerate(zip(old_bitmap, report.here, strict=False)):
             if new != old:
                 for index in range(8 * byte, 8 * byte + 8):
                     if new >> index % 8 & 1:
                         self.offers.update(self.chunks.add(index, index + 1))
-        return old_bitmap != found.here
+        return old_bitmap != report.here
 
     def fail(self, asked_s: float, why: str) -> None:
         """Count the failure of a request that was sent at the time `asked_s`.
@@ -325,17 +325,17 @@ class Swarm:
                 with trio.move_on_after(OVERDUE_S):
                     await changed.wait()
                 continue
-            ask = _Request(source)
-            self._requests_by_chunk.setdefault(index, []).append(ask)
+            request = _Request(source)
+            self._requests_by_chunk.setdefault(index, []).append(request)
             self._writer.coming.add(index)
             try:
-                with ask.scope:
+                with request.scope:
                     await self._download_chunk(source, index)
             except Exception as error:
                 self._error = error
                 self._nursery.cancel_scope.cancel()
             finally:
-                self._finish_request(index, ask)
+                self._finish_request(index, request)
             if source.pause_s:
                 with trio.move_on_after(source.pause_s):
                     await self._complete.wait()
@@ -343,20 +343,20 @@ class Swarm:
     def _next_chunk(self, source: Source) -> int | None:
         """Return the next chunk to request from `source`, or None if there is none at present."""
         now_s = trio.current_time()
-        overdue_s = self._overdue_cutoff_s()
+        cutoff_s = self._overdue_cutoff_s()
         index = (
-            self._choose_for_holder(now_s, overdue_s)
+            self._choose_for_holder(now_s, cutoff_s)
             if source.chunks is None
             else self._choose_for_partial_source(source)
         )
         if index is not None:
             return index
         # With no new chunk to request, duplicate a request that is overdue at another source.
-        for index, asks in self._requests_by_chunk.items():
+        for index, requests in self._requests_by_chunk.items():
             if (
-                asks[-1].since_s <= overdue_s
+                requests[-1].since_s <= cutoff_s
                 and source.has(index)
-                and all(ask.source is not source for ask in asks)
+                and all(request.source is not source for request in requests)
             ):
                 return index
         return None
@@ -365,11 +365,11 @@ class Swarm:
         """Return the cutoff time: a request that was sent before it is overdue."""
         return trio.current_time() - max(OVERDUE_S, OVERDUE_CHUNKS * self._chunk_s)
 
-    def _choose_for_holder(self, now_s: float, overdue_s: float) -> int | None:
+    def _choose_for_holder(self, now_s: float, cutoff_s: float) -> int | None:
         """Choose a chunk to request from a holder, or return None.
 
         Chunks that no partial source has or is downloading come first. The other chunks are chosen
-        only if no such rare chunk has been found since the time `overdue_s`.
+        only if no such rare chunk has been found since the time `cutoff_s`.
         """
         for _ in range(PASSED_OVER_MAX):
             if not self._missing:
@@ -383,7 +383,7 @@ class Swarm:
             self._not_rare[index] = None
         return (
             self._not_rare.popitem(last=False)[0]
-            if self._not_rare and self._last_rare_request_s <= overdue_s
+            if self._not_rare and self._last_rare_request_s <= cutoff_s
             else None
         )
 
@@ -428,25 +428,25 @@ class Swarm:
             if not await self._writer.write(index, data, hash_at(self._hashes, index)):
                 source.doubt = f"sent data that does not match the hash of chunk {index}"
 
-    def _finish_request(self, index: int, ask: _Request) -> None:
+    def _finish_request(self, index: int, request: _Request) -> None:
         """Clean up after a request has ended, and wake the idle `_run_lane` loops.
 
         If the chunk has arrived, duplicate requests for it are cancelled. If its last request has
         failed, the chunk returns to the front of the queue.
         """
-        asks = self._requests_by_chunk[index]
-        asks.remove(ask)
+        requests = self._requests_by_chunk[index]
+        requests.remove(request)
         if index in self._writer.have:
             self._progress_s = trio.current_time()
-            for other in asks:
+            for other in requests:
                 other.scope.cancel()
-        elif not asks:
+        elif not requests:
             self._missing[index] = None
             self._missing.move_to_end(index, last=False)
             for source in self._sources.values():
                 if source.chunks is not None and index in source.chunks:
                     source.offers.add(index, index + 1)
-        if not asks:
+        if not requests:
             del self._requests_by_chunk[index]
             self._writer.coming.discard(index)
         self._wake()

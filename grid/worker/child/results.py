@@ -272,7 +272,7 @@ class Reporter:
         self.flush(printed=False)
         parts, size = large_writer.finish()
         try:
-            name = self._session.requests.put(parts, size)
+            blob_hash = self._session.requests.put(parts, size)
         # The job may have used up its share of this machine's disk. The result itself is then sent.
         except GridError:
             self._writer = large_writer
@@ -280,7 +280,7 @@ class Reporter:
             self._writer = serialize.ResultWriter(IN_BLOB)
             # The segment's only value is (the blob's hash, its size, whether computing the result
             # again is faster than copying it).
-            self._writer.add((name, size, took_ns * COPY_BYTES_PER_NS < size))
+            self._writer.add((blob_hash, size, took_ns * COPY_BYTES_PER_NS < size))
         self.flush()
 
     def take_files(self, index: int) -> bool:
@@ -315,8 +315,8 @@ class Reporter:
             self._attach_temporaries(index, temporary_copies := self._temporary_files.take())
         return bool(task_effects or temporary_copies)
 
-    def _attach_temporaries(self, index: int, found: list[Temporary]) -> None:
-        self.attach(index, TaskEffects(temporaries=found))
+    def _attach_temporaries(self, index: int, temporaries: list[Temporary]) -> None:
+        self.attach(index, TaskEffects(temporaries=temporaries))
 
     def _attach_reads(self, index: int, reads: Iterable[Read]) -> None:
         """Attach the reads that no earlier task of this bundle has reported."""
@@ -458,8 +458,8 @@ class Reporter:
         """Put the `count` pickled results and their tasks' effects into one `wire.Done`."""
         # 1. Add the effects to the segment. New temporary files can't be traced to a task, so the
         # first one gets them.
-        if self._temporary_files is not None and (reports := self._temporary_files.new()):
-            self._attach_temporaries(self._first_unreported, reports)
+        if self._temporary_files is not None and (new_temporaries := self._temporary_files.new()):
+            self._attach_temporaries(self._first_unreported, new_temporaries)
         lo = self._first_unreported
         self._first_unreported = self._first_unreported + count
         elapsed_us = (now_ns - self._charged_until_ns) // 1000

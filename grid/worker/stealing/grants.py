@@ -230,14 +230,14 @@ class Granter:
         downloading.
         """
         runner = self._runner
-        stages = self._runner.store.stages
-        offer = steal.offer
+        held_stages = self._runner.store.stages
+        thief_resources = steal.offer
         share = min(0.5, max(1 / (1 + thieves), steal.slots / max(1, runner.queue.total)))
 
         def seconds_of(stage: int) -> float | None:
             """Return how long a stage's tasks may take, or None if the thief can't have them."""
-            held_stage = stages[stage]
-            if not offer.covers(held_stage.needs) or held_stage.function.body is None:
+            held_stage = held_stages[stage]
+            if not thief_resources.covers(held_stage.needs) or held_stage.function.body is None:
                 return None
             if trio.current_time() < held_stage.stays_until_s or room.get(stage, 1) <= 0:
                 return None
@@ -321,31 +321,31 @@ class Granter:
         Return None if all of its tasks finished, or the grant was taken back, in the meantime.
         """
         held_stages = self._runner.store.stages
-        refs: list[SegmentRef] = []
+        segment_refs: list[SegmentRef] = []
         inline: list[bytes] = []
         works: list[TaskRange] = []
-        # `packed` maps each segment's (stage, first task) to False if it has been released.
-        packed: dict[tuple[int, int], bool] = {}
+        # `is_still_held` maps each segment's (stage, first task) to False if it has been released.
+        is_still_held: dict[tuple[int, int], bool] = {}
         for work in taken:
             for segment, part in self._runner.pieces(work):
                 key = (work.stage, segment.first)
-                if key not in packed:
+                if key not in is_still_held:
                     ref_and_bytes = await self._segment(work.stage, segment, steal.bare)
-                    packed[key] = ref_and_bytes is not None
+                    is_still_held[key] = ref_and_bytes is not None
                     if ref_and_bytes is not None:
                         ref, data = ref_and_bytes
-                        refs.append(ref)
+                        segment_refs.append(ref)
                         inline.append(data)
-                if packed[key]:
+                if is_still_held[key]:
                     works.append(part)
         if not works or number not in self._given:
             return None
         self._given[number].works = works = joined(works)
         # Add the declarations and functions of the stages that are new to the thief.
-        stages = sorted({work.stage for work in works})
+        stage_numbers = sorted({work.stage for work in works})
         declarations: list[Signed] = []
         functions: dict[bytes, bytes] = {}
-        for index in stages:
+        for index in stage_numbers:
             if _knows(steal, index):
                 continue
             declarations.append(self._declare(index))
@@ -360,7 +360,7 @@ class Granter:
         # retried ones, and those that `--verify` wants probed for the cause of differing results.
         paces = tuple(
             (index, int(pace * 1e6))
-            for index in stages
+            for index in stage_numbers
             if (pace := held_stages[index].pace.per_task_s) is not None
         )
         attempts = tuple(
@@ -382,7 +382,7 @@ class Granter:
             thief,
             number,
             ranges,
-            tuple(refs),
+            tuple(segment_refs),
             attempts,
             paces,
             int(stay_s * 1e3),
@@ -402,31 +402,31 @@ class Granter:
 
         Return None if the segment has been released because its tasks have finished.
         """
-        table = self._runner.store.stages[stage].held
-        held = table.get(segment.first)
-        if held is None:
+        held_segments = self._runner.store.stages[stage].held
+        held_segment = held_segments.get(segment.first)
+        if held_segment is None:
             return None
         data = b""
         if not bare:
             is_inline = segment.size <= limits.SEGMENT_INLINE_BYTES
             # The grant signs every segment's hash. Only a large segment, which the thief downloads,
             # must also be stored as a blob.
-            if not held.blob:
-                assert held.body is not None, (
+            if not held_segment.blob:
+                assert held_segment.body is not None, (
                     f"{segment} of stage {stage} has neither bytes nor a blob"
                 )
                 if is_inline:
-                    held.blob = payloads.hash_of(held.body)
+                    held_segment.blob = payloads.hash_of(held_segment.body)
                 else:
-                    held.blob = await self._data.put("", payloads.read(held.body))
-                    held.digest = held.digest or held.blob
+                    held_segment.blob = await self._data.put("", payloads.read(held_segment.body))
+                    held_segment.digest = held_segment.digest or held_segment.blob
                     # The segment may have been released during the `await`.
-                    if table.get(segment.first) is not held:
+                    if held_segments.get(segment.first) is not held_segment:
                         return None
-            if is_inline and held.body is not None:
-                data = payloads.read(held.body)
+            if is_inline and held_segment.body is not None:
+                data = payloads.read(held_segment.body)
         return SegmentRef(
-            stage, segment.first, segment.count, held.blob, segment.size, segment.refs
+            stage, segment.first, segment.count, held_segment.blob, segment.size, segment.refs
         ), data
 
 

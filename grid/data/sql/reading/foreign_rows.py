@@ -79,18 +79,18 @@ def _ends(rows: Any, count: int) -> Any:
     return rows if len(rows) <= 2 * count else pa.concat_tables([rows[:count], rows[-count:]])
 
 
-def notes(chunk: Chunk, rows: Any, length: int) -> list[Note]:
-    """Return the warnings about `chunk`, which has `length` rows. `rows` comes from `ends`."""
-    max_rows = min(END_ROWS, max(END_CELLS // rows.num_columns, 4 * GLANCE_ROWS))
+def notes(chunk: Chunk, rows: Any, row_count: int) -> list[Note]:
+    """Return the warnings about `chunk`, which has `row_count` rows. `rows` comes from `ends`."""
+    max_end_rows = min(END_ROWS, max(END_CELLS // rows.num_columns, 4 * GLANCE_ROWS))
     # Most chunks get a quick check of a few rows, and the full check only if that finds something.
     # `model` is the layout of the table's first CSV file, so that file and all sheets lack one.
     skips_glance = chunk.model is None and not chunk.start
-    sample_sizes = [max_rows] if skips_glance else [GLANCE_ROWS, max_rows]
+    sample_sizes = [max_end_rows] if skips_glance else [GLANCE_ROWS, max_end_rows]
     for end_rows in sample_sizes:
         cells = [_stripped(column) for column in _ends(rows, end_rows).columns]
         # We see the whole file if its two ends meet, it wasn't split into chunks (`first_line`),
         # and the reader had no limit on its `rows`.
-        is_whole = length <= 2 * end_rows and not chunk.first_line and chunk.rows is None
+        is_whole = row_count <= 2 * end_rows and not chunk.first_line and chunk.rows is None
         # Each key completes the message below. Its value is the index of the first such row, or
         # None.
         row_by_suspicion = {
@@ -118,14 +118,14 @@ def _stripped(column: Any) -> list[str]:
     return ["" if cell is None else str(cell).strip() for cell in column.to_pylist()]
 
 
-def _headers(names: list[str], cells: Columns, is_start: bool) -> Iterator[int]:
+def _headers(names: list[str], cells: Columns, starts_file: bool) -> Iterator[int]:
     """Yield the indexes of the rows that look like headers.
 
-    `names` are the columns' names, and `is_start` says that row 0 is the file's first row of data.
+    `names` are the columns' names. With `starts_file`, row 0 is the file's first row of data.
     A header has units below the names, has words in columns of numbers or dates, or repeats the
     names.
     """
-    if is_start and _begins_with_units(cells):
+    if starts_file and _begins_with_units(cells):
         yield 0
     # A column counts as numbers or dates if at least two of its last four cells look so.
     value_columns = [column for column in cells if sum(map(resembles_value, column[-4:])) >= 2]
@@ -142,7 +142,7 @@ def _headers(names: list[str], cells: Columns, is_start: bool) -> Iterator[int]:
             and column.count(column[index]) == 1
         }
         # One such word suffices in a file's first row of data. Any other row needs two.
-        words_needed = 1 if is_start and index == 0 else 2
+        words_needed = 1 if starts_file and index == 0 else 2
         is_wordy = len(words) >= words_needed and all(
             _is_word(column[index]) or not column[index] for column in value_columns
         )
