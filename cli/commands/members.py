@@ -33,6 +33,7 @@ from grid.ipc.phrases import format_duration, plural
 from grid.peer.home import Home, parse_duration
 
 EXPIRES = "24h"
+"""The default of `--expires`."""
 NAMED_MAX = 100
 """The most machines that one message lists. The output of `--json` lists all of them."""
 
@@ -105,6 +106,8 @@ def _make_invite(uses: int, expires: str, role: RoleName, same_owner: bool) -> N
             f"This invite lasts {days} days, not {clean(expires)}: that is the limit. "
             "Run grid invite again when it has expired."
         )
+    # `record` prints the fields of its arguments as one JSON object. `data` prints a line to
+    # stdout, whereas `say` and `note` write to stderr.
     if console.json:
         console.record(new_invite, terms)
     elif is_terminal(sys.stdout):
@@ -126,6 +129,7 @@ def _invite_short(uses: int, expires: str, role: RoleName, same_owner: bool) -> 
             "run grid invite --short once for each machine",
         )
     asked_s = parse_duration(expires)
+    # The default exceeds a code's limit too, but the user has not asked for it.
     if asked_s > CODE_LIFETIME_S and expires != EXPIRES:
         console.say(
             f"This code lasts {CODE_LIFETIME_S / 60:.0f} minutes, not {clean(expires)}: "
@@ -133,11 +137,13 @@ def _invite_short(uses: int, expires: str, role: RoleName, same_owner: bool) -> 
         )
     expires_s = min(asked_s, CODE_LIFETIME_S)
     with connect() as client:
+        # The peer sends the event "code" at once, and the result when a machine has joined.
         stream = client.stream(
             "invite_short", role=role.value, same_owner=same_owner, expires_s=expires_s
         )
         for name, data, _body in stream:
             if name == "code" and console.json:
+                # This key only serves the advice in `_show_code`. It is not part of the JSON.
                 data.pop("public_address", "")
                 console.record(CodeStep("code", role.value), data)
             elif name == "code":
@@ -172,6 +178,8 @@ def _show_code(offer: ShortCode) -> None:
 
 
 def _list_invites() -> None:
+    # With `--json`, `unless_json` prints the peer's answer and ends the command. Otherwise it
+    # returns the answer as the given type.
     rows = [
         [
             short(open_invite.id),
@@ -232,8 +240,9 @@ def revoke(
     answer = unless_json(
         Revoked, call_peer("revoke", **params, ask=not json and sys.stdin.isatty())
     )
-    # A reply without "told" (the number of machines notified) is only a preview. Nothing has been
-    # revoked yet, and the user must confirm first.
+    # With `ask`, the peer may answer with a mere preview, which lacks `told` (the number of
+    # machines that have confirmed). Nothing has been revoked then, and the user must agree first.
+    # `revoked` lists the named machine, and then those that are revoked with it.
     if answer.told is UNSET:
         console.say(
             "These machines joined through the machine being revoked, and would be revoked too "
@@ -300,11 +309,13 @@ def leave(
 
             with home.lock():
                 forget_if_out(home)
+            # The membership was still valid, so nothing was forgotten. Leaving needs the peer.
             if home.joined:
                 raise
             service.remove(home)
             _report_left(forgotten=True, back="To come back, ask for an invite")
             return
+        # `remove` returns whether there was a service.
         if forget or not service.remove(home):
             raise
         text = "The peer was not running. Its service has been removed"
@@ -313,6 +324,7 @@ def leave(
     with client:
         show_notes(client.stream("leave", forget=forget, **({"force": True} if force else {})))
     try:
+        # Wait until the peer has stopped and unlocked its folder, so that `grid join` can follow.
         wait_until_free(home)
     finally:
         had_service = service.remove(home)

@@ -103,6 +103,7 @@ def by_urgency(jobs: Sequence[JobRow], urgent_failures_max: int | None = None) -
     """
     since_s = time.time() - FAILURE_NEWS_S
     newest_first = in_order(jobs)
+    # `reuses` is the id of the earlier job that a job retries, or whose results it reuses.
     retried_ids = {job.reuses for job in jobs}
     failed = [job for job in newest_first if job.state == "failed" and job.id not in retried_ids]
     urgent_failures = {
@@ -138,6 +139,7 @@ def job_lines(
     rows = []
     for job in shown_jobs:
         id_ = short(job.id)
+        # `clean` makes a text from another machine safe to print in a terminal.
         name = clean(job.name)
         # Suggested commands use the name only if it is unique, and would not be read as the keyword
         # "last" or as an option.
@@ -252,8 +254,11 @@ def state_word(job: JobRow) -> str:
 
 def where(job: JobRow, name_or_id: str) -> str:
     """Return the column "where": `_place`, and remarks on verification, priority and GPUs."""
+    # `wait_reason` is the peer's own explanation of why the job makes no progress, if it has one.
     if job.phase in ("awaiting-machine", "interrupted") and not job.wait_reason:
         return f"no machine can run it: grid status {name_or_id}"
+    # A job with `--verify` counts the results on which several machines have agreed. `UNSET` stands
+    # for a key that the peer's answer lacks.
     checked = job.verify.checked if job.verify else UNSET
     remarks = [] if checked is UNSET else [f"{checked:,} checked"]
     if job.state in LIVE_STATES:
@@ -265,11 +270,11 @@ def where(job: JobRow, name_or_id: str) -> str:
 
 
 def _place(job: JobRow, name_or_id: str) -> str:
-    """Return the text for the column "where".
+    """Return the column "where" without its remarks. It is unrelated to `job.place`.
 
-    For a running job, the text lists its machines. For an ended job, it is a command that shows the
-    error or the files, or else lists the machines too. That command refers to the job as
-    `name_or_id`.
+    For a waiting job, the text gives the reason, and for a running job it lists the machines. For
+    an ended job, it is a command that shows the error or the files, or else lists the machines too.
+    That command refers to the job as `name_or_id`.
     """
     state = job.state
     files = job.files
@@ -284,6 +289,7 @@ def _place(job: JobRow, name_or_id: str) -> str:
         return machines + (f" ({plural(job.failed, 'task')} failed)" if job.failed else "")
     if state == "removed":
         return f"removed {format_age(job.removed_s or None)}"
+    # The job continued on both sides of a network split, and ended on both.
     if job.conflict:
         return f"ended twice: grid show {name_or_id}"
     if state == "failed":

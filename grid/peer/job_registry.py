@@ -94,6 +94,9 @@ class HostedJob:
         self.spec = spec
         self.folder = folder
         self.output = JobOutput(folder)
+        """The job's stdout and stderr, and also its outcome and life cycle. `output.advance(event)`
+        applies an event to the life cycle, which may change the phase and this peer's role.
+        """
         self.replica: Replica | None = None
         self.dormant: Dormant | None = None
         """The record of the replica while that is closed."""
@@ -118,14 +121,15 @@ class HostedJob:
         self.output.advance(Event.OPENED if dormant is None else Event.CLOSED)
         if dormant is not None:
             self.follow()
-            # Release 0.11.0 doesn't record the phase in the log. It closes only the replicas of
-            # queued jobs, so this job must be queued.
+            # A dormant job is in a waiting phase, which `follow` normally finds in the log. Release
+            # 0.11.0 doesn't record the phase there. It closes only the replicas of queued jobs, so
+            # we apply `NO_ROOM`, the event that makes a job queued.
             if self.life.phase not in WAITING:
                 self.output.advance(Event.NO_ROOM)
 
     @property
     def life(self) -> Life:
-        """The job's phase, and this peer's role."""
+        """The job's phase (such as queued or running), and this peer's role (such as leader)."""
         return self.output.life
 
     @property
@@ -150,7 +154,9 @@ class HostedJob:
             # Output shows that the script runs, unless the job goes through the queue. Such a job
             # may be waiting again, with the output of an earlier start.
             has_output = any(job_state.output_length.values()) and not queueing.queues(self.spec)
+            # `next_stage` is positive once the script has opened a stage.
             is_running = is_announced or has_output or job_state.next_stage > 0
+        # `noted_event` returns the latest life-cycle event that the notes show.
         event = Event.SCRIPT_STARTED if is_running else queueing.noted_event(self.spec, self.notes)
         self.output.advance(event)
 
@@ -184,6 +190,7 @@ class HostedJob:
         The output of the two branches has a common prefix. `common_lengths` gives its length in
         bytes for stdout and for stderr. The files are truncated to those lengths.
         """
+        # `filling` names the branch whose missing output is being fetched from other peers.
         self.output.filling = None
         for fd, length in enumerate(common_lengths, start=1):
             self.output.log(fd).shorten(length)
@@ -199,6 +206,7 @@ class HostedJob:
 
     def describe(self) -> Description:
         """Return the job's description, built from its log."""
+        # A description's `epoch` is the Raft term.
         description = Description(epoch=0, replicas=[self._registry.me.hex()])
         if (replica := self.replica) is not None:
             description = logged_progress(replica.job_state)
@@ -300,6 +308,7 @@ class JobRegistry:
             damaged(folder, error)
             return False
         try:
+            # The empty file `ALONE` marks a `grid.connect()` job.
             if job is not None and (folder / ALONE).exists():
                 why = (
                     "the peer that led the job stopped before the job ended. A job of "
@@ -487,6 +496,7 @@ class JobRegistry:
 
         Also return None if this peer stopped being the leader before the job ended.
         """
+        # A run is `abandoned` once another peer leads the job.
         run = self.led.get(job)
         return (
             run if run is not None and not (run.abandoned and run.output.outcome is None) else None
@@ -500,12 +510,13 @@ class JobRegistry:
         """Return True if this peer knows that a job has ended, or has been removed."""
         hosted = self.hosted.get(job)
         board_entry = self.board.get(job)
+        # An entry on the board is `live` unless the job is known to have ended.
         if (hosted and hosted.life.phase is Phase.ENDED) or (board_entry and not board_entry.live):
             return True
         return job in self.archived or self.archived.was_removed(job)
 
     def count_ahead(self, hosted: HostedJob) -> int:
-        """Return the number of its owner's queued jobs that come before a job."""
+        """Return the number of queued jobs of the same owner that come before this one."""
         rank = queueing.rank_of(hosted.spec)
         owner = hosted.spec.owner
         queued = (each.spec for each in self.hosted.values() if each.life.phase is Phase.QUEUED)
@@ -547,6 +558,7 @@ class JobRegistry:
             description.kept_until_s = self.archived.kept_until_s(
                 job, known_job.output.outcome.ended_s
             )
+        # A conflict is the outcome of another branch, which contradicts the accepted outcome.
         if board_entry is not None and board_entry.conflict is not None:
             description.conflicts = [
                 Conflict(each.branch.hex(), each.state, each.leader.hex())
@@ -612,6 +624,9 @@ class JobRegistry:
             if (entry := self.board.get(job)) is None:
                 continue
             announcement = entry.announcement
+            # `proof.voters` are the replicas at the leader's election, but the job's first leader
+            # has no such proof. `spec.replicas` are those that were first chosen. Show the longer
+            # list.
             replicas = max(announcement.proof.voters, entry.spec.replicas, key=len)
             description = Description(
                 epoch=announcement.epoch,
@@ -656,7 +671,7 @@ class JobRegistry:
 
         The result is two lists. The jobs in the first list have their only replica on this peer.
         The second list has the `grid.connect()` jobs. Their scripts run in the user's own processes
-        on this machine.
+        on this machine. `connected` has the peers to which this peer is connected.
         """
         runs = [
             run for run in self.led.values() if run.output.outcome is None and not run.abandoned

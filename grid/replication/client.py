@@ -142,7 +142,8 @@ class ReplicaClient:
             connected = {self._me, *self._links.connected()}
             for peer in replica.members:
                 if peer not in connected:
-                    self._links.keep(peer)
+                    self._links.keep(peer)  # Connect, and reconnect after breaks until `unkeep`.
+                # The connection stays open for this long from now, even if the peer is silent.
                 self._links.tolerate(peer, replica.patience_s(peer) + CONNECT_S)
             await next_tick(CONNECT_S)
 
@@ -159,6 +160,7 @@ class ReplicaClient:
         # This peer's own rank never decides anything, because it is already in each of its groups.
         ages = {self._me: (placement.Tenure.STEADY, self.started_s)}
         for peer in self._links.connected():
+            # A `Hello` is the description of itself that a peer sends when it connects.
             hello = self._links.hello(peer)
             if hello is not None:
                 ages[peer] = placement.rank(hello.info, self._wall())
@@ -220,6 +222,8 @@ class ReplicaClient:
 
         A machine that leaves hands its ended jobs to others, so we don't ask only the members.
         """
+        # `position` is the (branch, term, index) up to which the replica knows the job's history.
+        # An answer's `final` is true if its sender knows that the job has ended.
         survey = Survey(replica.job, *replica.position)
         connected = list(self._links.connected())[:HOLDERS_ASKED_MAX]
         # These peers need not be members. The incarnation 0 is a dummy, which is never sent.
@@ -280,6 +284,7 @@ async def collect_endorsements(
     the voters has signed for it. The job's first leader needs no signatures, because the job's
     description names it. This returns early if the leadership ends or the voters change.
     """
+    # This is the job's first leader: the first term on the original branch.
     if term == 1 and not replica.branch.name:
         replica.take_over(term, LeaderProof())
         return
@@ -315,11 +320,14 @@ async def collect_endorsements(
 
     async def ask(peer: PeerId) -> None:
         request = Endorse(replica.job, replica.branch.name, term)
+        # `grace_s` is the time that Raft adds to its election timeout for the delays it has seen.
         answer = await client.request(peer, request, ENDORSE_S + replica.raft.grace_s)
         if isinstance(answer, Endorsed) and _is_valid(
             replica, term, identity.id, peer, answer.endorsement
         ):
             endorsements[peer] = answer.endorsement
+            # Take over as soon as a majority has signed. Later signatures are published together,
+            # once all voters have answered or timed out.
             if not published:
                 publish()
 

@@ -83,6 +83,7 @@ class Checkpoints(Extension):
         self, scheduler: Scheduler, workspace: Workspace, copies: CopyManager | None = None
     ) -> None:
         self.requests = {wire.Resume: self._serve, wire.Checkpoint: self._serve}
+        """The handler for each type of request from the script that this extension serves."""
         self._scheduler = scheduler
         self._workspace = workspace
         self._copies = copies
@@ -124,6 +125,8 @@ class Checkpoints(Extension):
         In a job with a log, this first waits until the events so far are committed.
         """
         for blob in blobs:
+            # Blobs are reference-counted. `expire` makes the next discard delete the blob, however
+            # many references it has.
             self._workspace.data.counts.expire(blob)
         self._workspace.data.discard(wire.Discard(tuple(blob.hex() for blob in blobs)))
 
@@ -132,12 +135,15 @@ class Checkpoints(Extension):
         job_blobs = self._workspace.data
         self._loop += 1
         self._stages_before_loop = self._scheduler.ledger.opened.copy()
+        # The job's blobs on this machine are those that the store has pinned for the job.
         self._blobs_before_loop = list(job_blobs.store.pinned_by(job_blobs.owner))
         if self._copies is not None:
             self._blobs_before_loop += self._copies.watched()
         return wire.Reply(request)
 
     async def _checkpoint(self, message: wire.Checkpoint, body: bytes) -> None:
+        # `retire` drops all stages except the given ones, and the script's calls to actors in the
+        # range `calls`. The saved state refers to `blobs`, and the script may still need `used`.
         self._scheduler.retire(self._stages_before_loop, message.calls)
         self._release([*message.blobs, *message.used])
 
@@ -147,6 +153,8 @@ class Checkpoints(Extension):
         needed = Needed([*self._blobs_before_loop, *blobs, *actor_blobs])
         self._workspace.data.release(needed)
         if self._copies is not None:
+            # The keys of `tallies` are the peers that run the job's tasks. They also learn that the
+            # stages below `next_stage` are over.
             self._copies.release(needed, self._scheduler.ledger.next_stage, self._scheduler.tallies)
 
 
@@ -194,7 +202,8 @@ class LoggedCheckpoints(Checkpoints):
             await self._fetch(stored)
             self._copies.add(stored.blob, stored.size, vital=True)
         # The script won't print the output of the skipped iterations again, so move its positions
-        # in stdout and stderr to where they were at the checkpoint.
+        # in stdout and stderr to where they were at the checkpoint. `drain` first takes in what the
+        # script has written so far.
         await self._output.drain()
         self._output.skip_to(checkpoint.lengths)
         return wire.Reply(
@@ -206,6 +215,8 @@ class LoggedCheckpoints(Checkpoints):
     async def free(self, blobs: list[bytes]) -> None:
         with contextlib.suppress(NotLeadingError):
             await self._recorder.flushed()
+            # `provisional` is None unless the log is provisional (see the top of this file).
+            # `demote` ends the blobs' status as vital, which would keep them from being discarded.
             if self._replica.job_state.provisional is None:
                 self._copies.demote(blobs)
                 await super().free(blobs)
@@ -219,6 +230,7 @@ class LoggedCheckpoints(Checkpoints):
             if stored.is_file and await self._copies.has(stored):
                 return
             if (body := await self._copies.fetch(stored)) is not None:
+                # The blob is stored here now, and we don't need its contents.
                 payloads.release(body)
                 return
             if attempts == QUIET_LOOKS_MAX:
@@ -266,8 +278,9 @@ class LoggedCheckpoints(Checkpoints):
         # These are the lengths of the script's stdout (1) and stderr (2) so far.
         lengths = recorder.length[1], recorder.length[2]
         scheduler.retire(self._stages_before_loop, message.calls)
+        # `recorder.files` are the large files that finished tasks have written. The event marks
+        # them by listing them first and giving their number.
         files = {file.blob: file.size for file in recorder.files if file.blob in blobs}
-        # The tasks' large files must come first (see `Checkpointed.files`).
         sized_blobs = tuple((files | blobs).items())
         await recorder.checkpoint(
             Checkpointed(
@@ -322,6 +335,8 @@ class LoggedCheckpoints(Checkpoints):
                 # `durable` has waited `AGAIN_S` in vain for a majority to have the blobs.
                 lost = [blob for blob in blobs if not self._copies.holders(blob)]
                 for blob in lost:
+                    # No peer is known to have the blob. `recover` looks for a copy, and may restart
+                    # the script to compute it again. None says that no task is asking.
                     await self._workspace.data.recover(None, blob)
                 # Give up at once if so many voters have refused a blob that no majority is left. A
                 # disk that stays full would otherwise hold up the script at each checkpoint.

@@ -67,7 +67,9 @@ class StageState:
     done: int = 0
     failed: int = 0
     failed_at_once: int = 0
-    """The number of failed tasks whose last run was shorter than a heartbeat."""
+    """The number of failed tasks whose last run was shorter than a heartbeat. The estimate of the
+    remaining time treats them separately.
+    """
     recorded: int = 0
     """The number of done or failed tasks whose outcome came from an earlier leader or job."""
     cancelled: bool = False
@@ -123,7 +125,8 @@ class Ledger:
         self.has_cancelled = False
         """True if one of the script's own stages was cancelled as a whole."""
         self._stages: dict[int, StageState] = {}
-        # `_live` may still contain complete stages. `_move_finished` moves them to `_finished`.
+        # Each stage of `_stages` is in one of these two. `_live` may still contain complete stages,
+        # until `_move_finished` moves them to `_finished`.
         self._live: dict[int, StageState] = {}
         self._finished: dict[int, StageState] = {}
 
@@ -147,6 +150,7 @@ class Ledger:
     def unsettled(self) -> int:
         """The number of declared but unsettled tasks, summed over all stages."""
         count = 0
+        # A complete stage adds 0, so with a single stage we skip the tidying that `live` does.
         for stage in self.live if len(self._live) > 1 else self._live.values():
             count += stage.unsettled
         return count
@@ -224,7 +228,8 @@ class Ledger:
                 f"too many tasks in one stage: {end} (the limit is {limits.TASKS_MAX})"
             )
         next_task = stage.declared
-        # A closed stage still accepts the arguments of its reserved tasks.
+        # A closed stage still accepts the arguments of its reserved tasks, which lie below
+        # `next_task`.
         if stage.total is not None and not stage.cancelled and not first < end <= next_task:
             raise RefusedError(f"stage {index} is closed")
         if first != next_task:
@@ -286,6 +291,8 @@ class Ledger:
             return None
         failure_counts = stage.attempts
         retries_max = stage.options.retries
+        # If the worker process died, the task may not be the cause. It therefore runs again even if
+        # the user has asked for no retries.
         if kind == wire.DIED:
             failure_counts = stage.lost
             retries_max = limits.RETRIES_LOST_MAX

@@ -137,6 +137,7 @@ class LayerBuilder:
         """
         self._pending_changes: list[Change] = []
         """The changes of the next layer. They stay here until the layer has been stored."""
+        # `copy.first` has the state of each name in the base snapshot.
         self.begin(copy.first, ())
 
     def begin(self, states: States, layers: Layers) -> None:
@@ -262,8 +263,11 @@ class LayerBuilder:
         `_captured_states` describes the folder as the existing layers leave it. The new layer is
         the difference between that and the disk, and `_captured_states` is advanced to include it.
         """
-        # Return early if there are no events, because searching the open files would take a tenth
-        # of a small map's time. Only the files in `_read_write_names` can change without an event.
+        # Return early if nothing can have changed, because searching the open files would take a
+        # tenth of a small map's time. `since_call` has the events that were already read from the
+        # kernel, and `quiet()` says that no more are waiting. Only a file that is open for reading
+        # and writing can change without an event. Such a file is either in `_read_write_names`, or
+        # was opened since the last call, which `may_have_opened()` reports.
         if (
             not (self._copy.may_have_opened() or self._read_write_names or self._copy.since_call)
             and self._copy.quiet()
@@ -271,7 +275,9 @@ class LayerBuilder:
             return []
         # 1. Find the changes. Files that are open for reading and writing are examined even without
         # an event. Those that are open only for writing are unfinished, and are left out.
-        self._copy.poll()
+        self._copy.poll()  # This moves the waiting events into `since_call`.
+        # Both map inodes to names. The first has all files that are open for writing, until the
+        # second's are taken out of it below.
         writing_inodes = open_inodes(self._copy.root)
         read_write_inodes = open_inodes(self._copy.root, os.O_RDWR) if writing_inodes else {}
         self._read_write_names = tuple(read_write_inodes.values())
@@ -283,6 +289,7 @@ class LayerBuilder:
         writing_inodes = {
             inode: name for inode, name in writing_inodes.items() if inode not in read_write_inodes
         }
+        # This has the new `State` of each name that differs, or None if the name was removed.
         changed = self._copy.changed(events, self._captured_states)
         changed = {
             name: state
@@ -290,8 +297,9 @@ class LayerBuilder:
             if state is None or state.inode not in writing_inodes
         }
         task_file_states = self._copy.arrivals.made
-        # A change is this process's own unless the file is exactly as a task's result left it. The
-        # default is () because a state of None stands for a removal.
+        # A change is this process's own unless the file is exactly as a task's result left it. For
+        # a name that no task has changed, the default () differs from every state. None would not,
+        # because it stands for a removal.
         own_names = {
             name: None for name, state in changed.items() if task_file_states.get(name, ()) != state
         }
@@ -399,7 +407,10 @@ class LayerBuilder:
             return Change(name, FOLDER, state.mode | stat.S_IRWXU)
         if state.is_link:
             return Change(name, LINK, state.mode, changes.target_of(path, self._copy.root))
+        # This is 0 unless a program has set the file's time explicitly, as `shutil.copy2` does.
         time_ns = changes.explicit_mtime_ns(path, self._copy.since_ns)
+        # `stored_as` returns a stub's blob as (hash, size), and None for an ordinary file. A
+        # `DEFERRED` change holds that pair, or contents that `_store_deferred` turns into one.
         if not is_own and (stub_blob := large_files.stored_as(path)):
             return Change(name, DEFERRED, state.mode, stub_blob, time_ns=time_ns)
         if self._eager_bytes + state.size > EAGER_BYTES_MAX:

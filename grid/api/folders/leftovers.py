@@ -161,6 +161,7 @@ class Leftovers:
 
         `own_sandbox` is the ID of this process's sandbox, whose files need no copy.
         """
+        # A change without a version says that the task has removed the file.
         if (version := change.version) is None:
             self._note_removal(change.name, call)
             return
@@ -172,13 +173,15 @@ class Leftovers:
             copies = self._copies.setdefault(version.name, {})
             copy = copies.setdefault(version.sandbox, _Copy(version, self._new_path(), call))
             copy.held |= version.held
-            # `base` is the number of the last version that rewrote the file instead of appending to
-            # it. If `base` has grown, the bytes received so far are stale.
+            # A sandbox gives the versions of its files increasing numbers (`number`). `base` is the
+            # number of the last version that rewrote the file instead of appending to it. If `base`
+            # has grown, the bytes received so far are stale.
             if version.base > copy.version.base:
                 copy.named = copy.arrived = ()
                 changes.remove(copy.path)
             # Only the newest version describes the file. An older one may still add bytes below.
             if version.number >= copy.version.number:
+                # `changed_ns` is the file's mtime, and `checksum` the CRC-32 of its contents.
                 is_modified = (
                     version.changed_ns != copy.version.changed_ns
                     or version.checksum != copy.version.checksum
@@ -190,7 +193,8 @@ class Leftovers:
                     copy.removed = False
                 copy.version = version
             # Store the bytes, unless they predate the last rewrite or the file is gone (size -1).
-            # `change.data` is the end of the file, and may cover less than the named range.
+            # The result names the range from `start`, the first byte that its worker has not
+            # reported before, to the end. `change.data` is the end of the file, and may cover less.
             if version.base == copy.version.base and version.size >= 0:
                 copy.named = tuple(RangeSet([*copy.named, (version.start, version.size)]))
                 mode = version.mode & 0o777 | 0o600
@@ -238,7 +242,8 @@ class Leftovers:
 
     def _note_removal(self, name: str, call: int) -> None:
         with self._lock:
-            # Popping moves the name to the end, which keeps the oldest removals first.
+            # Keep the removal from the later call, or the newer report within one call. Popping
+            # moves the name to the end, which keeps the oldest removals first.
             self._removals[name] = max(
                 (call, changes.now_ns()), self._removals.pop(name, (call, 0))
             )
@@ -325,6 +330,7 @@ class Leftovers:
         `deliver`. That method still follows. It adds other machines' versions, and reports errors.
         """
         with self._lock, contextlib.suppress(OSError):
+            # Choose the largest complete copy of each name. It sorts last, so it stays in the dict.
             largest = {
                 copy.version.name: copy
                 for copy in sorted(self._remaining(), key=lambda copy: copy.version.size)
@@ -348,7 +354,8 @@ class Leftovers:
         """
         try:
             _close(local_paths.values())
-            # Python's streams are closed, so any file that is still open belongs to C code.
+            # Python's streams are closed, so any file that is still open for writing belongs to C
+            # code. `open_inodes` gives the names of such files, relative to the folder "/".
             open_paths = {f"/{name}" for name in open_inodes("/").values()}
             if names := [name for name, path in local_paths.items() if path in open_paths]:
                 tell(

@@ -74,7 +74,11 @@ _OVERRIDDEN = "overridden"
 """The name under which `effects.Overridden` is sent among the settings."""
 
 Snapshot = tuple[Values, Overridden]
-"""A process's settings without the effects of its set-ups, as `Effects.without` returns them."""
+"""A process's settings without the effects of its set-ups, as `Effects.without` returns them.
+
+`Overridden` lists, for each set-up, what the process has changed since that set-up ran. In those
+places, a worker uses the caller's value instead of the one that its own run of the set-up has left.
+"""
 
 
 class _Reading(threading.local):
@@ -89,6 +93,7 @@ class _Reading(threading.local):
         self.polled_values: tuple[Any, ...] = ()
         """A copy of the result of `polled_values`."""
         self.context: contextvars.Context | None = None
+        """A copy of the thread's context variables at the last reading."""
         self.values: Values = {}
         self.versions: dict[str, int] = {}
         """The counter that each setting had in `Process._versions` when it was last read."""
@@ -104,6 +109,8 @@ class _Reading(threading.local):
 
         `version` is the current value of `Process._version`.
         """
+        # `polled_values()` covers the polled settings except for the `decimal` module's context,
+        # which is compared with its copy in `values`.
         return (
             self.version == version
             and polled_values() == self.polled_values
@@ -136,7 +143,9 @@ class Process:
         self._modules = 0
         """The size of `sys.modules` when `_watch` last looked for setters to patch."""
         self._targets: list[Target] = []
-        """The attributes that the script's source code assigns (see `attributes.py`)."""
+        """The attributes that the script's source code assigns (see `attributes.py`). These
+        assignment targets have nothing to do with `_target` below.
+        """
         self._assigned: frozenset[str] = frozenset()
         """The variable names in the script's attribute assignments, such as `a` in `a.b = 1`. No
         setter reports such an assignment, so the attributes are polled.
@@ -152,9 +161,13 @@ class Process:
         self._base: Values = {}
         """The baseline: the value of each setting in a fresh process of the job."""
         self._seen = _Reading()
+        """The current thread's last reading. `_refresh` brings it up to date."""
         self._target: Values = {}
         """The value that each setting must have at the start of a worker's next task."""
         self._effects = Effects()
+        """The changes that set-ups have made to the settings. `without` takes them out of a set of
+        values, and `over` puts them in. Its `version` counts the set-ups that have run.
+        """
         self._entered: tuple[bytes | None, int] = None, 0
         """The state from which `_target` was made, and the value of `Effects.version` then."""
         self._sent: frozenset[str] = frozenset()
@@ -209,6 +222,8 @@ class Process:
         values, _ = self._effects.without(self._refresh().values)
         return self._dump(
             {
+                # A setting's `pack` takes a value and its baseline, here an empty one, and returns
+                # the form that is sent.
                 name: self._table[name].pack(value, {})
                 for name, value in values.items()
                 if not self._table[name].inherited
@@ -217,7 +232,8 @@ class Process:
 
     def capture(self) -> bytes | None:
         """Return a pickle of the settings that differ from the baseline, or None if none does."""
-        # Our patches of these libraries' private setters may miss a change, so read them anyway.
+        # `PRIVATE_SETTERS` maps a library to the name of its setting. Our patches of these
+        # libraries' private setters may miss a change, so read those settings anyway.
         for module, name in PRIVATE_SETTERS.items():
             if module in sys.modules:
                 self._changed(name)
@@ -275,12 +291,14 @@ class Process:
         """Record what the block changes as the effect of the set-up `key` (see `effects.py`)."""
         before = self.read_all()
         yield
-        # A set-up must not change the variables that assign this worker its GPUs.
+        # `PINNED` has the environment variables that assign this worker its GPUs. A set-up must not
+        # change them.
         if PINNED:
             os.environb.update(PINNED)
         after = self.read_all()
-        # A worker may not notice that its set-up assigns an attribute. The attribute's earlier
-        # value must not be sent, or it would replace the worker's own.
+        # Forget the earlier value of each attribute that the set-up has assigned. That value would
+        # otherwise be sent as the setting without the set-up. A worker may not notice that its own
+        # run of the set-up assigns the attribute, and would replace the result with that value.
         before["attributes"] = {
             path: value
             for path, value in before["attributes"].items()
@@ -338,6 +356,7 @@ class Process:
         """
         if (state, self._effects.version) != self._entered:
             values, overridden = self._load(state, self._base) if state is not None else ({}, {})
+            # `setup_names` are the settings to which this worker's set-ups contribute.
             self._target, setup_names = self._effects.over(self._base | values, overridden)
             self._sent = frozenset({*values, *setup_names})
             self._entered = state, self._effects.version

@@ -105,6 +105,7 @@ class _DependentCall:
         size = self.item.size
         for dependency in self.dependencies:
             # Only a plain pickled result without files can be passed on by copying its bytes.
+            # `has_files` means that the task has changed files which are not in `layers` yet.
             if (
                 type(dependency.kept) is not PickledSegment
                 or dependency.has_files
@@ -164,9 +165,9 @@ class Dependents:
     def discard_later(self, value: Ref[Any]) -> None:
         """Have a stored value deleted once neither its future nor a dependent call needs it.
 
-        This applies only to a script without a job folder, as under `grid.connect`. A submitted job
-        keeps these values, because its log refers to the same blobs. It frees only those of
-        `stored_results.py`.
+        This applies only to a script without a job folder, as under `grid.connect`, and not in a
+        worker. A submitted job keeps these values, because its log refers to the same blobs. It
+        frees only the large results that workers have stored (see `stored_results.py`).
         """
         if not self.session.worker and folder.current is None:
             weakref.finalize(value, self._decided.put, wire.Discard((value.name,))).atexit = False
@@ -226,7 +227,8 @@ class Dependents:
         dependencies = call.dependencies
         while future.settled < 0 and call.succeeded < len(dependencies):
             dependency = dependencies[call.succeeded]
-            # If the dependency is not done, it passes the call to `advance` again once it is.
+            # `notify_later` returns True if the dependency is not done. It has then registered the
+            # call, and passes it to `advance` again once it is done.
             if dependency.notify_later(call):
                 return False
             outcome = dependency.kept
@@ -247,12 +249,14 @@ class Dependents:
         return True
 
     def _end(self, call: _DependentCall, outcome: Outcome) -> None:
+        """End an unsent call with an error or a cancellation, and have its callbacks run."""
         call.future.settle(outcome)
         self.session.callbacks.complete([call.future], outcome)
 
     def _serve(self) -> None:
         """Run this module's thread, which sends ready calls and cancels failed ones in batches."""
-        # These are the stages of the current batch, each with its calls that have ended unsent.
+        # These are the stages of the current batch, each with the task numbers of its calls that
+        # have ended unsent. A stage with an empty list has nothing to cancel, but must be flushed.
         unsent_by_stage: dict[Any, list[int]] = {}
         batch_size = 0
         while (entry := self._decided.get()) is not None:
@@ -277,7 +281,10 @@ class Dependents:
                         stage.flush()
 
     def _release(self, call: _DependentCall) -> None:
-        """Give a call's arguments to its stage."""
+        """Give a ready call's arguments to its stage, which sends them by its next `flush`.
+
+        If that fails, the call ends, and is queued again to have its reserved number cancelled.
+        """
         future = call.future
         try:
             future.stage.release(future.index, _fill_arguments(call))
@@ -299,8 +306,9 @@ def _fill_arguments(call: _DependentCall) -> Pickled:
     segments = [
         dependency.kept.argument_segment(dependency.index, refs) for dependency in call.dependencies
     ]
-    # The stage's tasks already see the files of futures that settled before `seen_until`. The other
-    # layers travel as a wrapper around the first value.
+    # `seen_until` is a position in the order of completion. The stage's tasks already get the files
+    # of the futures that settled before it, as part of the caller's folder. The other layers travel
+    # as a wrapper around the first value.
     if layers := inherited_files.inherit(call.unread, future.stage.seen_until):
         future.layers = layers
         segments[0] = placeholders.segment_of(inherited_files.WithLayers(layers, segments[0]))

@@ -75,9 +75,14 @@ class Admission:
     """This peer's invites, and its handler for machines that join."""
 
     membership: Membership
+    """This machine's key, roles and certificate chain. A chain ends in the certificate of its
+    holder, so `grant.chain[-1].key` is the public key of the machine that made an invite.
+    """
     node: Node
     sync: RosterSync
+    """This peer's copy of the roster (`sync.roster`). `sync.add` records a statement in it."""
     path: Path
+    """The file in which this peer saves its grants."""
     addresses: Callable[[], tuple[str, ...]]
     """A function that returns the addresses for an invite, starting with this peer's best."""
     used: Callable[[], None]
@@ -88,6 +93,7 @@ class Admission:
     _lookups: int = field(default=0, init=False)
 
     def __post_init__(self) -> None:
+        # `aside.read` returns None if the file is missing, or is damaged and has been moved aside.
         # Invites that this machine signed with a former key are dropped.
         saved = aside.read(self.path.parent, self.path, lambda data: decode(data, list[Grant]))
         self._grants = [
@@ -180,6 +186,7 @@ class Admission:
 
     def uses(self, grant: Grant) -> list[Admitted]:
         """Return the admissions of the machines that have joined with this invite."""
+        # `key` is the invite's public key, and `terms` is the hash of its terms.
         return self.sync.roster.uses(grant.key, grant.terms)
 
     def is_open(self, grant: Grant) -> bool:
@@ -239,6 +246,7 @@ class Admission:
         Raises MembershipError or OSError.
         """
         claims = [each.claim for each in self.uses(grant)][:USES_MAX]
+        # The withdrawal lists the keys of the machines that have joined, which stay members.
         withdrawal = Withdrawal(
             self.membership.chain, grant.key, tuple(claim.key for claim in claims)
         )
@@ -258,6 +266,9 @@ class Admission:
                 "the peer at that address is not allowed to admit others: "
                 "start the peer of the machine that made the invite, and join again",
             )
+        # A *claim* is the joining machine's signed request for a certificate. It has the machine's
+        # key and name, and the hash of the invite's terms. `hello.public` is the key of the machine
+        # on this connection, and `hello.invite` is the invite's public key.
         if hello.claim is None or hello.claim.key != hello.public:
             raise RemoteError(
                 "refused",
@@ -265,7 +276,8 @@ class Admission:
                 "update peergrid on it, and join again",
             )
         # Look for the terms among this peer's own invites, then in the DHT records that it stores,
-        # and only then on the network.
+        # and only then on the network. An own grant gets this machine's current chain, which may
+        # have been renewed. The grant's signature doesn't cover the chain.
         grant = next(
             (
                 replace(own_grant, chain=self.membership.chain)
@@ -294,6 +306,7 @@ class Admission:
 
     async def _look_up(self, invite_key: bytes, terms_hash: bytes) -> Grant | None:
         """Search the DHT for an invite's terms, within the rate limit. Return them, or None."""
+        # All lookups share one token bucket, whose key is None.
         wait_s = self._lookup_limiter.wait_s(None, trio.current_time())
         self._lookup_limiter.take(None, trio.current_time())
         self._lookups += 1
@@ -313,12 +326,15 @@ class Admission:
         """
         membership = self.membership
         now_s = self.sync.wall_s()
-        # A plain `grid invite` would give the machine another owner than the one that was meant.
+        # Only an invite made with `--same-owner` has an `owner`. Its replacement needs that option
+        # too, or the machine would become its own owner.
         remedy = ASK_AGAIN.replace("invite", "invite --same-owner") if grant.owner else ASK_AGAIN
         if grant.expires_s <= now_s:
             raise RemoteError("expired", f"this invite has expired: {remedy}")
         if self.sync.roster.withdrawals(grant.key, grant.chain[-1].key):
             raise RemoteError("withdrawn", f"this invite was revoked: {remedy}")
+        # `amendments` has the changes to issued certificates, such as revocations. Its `holds`,
+        # below, says whether a chain is neither revoked nor expired.
         if claim.key in membership.amendments.revoked:
             raise RemoteError(
                 "refused",
@@ -336,6 +352,7 @@ class Admission:
         if len(uses) >= grant.uses:
             raise RemoteError("used", f"this invite has been used: {remedy}")
         chain = membership.admit(claim.key, Role(grant.roles), grant.owner, now_s)
+        # The statement has the inviter's chain as a field of its own, so its grant omits the chain.
         self.sync.add(
             signed(
                 Admitted(chain, claim, grant.chain, replace(grant, chain=()), int(now_s)),

@@ -98,7 +98,8 @@ class ActorRecord:
         """
         self.volume_store = VolumeStore(lambda: self.table.volumes)
         self.hold: Callable[[bytes], bool] = lambda blob: True
-        """A function that keeps `grid.discard` from deleting a blob, unless that is too late.
+        """A function that keeps `grid.discard` from deleting a blob. It returns False if the blob
+        has been deleted already.
 
         `ActorKeeping` supplies it through `begin`, once the job's workspace is open.
         """
@@ -147,13 +148,15 @@ class ActorRecord:
         self.table = ActorTable.unpack(table.pack())
         for blob, _ in table.blobs():
             self.hold(blob)
-        # Rebuild `_call_blobs`. A parcel's `own_blobs` hold its value, as opposed to blobs that the
-        # value merely refers to.
+        # Rebuild `_call_blobs`. The table lists calls by actor, for rebuilds, and their answers by
+        # caller, for reruns. `own_blobs` gives the (hash, size) of the blobs that hold the parcels'
+        # values, as opposed to blobs that those values merely refer to.
         for actor in table.actors.values():
             for call in actor.calls:
                 self._call_blobs.update(dict(own_blobs((call.arguments, call.answer))))
         for caller in table.callers.values():
-            # `items` decompresses all of a caller's answers, so first check that one has a blob.
+            # `items` decompresses all of a caller's answers, which are numbered [0, end). So first
+            # check that one of them has a blob.
             if any(caller.blobs(0, caller.end)):
                 self._call_blobs.update(
                     dict(own_blobs(record.answer for _, record in caller.items()))
@@ -168,6 +171,7 @@ class ActorRecord:
         size = check_size(event)
         answered = self.table.apply(event)
         blobs = {blob: size for parcel in parcels for blob, size in parcel.blobs if self.hold(blob)}
+        # The recorder writes the job's log. It appends the event once the replicas have `blobs`.
         self._scheduler.recorder.actor(event, blobs)
         self._lag_share += size / LAG_BYTES_MAX
         if blobs:
@@ -216,6 +220,7 @@ class ActorRecord:
         """Wait for the log and the callers until at most half of the allowed lag is left."""
         with contextlib.suppress(NotLeadingError):
             while (flushed_share := self._lag_share) > 0.5:
+                # `flushed` returns once all events so far are committed.
                 await self._scheduler.recorder.flushed()
                 await self._wait_for_delivery()
                 # Events that were added during the waits still count as lag.
@@ -241,17 +246,21 @@ class ActorRecord:
         ):
             return
         self._blob_growth_share = 0.0
-        # List these before the event below removes the obsolete volumes from the table.
+        # A volume is obsolete if it only served rebuilds, and the actors' snapshots have replaced
+        # it. Its `arguments` are the blobs of its calls' large arguments. List them all before the
+        # event below removes those volumes from the table.
         obsolete_blobs = [
             blob
             for volume_hash in table.obsolete_volumes()
             for blob in (volume_hash, *table.volumes[volume_hash].arguments)
         ]
         # `keeps` is False if the job has no log. Its script then never runs again, so the answers
-        # that the script has read, and those of its finished tasks, are `spare`.
+        # that the script has read, and those of its finished tasks, can go. `spare` lists them.
         unneeded_answers = () if self._scheduler.recorder.keeps else self._open_work().spare(table)
-        # Even an empty event drops those volumes, and the calls of methods that no rebuild repeats.
+        # Even an empty event drops the obsolete volumes, and the calls of methods that no rebuild
+        # repeats. Only earlier releases fill the event's first field.
         self.add(ActorsTrimmed((), unneeded_answers))
+        # `recent_blobs` yields the blobs that the table still needs outside its volumes.
         self._free(obsolete_blobs + sorted(self._call_blobs.difference(dict(table.recent_blobs()))))
         if table.size - self._baseline_bytes >= VOLUME_BYTES / 2 and self._nursery is not None:
             self._is_compacting = True
@@ -283,6 +292,7 @@ class ActorRecord:
                     f"old calls to actors can't be stored: {error}. Free some disk space, or call "
                     "grid.checkpoint in the script's loop, which drops the earlier calls"
                 )
+                # This ends the leader's run of the job.
                 self.volume_store.disk_failed(OSError(errno.ENOSPC, why))
         self._is_compacting, self._baseline_bytes = False, self.table.size
         self.caught_up()
@@ -292,7 +302,8 @@ class ActorRecord:
         data = await trio.to_thread.run_sync(draft.encode)
         blob = await self.volume_store.put(data)
         event = draft.event(blob, len(data), self.table, self._open_work())
-        # The dummy parcel has the volume copied to the replicas before the event is logged.
+        # `add` logs an event only after the replicas have its parcels' blobs. A dummy parcel that
+        # names the volume's blob therefore gets the volume copied to them first.
         self.add(event, [Parcel(b"", ((blob, len(data)),))])
         self._call_blobs.difference_update(self.table.volumes[blob].blobs)
 

@@ -187,6 +187,8 @@ class RecordMatcher:
         turns = RangeSet()
         for stage in record.live.values():
             # `queues` is true for the stages that have turns: the script's unordered ones.
+            # `entry.turns` is the range of turns of the entry's tasks, and `entry.turn` is the
+            # first of them, or -1 if they have none.
             for entry in entries(stage) if stage.queues else ():
                 if entry.what is not None:
                     turns.add(*entry.turns)
@@ -196,8 +198,9 @@ class RecordMatcher:
         self.order: Order[Any] = Order(turns, record.compacted_turns())
         self._has_actors = bool(job_state.actors.actors)
         script_calls = job_state.actors.callers.get(SCRIPT.identity)
-        # `order` shares the set `turns`, so it expects these additions too. `ACTOR_CALLS` stands in
-        # for the number of a stage.
+        # The script's calls to actors numbered [lo, hi) were answered from `turn` on. `order`
+        # shares the set `turns`, so it expects these additions too. `place` gives tasks their
+        # turns, and `ACTOR_CALLS` stands in for the number of a stage.
         for lo, hi, turn in script_calls.turns() if script_calls is not None else ():
             turns.add(turn, turn + hi - lo)
             self.order.place(ACTOR_CALLS, lo, hi, turn)
@@ -248,6 +251,7 @@ class RecordMatcher:
         is chosen. An empty stage, for which `first` is None, can only continue an empty recorded
         stage. If there is no match, this returns None, and the caller must call `opened`.
         """
+        # `take` chooses the stage and marks it as paired, so that it is never returned again.
         index = self.record.take((function, ordered, parent), first)
         if index is not None:
             self.opened(index, function, ordered, parent)
@@ -264,8 +268,10 @@ class RecordMatcher:
         if self._has_actors:
             return None
         if (functions := self._functions_by_loose_id.get((loose, ordered))) is None:
+            # This maps each full identity with that loose one to the index of its first stage.
             recorded = self.record.alike.get(loose, {})
-            # Without files, a function's identity is the loose one.
+            # Try the loose identity first, because it is the full one of a run that wrote no files.
+            # The others follow in the order of their first stages.
             functions = deque([loose, *sorted(recorded, key=recorded.__getitem__)])
             if recorded:
                 self._functions_by_loose_id[loose, ordered] = functions
@@ -317,6 +323,8 @@ class RecordMatcher:
         results are inline, and it has stored no blob.
         """
         for fragment in self.record.upcoming((function, True, None), count):
+            # The fragment has the tasks up to `hi`. Inline data is `bytes`, whereas other data is a
+            # `Stored` (part of a blob) or None (not kept). `opened.stage` is the stage's index.
             piece = fragment.segments[0]
             results = fragment.results
             if (
@@ -386,7 +394,8 @@ class RecordMatcher:
                 cancelled=cancelled,
             )
         reuse: list[Reuse] = []
-        # Rule 3: submitted calls are matched one by one.
+        # Rule 3: submitted calls are matched one by one. `keys` has a tuple of hashes (keys) for
+        # each call's arguments. Two calls are equal if they have a key in common.
         keys = self._arguments.keys_of(count, digest, data) if is_call else None
         if keys is not None:
             reuse = self._hand_out(stage, self._match(stage, first, keys))
@@ -412,7 +421,9 @@ class RecordMatcher:
         if is_call and unmatched:
             self.diverged.add(stage)
         # Submitted calls can be cut out of their segments and compared singly. A map's items can't,
-        # so the old and the new segment must cover exactly the same tasks.
+        # so the old and the new segment must cover exactly the same tasks. A piece's `first` and
+        # `count` describe the whole segment of which it is the part [lo, hi). Its `arguments` are
+        # None if the record has not kept them.
         compare = [
             piece
             for piece in unmatched
@@ -456,9 +467,9 @@ class RecordMatcher:
     ) -> bool:
         """Return True if a submitted call is the same in `segment` as in the recorded one `name`.
 
-        A helper may report a call that it ran from the earlier run's segment `name`. `segment` is
-        this run's, with its `digest` and `data`. The two may differ even if the call doesn't,
-        because timing decides which calls share a segment.
+        Another peer may report the result of a call that it took from the earlier run's segment
+        `name`. `segment` is this run's, with its `digest` and `data`. The two may differ even if
+        the call doesn't, because timing decides which calls share a segment.
         """
         stage_record = self.record.view(stage, task, task + 1)
         if (
@@ -481,7 +492,10 @@ class RecordMatcher:
         return False
 
     def _is_call(self, stage: int, count: int, data: bytes | None) -> bool:
-        """Return True if the segment holds submitted calls, which can match at any position."""
+        """Return True if the segment holds submitted calls, which can match at any position.
+
+        The header in `data` says so. Without `data`, a single task is taken for a submitted call.
+        """
         return (
             stage in self._kinds
             # Submitted calls are always in unordered stages.
@@ -508,7 +522,8 @@ class RecordMatcher:
         function, _, parent = self._kinds[stage]
         # Some of the calls have no entry. Search for them only if spare results may exist: in
         # volumes, which are not counted here, among skipped calls, or in the function's other
-        # stages.
+        # stages. `parts` lists the unordered stages of this function and parent, and `known_count`
+        # counts a stage's tasks that have an entry.
         return (
             self.record.has_volumes
             or (function, parent) in self._functions_with_skips
@@ -548,8 +563,9 @@ class RecordMatcher:
         reuse = self._hand_out(
             stage, [(entry.lo, entry) for entry in self._unused_in(stage_record, parts)]
         )
-        # Submitted calls keep their turns as in `segment`. But if the very first one differs, the
-        # script has probably diverged, and should not wait until the order is abandoned.
+        # Submitted calls keep their turns, because the script may still make them later. But if the
+        # stage's very first segment differs, the script has probably diverged. Its results would
+        # then wait in vain for those turns.
         if stage not in self._submit_stages or first == 0:
             self._drop_turns(stage_record, first, end)
         return reuse
@@ -603,11 +619,11 @@ class RecordMatcher:
     # ---- matching ----
 
     def _match(self, stage: int, first: int, keys: list[Keys]) -> Iterator[tuple[int, Entry]]:
-        """Match a series of calls with the record. `keys` has their keys, and `first` is the task
-        number of the first call.
+        """Match a series of calls with the record. `keys` has the hashes of their arguments, and
+        `first` is the task number of the first call.
 
-        A key is a hash of a call's arguments. This yields each matched task with its recorded
-        entry. Consecutive tasks that share one recorded result are yielded as a single entry.
+        This yields each matched task with its recorded entry. Consecutive tasks that share one
+        recorded result are yielded as a single entry.
         """
         recorded_by_task = {
             recorded.lo: (recorded_keys, recorded)
@@ -655,7 +671,8 @@ class RecordMatcher:
         pool = self._pools.get((function, parent))
         if pool is None or self._used_count >= pool.stale_at:
             calls = list(itertools.islice(self._unused_calls(function, parent), POOL_CALLS_MAX))
-            # An index that lacks some calls is rebuilt after half as many uses as it has calls.
+            # A pool that lacks some calls is rebuilt after half as many uses as it has calls. Its
+            # `stale_at` is the value that `_used_count` will have then.
             is_cut = len(calls) == POOL_CALLS_MAX
             pool = Pool(calls, self._used_count + len(calls) // 2 if is_cut else math.inf)
             self._pools.renew((function, parent), pool)
@@ -685,7 +702,6 @@ class RecordMatcher:
         return entry.stage in self._used and self._used[entry.stage].touches(entry.lo, entry.hi)
 
     def _mark_used(self, entry: Entry) -> None:
-        """Mark the entry as used."""
         added = self._used.setdefault(entry.stage, RangeSet()).add(entry.lo, entry.hi)
         self._used_count += size_of(added)
         if entry.turn >= 0:
@@ -710,6 +726,8 @@ class RecordMatcher:
                 renumbered_failure = msgspec.structs.replace(event, stage=stage, index=lo)
                 reuse.append(Reuse(lo, hi, event, entry.lo, renumbered_failure))
             elif event is not None and event.result is not None:
+                # `event.first` is the task whose value comes first in `event.result`, so it shifts
+                # by as much as the tasks do.
                 renumbered_result = msgspec.structs.replace(
                     event, stage=stage, lo=lo, hi=hi, first=event.first + lo - entry.lo
                 )
@@ -725,6 +743,7 @@ class RecordMatcher:
             (task - entry.lo, tuple(blobs_by_task[task]))
             for task in among(blobs_by_task, entry.lo, entry.hi)
         )
+        # `what` is (first, result, peer, elapsed_us), which are the event's next four fields.
         return RangeDone(entry.stage, entry.lo, entry.hi, *entry.what, entry.turn, blobs)
 
     def _drop_turns(self, stage_record: StageRecord, lo: int, hi: int) -> None:

@@ -123,11 +123,14 @@ class BlobStore:
         self._exempt_bytes: dict[BlobId, int] = {}
         """The amount by which `exempt` has raised the quota for each blob."""
         self._chunks = KnownChunks(self.read)
+        """An index of recently downloaded chunks, so that a download can copy them from here."""
         self._sync_count = 0
         """This numbers the temporary pins, so that concurrent flushes don't drop each other's."""
         self._to_delete: list[BlobId] = []
         """The blobs that `trim` could not delete yet, because they were pinned."""
         self._layout = StorePaths(root)
+        # `_partials` tracks the files of interrupted downloads, and `_room` counts the used space
+        # against the quota. To make space, it calls the three functions in the given order.
         self._partials = Partials(self._layout, self.disk, clock())
         self._room = Room(
             root, quota_bytes, (self._partials.free, self._evict, self._free_spill_files)
@@ -138,6 +141,7 @@ class BlobStore:
         self._small = SmallBlobs(self._layout.spill_files, self.disk, memory_bytes_max)
         for blob, status in self._layout.blobs():
             self._entries[blob] = _Entry(status.st_size, small=False)
+            # The quota counts whole disk blocks, to which `allocated` rounds a size up.
             self._room.used_bytes += allocated(status.st_size)
             self.pins.add(RESTART, blob)
 
@@ -182,6 +186,7 @@ class BlobStore:
         if entry is not None and not entry.small and not self._unchanged(blob, entry):
             self._record_check(blob, entry, self._hash_now(blob))
         if blob not in self._entries:
+            # `over` is true while the small blobs in memory exceed their limit.
             while self._small.over:
                 self._spill()
             self._small.put(blob, data)
@@ -224,6 +229,8 @@ class BlobStore:
             not guard and (shared or status.st_nlink == 1) and status.st_dev == self._layout.device
         )
         take = partial(files.take_file, self.disk, path, temp, size, blob, move=move, sync=durable)
+        # `_room.write` reserves the space, runs `take` in a thread, and returns its result, which
+        # is the file's hash.
         blob = await self._room.write(self.disk, size, take)
         synced = self._publish(temp, blob, size) and durable
         return await self._pin_and_sync(blob, durable=durable, synced=synced, owner=owner)
@@ -243,6 +250,7 @@ class BlobStore:
             actual_hash = await self._room.write(
                 self.disk, size, lambda: files.copy_file(self.disk, path, temp, size)
             )
+            # `copy_file` always flushes its copy.
             synced = self._publish(temp, actual_hash, size)
             if actual_hash != blob:
                 raise ValueError(
@@ -302,14 +310,16 @@ class BlobStore:
     def links(self, blob: BlobId) -> int:
         """Return the number of hard links to the blob's file, or 0 if it has no file."""
         try:
+            # `_layout.name` is `_layout.path` as a string, which is quicker to build.
             return os.stat(self._layout.name(blob)).st_nlink
         except OSError:
             return 0
 
     def restamp(self, blob: BlobId, mode: int, mtime_ns: int) -> bool:
-        """Give a verified blob's file a mode and a time, so that a link can show them.
+        """Set the mode and mtime of a blob's file, so that a new hard link to it has them.
 
-        Return False if that would change what another hard link shows. Raises OSError.
+        All hard links share these values, so a file that already has other links is not changed.
+        Return True if the file is verified and has the values now. Raises OSError.
         """
         name = self._layout.name(blob)
         entry = self._entries.get(blob)
@@ -433,6 +443,7 @@ class BlobStore:
         if blob not in self.pins:
             self._forget(blob)
             if writer := self.writing.get(blob):
+                # If the download is interrupted, its chunks are not kept for a later attempt.
                 writer.resumable = False
         return blob not in self._entries
 
@@ -531,6 +542,7 @@ class BlobStore:
             self._room.release(allocated(size))
             raise
         if entry is not None:
+            # The new file replaces the blob's small or unverified copy, whose space is free now.
             self._room.release(self._small.drop(blob) if entry.small else allocated(entry.size))
         self._entries[blob] = _Entry(size, small=False, stamp=stamp)
         self._touch(blob)
@@ -631,11 +643,12 @@ class BlobStore:
             self._evictable.move_to_end(blob)
 
     def _forget(self, blob: BlobId) -> None:
+        """Delete a blob, and subtract its size from the used space."""
         self._room.release(self._delete(blob))
 
     def _delete(self, blob: BlobId) -> int:
         """Delete a blob, and return the number of disk bytes freed. The caller must subtract them
-        from the used space.
+        from the used space, as `_forget` and `Room.free` do.
         """
         entry = self._entries.pop(blob, None)
         self._evictable.pop(blob, None)

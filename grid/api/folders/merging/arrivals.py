@@ -97,7 +97,9 @@ class Arrivals:
         self.inputs: Container[str] = ()
         """The names of the input files that only some tasks get, and that this folder lacks."""
         self.check_miss: Callable[[str, bool, Key], None] = lambda name, is_pattern, key: None
-        """A function that warns if a name that a task has missed or listed is the user's file."""
+        """A function that `lookups.py` calls with each name that a task has failed to find, or has
+        listed. It warns if the user has such a file.
+        """
         self.siblings = Siblings(self.shown)
         """Warns if a task has read a file without seeing a parallel task's change to it."""
         self._warned_names: dict[str, list[str]] = {}
@@ -179,6 +181,7 @@ class Arrivals:
 
         The peer reads that log when it collects the output files (see `grid.platform.open_log`).
         """
+        # `_without_header` may change the basis.
         original_basis = change.basis
         if original_basis is Basis.DAMAGED:
             self._refuse_damaged(change)
@@ -186,8 +189,8 @@ class Arrivals:
         if change.kind == APPENDED and not change.is_stored:
             change = self._without_header(change, path)
         self._merge(change, key, path)
-        # The log normally learns this from the flags with which the merge opens the file. These are
-        # the cases that flags don't show:
+        # Whether the file builds on an earlier version is normally logged from the flags with which
+        # the merge opens it. These are the cases that flags don't show:
         #   SENT        The file is an input that this folder lacked.
         #   KEPT        It was written whole here, but the task may have kept earlier contents.
         #   CONTINUED   It was written whole here, but the task has appended to it.
@@ -211,8 +214,9 @@ class Arrivals:
         later_pieces = pieces[index:]
         kind = change.kind
         piece_bytes = 0
-        # A stored change's `data` is (blob, size). `kind <= EDIT` holds for the three kinds with
-        # contents: `WHOLE`, `APPENDED` and `EDIT`.
+        # A stored change's `data` is (blob, size), and `header_bytes` is the length of an append's
+        # possible header. `kind <= EDIT` holds for the three kinds with contents: `WHOLE`,
+        # `APPENDED` and `EDIT`.
         if change.is_stored:
             piece_bytes = change.data[1] - change.header_bytes
         elif kind <= EDIT:
@@ -240,7 +244,7 @@ class Arrivals:
         if tail_bytes and kind <= EDIT and os.path.isfile(path):
             self._insert(change, path, tail_bytes)
         else:
-            changes.make(self.root, change)
+            changes.make(self.root, change)  # This writes the change to the disk.
         # 4. Record the new piece. Anything but an append replaces all earlier pieces.
         if kind != APPENDED:
             pieces[:index] = [_Piece(key, kind, piece_bytes)]
@@ -258,6 +262,7 @@ class Arrivals:
         as a cache. All versions are then usually equal, and nothing is lost by keeping only one.
         """
         if change.basis is Basis.LOOKED and os.path.isfile(path):
+            # The second expression is what `changes.digest` would return for the change's data.
             return changes.digest(path) != hashlib.blake2b(change.data).digest()[:32]
         return change.basis is Basis.UNSURE or change.name in self.inputs
 
@@ -281,8 +286,9 @@ class Arrivals:
         - If the file begins differently, a mere first line is kept as data. A separately written
           header turns the change into an `UNSURE` overwrite, so that both versions are kept.
         """
-        # A size of 0 means that the worker saw no header. Nothing is stripped then, and the first
-        # line is compared only for the sake of a warning.
+        # The worker has measured the possible header at the start of the data. A size of 0 means
+        # that it saw none. Nothing is stripped then, and the first line is compared only for the
+        # sake of a warning.
         header_bytes = change.header_bytes
         data = memoryview(change.data)
         is_assumed = change.basis is Basis.ASSUMED_FIRST_LINE
@@ -388,6 +394,8 @@ class Arrivals:
         they produce identical contents. For example, both may have raised a counter from 5 to 6,
         and one of the two increments would be lost.
         """
+        # `change.digest` is the hash of the contents that the task started from. In both digests,
+        # b"" stands for a file that doesn't exist.
         current_digest = changes.digest(path) if changes.state_of(path) else b""
         if current_digest == change.digest:
             return True
