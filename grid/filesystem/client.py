@@ -77,9 +77,7 @@ class CatalogueClient:
         self.leader: PeerId | None = None
         """The peer that was last known to lead the catalogue."""
         self.grants = grants
-        """A function that returns the signed proof that this peer runs tasks of a given job. A peer
-        that is not allowed to submit jobs needs that proof to write files.
-        """
+        """A peer that may not submit jobs needs this proof to write files (see `GrantsOf`)."""
         self.is_conclusive = True
         """False if the last search for a catalogue reached too few members to rule one out."""
         self._peers = peers
@@ -92,6 +90,7 @@ class CatalogueClient:
 
         Raises OSError if no leader answers in time. The operation may have taken effect even so.
         """
+        # `event` gives the operation the random id by which the leader recognises a repetition.
         outcome: Outcome | None = await self.ask(Commit(self._group.event(operation), job), Outcome)
         # Without a catalogue, no path exists.
         return outcome or Outcome(Errno.ENOENT)
@@ -103,6 +102,7 @@ class CatalogueClient:
         """
         with suppress(OSError):
             if (content := await self.ask(Locate(blob=blob), Content | None)) is not None:
+                # `hello` is a peer's greeting on its connection to us, or None if there is none.
                 return sorted(
                     content.holders, key=lambda peer: self._peers.mesh.hello(peer) is None
                 )
@@ -111,11 +111,10 @@ class CatalogueClient:
     async def ensure(self, anyway: bool = False, *, few: bool = False) -> None:
         """Have the catalogue created if this grid has none. Raises OSError.
 
-        Two options force the creation, so that it doesn't matter how few members answer. `few` does
-        only that. With `anyway`, a new catalogue is created even if one exists, provided that all
-        of its replicas are unreachable.
+        With `few`, it is created however few members answer. `anyway` implies `few`, and also
+        replaces an existing catalogue, provided that all of its replicas are unreachable.
 
-        Otherwise, if no peer has heard of a catalogue:
+        Without either, if no peer has heard of a catalogue:
 
         1. If the survey was conclusive, the reachable peer with the lowest id is asked to found it.
         2. If not, we keep surveying for `ELECTION_WAIT_S`, in case more members appear.
@@ -125,10 +124,11 @@ class CatalogueClient:
         began_s = trio.current_time()
         forced = anyway or few
         with trio.move_on_after(WAIT_S):
-            # `ask` returns None as long as no peer has heard of a catalogue.
+            # The query only tests for a catalogue: `ask` returns None if no peer has heard of one.
             while forced or await self.ask(List(), Any) is None:
                 if forced or self.is_conclusive:
                     with suppress(NoAnswer):
+                        # `Found` asks a peer to found the catalogue, unless there is one.
                         await self._peers.ask(min(await self._peers.survey()), Found(anyway))
                         # Force only once. The next round checks that a catalogue exists.
                         anyway = forced = False
@@ -198,7 +198,8 @@ class CatalogueClient:
             async with self._group.lock:
                 replica = self._group.replica
             leader = (replica.standing.leader if replica is not None else None) or self.leader
-            # Only a `Commit` can be too new, so the caller expects an `Outcome`.
+            # Refuse a change that the leader couldn't decode, and name that machine. This happens
+            # only to a `Commit`, whose answer is an `Outcome`.
             if leader is not None and self._is_too_old(leader, request):
                 return Outcome(Errno.ENOTSUP, self._peers.names([leader]))
             try:
@@ -229,7 +230,11 @@ class CatalogueClient:
         )
 
     def _is_too_old(self, leader: PeerId, request: object) -> bool:
-        """Return whether `leader` runs a release that can't decode `request`."""
+        """Return whether `leader` runs a release that can't decode `request`.
+
+        Early releases lack `WritePacked`, which writes files that are parts of a shared blob. Only
+        a connected leader's release is known, so any other is not taken to be too old.
+        """
         return (
             isinstance(request, Commit)
             and isinstance(request.event.operation, WritePacked)
@@ -273,7 +278,8 @@ class CatalogueClient:
             pass
         elif credible_standings:
             # There are replicas but no leader. Settle for stale answers if the wait is over, or if
-            # no group has a reachable majority that could elect one.
+            # no group has a reachable majority that could elect one. A standing's `node` is the
+            # replica's own Raft id, and `members` has the ids of its whole group.
             awaits_election = patient and any(
                 2 * sum(each.node in standing.members for each in all_standings)
                 > len(standing.members)

@@ -91,7 +91,9 @@ def pack(
 
     Raises PackError if the script can't be submitted as it is.
     """
-    # 1. Find the imports, the packages, and the paths that the code and its arguments mention.
+    # 1. Find the imports, the packages, and the paths that the code and its arguments mention. The
+    # values are the fields of `Prepared`, where `script_imports` is `found` and `source_files` is
+    # `code`.
     text, collector, script_imports, source_files, specs, submission, _, launcher = prepare(
         Path(script), args, options, staging, recipient, module
     )
@@ -108,6 +110,8 @@ def pack(
         )
 
     # 2. Expand the `--file` options, and divide all files between the tarball and the packs.
+    # `input_files` maps names in the manifest to paths. `input_sizes` covers only those that have a
+    # place relative to the script, unlike /data/a.csv, since only they can go into the tarball.
     input_files = inputs.find(specs, script_path.parent, notes)
     input_sizes = inputs.placed(input_files)
     # Warn if the script seeds a random generator although the job has no `--seed`.
@@ -115,7 +119,7 @@ def pack(
         notes.append(script_header.UNSEEDED)
     checks.check_dotenv(collector, submission.env, input_sizes)
 
-    # `tarball_contents` lists the tarball's contents, and `oversized` the paths that fit nowhere.
+    # `oversized` has the paths that are too large to send at all.
     sent_descriptions: list[str] = []
     tarball_contents, pack_files, oversized = _divide_files(
         collector, source_files, input_sizes, sent_descriptions, submission
@@ -130,6 +134,7 @@ def pack(
     pack_files |= database_copies.into_tarball(tarball_contents)
     # 4. List the files that stay behind. The job uses the list to notice that it misses one, and
     # the user gets a summary. The WALs of step 3 (`superseded`) count as sent.
+    # `collector.bases` are the working folder, the script's, and those of the user's other code.
     scan = unsent.Scan(
         tarball_contents,
         collector.bases,
@@ -302,9 +307,9 @@ def _by_manifest_name(
 ) -> InputPaths:
     """Return the files that go into packs, by their names in the manifest.
 
-    The `pack_files` are named relative to `script_folder`. `input_files` has all `--file` inputs.
-    It adds those that have no path relative to the script, such as /data/a.csv, and that
-    `_divide_files` has therefore not seen.
+    The `pack_files` are named relative to `script_folder`. Of the `--file` inputs in `input_files`,
+    those are added that have no path relative to the script, such as /data/a.csv, because
+    `_divide_files` has not seen them.
     """
     prefix = f"{script_folder}/"
     path_by_name = {name: path for name, path in input_files.items() if not inputs.has_place(name)}
@@ -386,8 +391,9 @@ def _divide_files(
     if included:
         sent_descriptions.append(auto_files.listed(included))
     for group in omitted:
-        # Opening a missing file fails, but a listing would just be empty, and the script would
-        # silently give a wrong result.
+        # `is_listed` means that the script lists the files, as with `glob`. Opening a missing file
+        # fails, but a listing would just be empty, and the script would silently give a wrong
+        # result.
         if group.is_listed:
             raise PackError(
                 f"the script lists the files in {auto_files.listed([group])}, "
@@ -469,6 +475,7 @@ def _must_lay_out(collector: FileCollector, pack_files: Sizes) -> bool:
     """
     if sum(pack_files.values()) <= tarball.BYTES_MAX:
         return bool(pack_files)
+    # `is_input` marks a path or pattern that the script reads only through those two functions.
     on_demand_patterns = [path for path, group in collector.groups.items() if group.is_input]
     direct_patterns = [path for path, group in collector.groups.items() if not group.is_input]
 

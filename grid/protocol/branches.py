@@ -85,17 +85,18 @@ class Branch(msgspec.Struct, array_like=True, frozen=True):
     bases: tuple[tuple[int, int], ...] = ()
     """The (epoch, version) at which this history left each ancestor but the parent, root first."""
     shown: int = 0
-    """The index in `path(branch)` of the last branch that is confirmed or may be. That is this
+    """The index in `path(branch)` of the last branch whose output users may have seen. That is this
     branch or an ancestor.
 
     A new branch withholds the job's output from users until the branch is confirmed. It is
     confirmed when most of the former voters have joined it, or after a waiting time that is set by
-    the job's option `alone_after_s`.
+    the job's option `alone_after_s`. A replica may have missed the confirmation, so a branch counts
+    as shown as soon as it may have been confirmed.
     """
 
     @property
     def is_shown(self) -> bool:
-        """True if this branch is the root, or if it is confirmed or may be."""
+        """True if users may have seen this branch's own output. That always holds for the root."""
         return self.shown >= len(self.ancestors)
 
     def base(self, ancestor: bytes) -> tuple[int, int]:
@@ -105,7 +106,7 @@ class Branch(msgspec.Struct, array_like=True, frozen=True):
         """
         bases = (*self.bases, (self.base_epoch, self.base_version))
         position = self.ancestors.index(ancestor)
-        # The branch may come from another peer, so `bases` may be incomplete.
+        # A branch from another peer may have too few `bases`. The parent's then stands for all.
         return bases[position] if len(bases) == len(self.ancestors) else bases[-1]
 
     def lacks(self, ancestor: bytes, term: int, index: int) -> bool:
@@ -263,10 +264,12 @@ def check_leader_proof(
 # ---- choosing between two histories of a job ----
 
 MINORITY_FAILURE: Final = "lone"
-"""Stands for a failure that was reached without the majority (see `grid.replication.minority`)."""
+"""Marks a job that has failed on a branch which most of the former voters have not joined. Being
+cut off may be the only cause of such a failure (see `grid.replication.minority`).
+"""
 Standing: TypeAlias = tuple[Branch, int, int, bool | Literal["lone"]]
 """The parts of a job's announcement that `wins` compares: the branch, the epoch, the version, and
-whether the job has ended, which may be `MINORITY_FAILURE`.
+whether the job has ended. That is False, True, or `MINORITY_FAILURE` for that kind of end.
 """
 
 
@@ -286,7 +289,7 @@ def wins(a: Standing, b: Standing) -> bool:
     """
     branch_a, *order_a, ended_a = a
     branch_b, *order_b, ended_b = b
-    # `order_a` is [epoch, version]. Rule 1 applies if exactly one side is a minority failure.
+    # Each order is [epoch, version]. Rule 1 applies if exactly one side is a minority failure.
     if ended_a == MINORITY_FAILURE and ended_b != MINORITY_FAILURE:
         return not outlives(b, branch_a)
     if ended_b == MINORITY_FAILURE and ended_a != MINORITY_FAILURE:

@@ -119,7 +119,9 @@ class _Entry:
     note: str = ""
     """The name of the log's note, or "" before the first checkpoint."""
     has_new_run: bool = False
-    """True if an attempt has asked to resume since the last checkpoint was saved."""
+    """True if an attempt has asked to resume since the last checkpoint was saved. The log may not
+    know of that attempt yet (see `_save`).
+    """
     runner_up: tuple[int, bytes] = (0, b"")
     """The highest count that a machine other than the writer has offered, and that machine. It is
     the first choice as the next writer.
@@ -193,6 +195,7 @@ class TaskCheckpoints(Extension):
         """Tell a task the digest for its key, and where its latest checkpoint is if it has one."""
         scheduler = self._scheduler
         stage = request.stage
+        # The runner's store has the stages' arguments. The ledger has their tasks' progress.
         held_stage = scheduler.runner.store.stages.get(stage)
         if held_stage is None or held_stage.segments.at(request.index) is None:
             # The leader lacks the task's arguments. Either the task has its final result, or the
@@ -205,6 +208,7 @@ class TaskCheckpoints(Extension):
         if entry is not None:
             entry.has_new_run = True
         if entry is not None and (saved := entry.saved) is not None:
+            # A resumed task won't repeat its earlier calls to actors, so they must not expect them.
             scheduler.actors.resumed(peer, stage, request.index)
             peers = self._copies.holders(saved.blob) if self._copies is not None else []
             holders = tuple(each for each in peers if each != peer)[: limits.HOLDERS_MAX]
@@ -247,8 +251,9 @@ class TaskCheckpoints(Extension):
         if segment.count == 1:
             arguments_id = held_segment.digest[:DIGEST_BYTES]
         elif segment.size <= limits.SEGMENT_INLINE_BYTES:
-            # The first of a call's keys is the hash of a segment with only that call, as in the
-            # branch above. A map's segment can't be split, and keeps the identity of the whole.
+            # `split` gives several hashes for each call in the segment. The first is that of a
+            # segment with only that call, as in the branch above. A map's segment can't be split
+            # (`NotItemsError`), and keeps the identity of the whole.
             with contextlib.suppress(items.NotItemsError, IndexError):
                 hashes_by_call = items.split(payloads.read(held_segment.body))
                 arguments_id = hashes_by_call[request.index - segment.first][0]
@@ -289,6 +294,7 @@ class TaskCheckpoints(Extension):
         return key.stage not in ledger or ledger.stage(key.stage).cancelled
 
     def _key(self, peer: PeerId, request: TaskResume | TaskCheckpoint, call: bytes) -> Key:
+        # `owner_of` returns b"" unless the job runs with `--verify`.
         return Key(request.stage, request.index, call, self._scheduler.gate.owner_of(peer))
 
     def _entry_with_writer(self, peer: PeerId, key: Key) -> _Entry | None:
@@ -327,6 +333,7 @@ class TaskCheckpoints(Extension):
         key = self._key(peer, offer, offer.call)
         is_over = self._scheduler.is_over(key.stage, key.task)
         entry = None if is_over else self._entry_with_writer(peer, key)
+        # An answer means "taken" if it names the offered blob. This one names none.
         refusal = TaskSaved(offer.job, offer.id)
         if entry is None:
             why = (
@@ -343,8 +350,7 @@ class TaskCheckpoints(Extension):
                 # The writer has been restarted, and may have lost the blob that is being copied.
                 entry.stop_copying()
         elif entry.saved is not None and offer.count <= entry.saved.count:
-            # An answer that names the offered blob means "taken". This one therefore confirms a
-            # repeated offer of the saved checkpoint, and refuses any other.
+            # Naming the saved blob confirms a repeated offer of it, and refuses any other.
             post(msgspec.structs.replace(refusal, blob=entry.saved.blob))
         # A checkpoint is deleted later, so it must not be a blob that the job has another use for.
         elif not 0 < offer.size <= BLOB_BYTES_MAX or self._is_in_use(peer, offer.blob):
@@ -376,8 +382,8 @@ class TaskCheckpoints(Extension):
         answer = TaskSaved(offer.job, offer.id, warning=warning)
         if not scope.cancel_called and not warning:
             if entry.has_new_run:
-                # Log that this attempt has begun before logging its checkpoint. A new leader could
-                # otherwise give the next attempt the same number (see `tasks/reruns.py`).
+                # `sweep` logs which attempts have begun. That must precede this attempt's
+                # checkpoint, or a new leader could give the next attempt the same number.
                 self._scheduler.reruns.sweep()
             obsolete = entry.saved
             entry.saved = saved
@@ -402,6 +408,8 @@ class TaskCheckpoints(Extension):
         self._request_copies(saved, copies=2)
         for ref in refs:
             if ref in self._copies:
+                # The blob is tracked already, so this only raises its number of copies, and the
+                # size of 0 is ignored.
                 self._copies.add(ref, 0, copies=2, holders=())
         blobs = [saved.blob, *refs]
         sender = PeerId(saved.peer)
@@ -419,6 +427,7 @@ class TaskCheckpoints(Extension):
         """Ask for the checkpoint's blob to be kept on `copies` machines."""
         if self._copies is not None:
             holders = [PeerId(saved.peer)]
+            # A `vital` blob can't be computed again, and is copied before others.
             self._copies.add(saved.blob, saved.size, copies=copies, vital=True, holders=holders)
 
     def _unused_note_name(self) -> str:
@@ -465,6 +474,7 @@ class TaskCheckpoints(Extension):
                 self._delete(saved)
 
     def _delete(self, saved: Saved) -> None:
+        """Stop copying a checkpoint's blob, and delete it on its holders and on this machine."""
         holders = self._copies.remove(saved.blob) if self._copies is not None else []
         self._scheduler.hooks.discard({saved.blob: [*holders, PeerId(saved.peer)]})
         self._data.delete([saved.blob])

@@ -77,6 +77,7 @@ from grid.transport.noise import (
 MAGIC: Final = b"\xf0grid\r\n\x1a"
 """No text protocol starts with these bytes. As in PNG, they also reveal altered line endings."""
 CODE_TAG: Final = b"grid/code/1".ljust(TAG_BYTES, b"\0")
+"""Opens the first message of a machine that wants to join with a short code."""
 _PREAMBLE: Final = struct.Struct(">8sH")
 _SHORT: Final = struct.Struct(">H")
 _LENGTH: Final = struct.Struct(">I")
@@ -113,7 +114,10 @@ class Path(NamedTuple):
 
     @property
     def seen(self) -> str:
-        """The value of `Hello.seen` to send on this path."""
+        """The other side's "host:port" as this side sees it, or "" if it is relayed or unknown.
+
+        It is sent in the hello, so that a peer behind a NAT learns its public address.
+        """
         return format_address(self.address) if self.relay is None and self.address[1] else ""
 
 
@@ -238,6 +242,7 @@ class SecureChannel:
             prefix[:] = _LENGTH.pack(size)
             self._encryptor.encrypt_into(prefix, record, rest[:size])
             rest = rest[size:]
+            # `n` is Noise's nonce, which counts the records in this direction.
             if self._encryptor.n % REKEY_RECORDS == 0:
                 self._encryptor.rekey()
         return buffer
@@ -311,6 +316,7 @@ class PlainChannel:
                 if self._preamble_is_due:
                     self._preamble_is_due = False
                     await _read_preamble(self._input, self._stream)
+                # An empty message is the responder's answer to a tag that it doesn't accept.
                 if data is None and not (data := await _read_framed(self._input)):
                     raise WrongGrid("the other end does not know short codes")
                 return codec.decode(data, kind)
@@ -339,6 +345,9 @@ async def initiate(
     and before this side reveals its own. The callback may raise an exception to abort the
     handshake. `verdict_s` is the timeout for the verdict.
 
+    `purpose` tells the responder what the connection is for, such as "peer", "blobs" or "join". A
+    connection that was arranged over another one also presents the agreed `ticket`.
+
     Raises `Refused` if the responder declines, and another `HandshakeError` for other failures. The
     stream is closed on any failure, including cancellation.
     """
@@ -346,6 +355,7 @@ async def initiate(
         with _deadline(HANDSHAKE_S):
             reader = _Input(stream)
             noise = _noise(credentials, initiator=True)
+            # The zeros are padding, so that the responder's hello is usually the shorter message.
             opening = noise.write_message(bytes(OPENING_BYTES))
             await stream.send_all(_preamble() + _framed(_tag(credentials.grid, opening) + opening))
             await _read_preamble(reader, stream)
@@ -354,6 +364,7 @@ async def initiate(
             if len(answer) == _SHORT.size:
                 await stream.send_all(bytes(_SHORT.unpack(answer)[0]))
                 answer = await _read_framed(reader)
+            # A responder of another grid sends an empty answer, which fails here too.
             try:
                 payload = noise.read_message(answer)
             except NoiseError as error:
@@ -365,6 +376,7 @@ async def initiate(
                     f"another peer answers at that address: {short_id(hello.id, 10)} "
                     f"instead of {short_id(expected, 10)}"
                 )
+            # The signature differs between processes, even if they have the same peer id.
             if hello.signature == credentials.signature:
                 raise WrongPeer("that address is this peer's own")
             authenticated(hello)
@@ -374,6 +386,7 @@ async def initiate(
             channel = SecureChannel(stream, reader, noise.split(), hello, initiator=True, path=path)
             verdict = codec.decode(await channel.receive(), Verdict)
             if verdict.code != Code.OK:
+                # Signed statements may prove to this peer that its membership was revoked.
                 if verdict.statements:
                     credentials.refused_with(verdict.statements)
                 raise Refused(verdict.code, verdict.text[:1000], verdict.proof)
@@ -407,11 +420,13 @@ async def respond(
             if not hmac.compare_digest(
                 first_message[:TAG_BYTES], _tag(credentials.grid, first_message[TAG_BYTES:])
             ):
+                # The empty message means "another grid".
                 await stream.send_all(_preamble() + _framed(b""))
                 raise WrongGrid("the caller belongs to another grid")
             await turn()
             noise = _noise(credentials, initiator=False)
             noise.read_message(first_message[TAG_BYTES:])
+            # A responder's hello leaves the field `purpose` empty.
             answer = noise.write_message(credentials.hello("", seen=path.seen))
             # Ask for padding first, so that a stranger cannot use this peer to amplify traffic.
             if len(answer) > len(first_message):

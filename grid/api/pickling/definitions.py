@@ -66,8 +66,7 @@ class _Snapshot:
         `items.append(1)`   unchanged        _mutable_data, _data_pickles
         `Point.scale = 2`   unchanged        _class_attributes
 
-    `values` are the script's globals. `previous` is the last snapshot, whose work on the
-    definitions is reused if they are the same.
+    `previous` is the last snapshot, whose work on the definitions is reused if they are the same.
     """
 
     def __init__(self, script_globals: Namespace, previous: _Snapshot | None) -> None:
@@ -96,7 +95,8 @@ class _Snapshot:
             self._mentioned_names = reusable_snapshot._mentioned_names
         # 2. Divide the other globals into imports and data. Data that no code can reach is dropped.
         mentioned_names = self._mentioned_names
-        # Code that uses `eval`, `globals` or the like may reach any global, so all data is kept.
+        # Code that uses `eval`, `globals` or the like (`LOOKUPS`) or `__subclasses__` may reach
+        # globals without naming them, so all data is kept.
         looks_names_up = not mentioned_names.isdisjoint(
             {*main_module.LOOKUPS, main_module.SUBCLASSES}
         )
@@ -110,6 +110,7 @@ class _Snapshot:
             for name, value in other_globals.items()
             if (import_name := _import_name(name, value))
         }
+        # A `LazyImport` is Python's placeholder for a lazy import that has not run yet.
         self.data = {
             name: value
             for name, value in other_globals.items()
@@ -136,6 +137,7 @@ class _Snapshot:
             for name in self._data_pickles
             if type(self.data[name]) not in SCALARS
         }
+        # `name_of` returns the global name by which a pickle can refer to an object, or "".
         named_definitions = [
             each for each in self.definitions.values() if main_module.name_of(each)
         ]
@@ -156,6 +158,7 @@ class _Snapshot:
         for name, reason in (
             omitted_definitions.items() if main_module.SUBCLASSES in mentioned_names else ()
         ):
+            # Warn only of a class that derives from another class than `object`.
             if getattr(script_globals[name], "__base__", object) is not object:
                 loss = f"in tasks, __subclasses__() lacks the class {name}"
                 warn(
@@ -164,8 +167,6 @@ class _Snapshot:
                     about=loss,
                 )
         # 6. Assemble the `Script`. `Rest` holds the globals that a worker loads only on demand.
-        # `names` lists the definitions that a task's pickled arguments may refer to by name,
-        # instead of including them. One that uses a missing global would not work, and is left out.
         rest = Rest(
             imported,
             _submodules(imported.values(), mentioned_names),
@@ -173,6 +174,8 @@ class _Snapshot:
             definitions_pickle,
             missing,
         )
+        # `names` lists the definitions that a task's pickled arguments may refer to by name,
+        # instead of including them. One that uses a missing global would not work, and is left out.
         unusable_names = _users_of(missing, self.definitions)
         names = tuple(name for name in self.definitions if name not in unusable_names)
         script = Script(_describe(script_globals), names, pickle.dumps(tuple(rest), 5), code_hash)
@@ -192,6 +195,7 @@ class _Snapshot:
         return (
             list(self.definitions) == list(other.definitions)
             and all(map(is_, self.definitions.values(), other.definitions.values()))
+            # Each item of `_class_attributes` is (class, its attribute values).
             and all(
                 same_objects(mine[1], theirs[1])
                 for mine, theirs in zip(
@@ -257,6 +261,7 @@ class Definitions:
 
         Inside a task, return the snapshot that the task itself received.
         """
+        # `current` returns the rebuilt `__main__` in a worker, and None in the script's process.
         module = main_module.current()
         if module is not None:
             return module.script
@@ -435,6 +440,8 @@ def dump(value: Any, max_bytes: int, part: str, memo: dict[int, Any] | None = No
 
     pickler = CloudPickler(out, keep_in)
     pickler.part, pickler.memo = part, memo or {}
+    # `portable` and `relocatable` take this machine's path of the job's folder out of the pickle.
+    # The process that loads the pickle inserts its own.
     pickler.dump(paths.portable(value))
     return paths.relocatable(out.getvalue())
 

@@ -232,13 +232,16 @@ class _Chooser:
                 "add the package python-gil to the file",
             )
         resolver.settings = self._settings()
+        # `solved.provided` has the Python packages that conda installs. Passed as `installed`, they
+        # appear in uv's result only where a requirement rules conda's version out.
         request = Request(
             named, self._requirement_files, installed=solved.provided, caches_files=True
         )
+        # conda's packages are compiled against each other, so first require their versions (a `pin`
+        # is `name==version`). Let pip's packages replace them only if that fails.
         pins = [each.pin for each in solved.provided if self._allows(each.name, each.version)]
         try:
             packages = resolver.resolve(replace(request, constraints=pins))
-        # conda's packages are compiled against each other, so replacing one is the last resort.
         except PackError:
             packages = resolver.resolve(request)
         conda_versions = {each.name: each.version for each in solved.provided}
@@ -341,8 +344,8 @@ class _Chooser:
         header = self._wanted.header
         table = header.tool.uv if header.exists else None
         uv_settings = settings.combined(self._project, table, self._script.parent)
-        # A version that the user asks for beats the project's constraints and overrides. A script
-        # with a header doesn't inherit those.
+        # A version that the user asks for beats the project's `LIMITS`, which are lists such as
+        # "constraint-dependencies". A script with a header doesn't inherit those lists.
         for name in settings.LIMITS if table is None else ():
             if isinstance(limits := uv_settings.get(name), list):
                 uv_settings[name] = [
@@ -425,7 +428,8 @@ class _Chooser:
         """
         for environment in filter(_is_users_environment, self._environments):
             versions = {each.name: each.version for each in environment.versions()}
-            # These are installed at a version that the user accepts, and that equals any pin.
+            # These are installed at a version that the user accepts. If the project pins the
+            # package, the last of its pins must have that version too.
             names = {
                 name
                 for name in map(name_of, self._declared)
@@ -453,8 +457,9 @@ class _Chooser:
         resolver = self._resolver
         named = self._named
         names_with_url = {name_of(text) for text in named if "@" in text}
-        # uv may overrule a preferred version. A private pin therefore also becomes a constraint,
-        # `name @ URL`, which keeps uv from consulting an index for it.
+        # uv may overrule a preferred version. A pin that is not from the default index therefore
+        # also becomes a constraint, `name @ URL` (`exact`), which keeps uv from consulting an
+        # index.
         private_pins = [each for each in pins if not resolver.is_default(each)]
         if self._wanted.header.exists:
             # The header's own settings say where its packages come from.
@@ -487,7 +492,8 @@ class _Chooser:
         imported = self._imports.foreign
         declared_names = {*map(name_of, self._declared)}
         absent = provided.missing(imported, declared_names | names_in(packages))
-        # A path or URL has the name "", which matches no import.
+        # A package is unexplained if its name fits no import. That includes every path or URL,
+        # whose name is "".
         is_certain = not provided.has_unexplained(imported, declared_names)
         # In doubt, trust the user if rules 3 and 4 could add nothing anyway: a header rules them
         # out, or there is nothing to search. That saves fetching the wheels.
@@ -559,7 +565,9 @@ class _Chooser:
             except PackError as error:
                 failure = failure or error
                 continue
-            # The project's own code is sent as source files, unless it has to be built.
+            # Leave out the package that is built from the project's own folder, `root`, because
+            # its code is sent as source files. Keep it if its name fits an absent module, or if
+            # installing it compiles code.
             assert self._project is not None
             root = sources.declaring(self._project).root
             packages = [
@@ -567,7 +575,8 @@ class _Chooser:
                 for package in packages
                 if package.folder != root or package.name in candidate_names or compiles(root)
             ]
-            # A package that can't be built here may yet provide the module.
+            # Skip a file whose packages lack a module. If their wheels can't be fetched or built to
+            # check that, assume that they have it.
             with contextlib.suppress(PackError):
                 if self._absent_from(packages, absent, environment):
                     continue
@@ -591,8 +600,10 @@ class _Chooser:
         """Return the installed packages that the script imports, with their dependencies. `failure`
         says why the project's files could not be used. Raises PackError.
         """
+        # A module that is installed, but belongs to no package, can't be installed elsewhere.
         if unowned := {top_level(name) for name in absent if not environment.owners(name)}:
             raise environment.not_on_index(sorted(unowned))
+        # `mentioned` adds the optional imports, so that the job has those that the user has.
         modules = (*self._imports.foreign, *self._imports.mentioned)
         names = environment.needed_by(environment.owners(*modules))
         packages = environment.packages(names - self._names_with_version, self._resolver)

@@ -214,6 +214,7 @@ class HostedJobs:
             if marker is not None:
                 await marker.create(has_records=features.RECORDS in spec.needs)
             for ref in blobs:
+                # `owner_of` is the name under which the store keeps a running job's pins.
                 self.store.pin(owner_of(job), ref.id)  # type: ignore[arg-type]
             hosted = self.jobs.host(job, signed, spec)
             replica = await self.replicas.found(
@@ -284,6 +285,7 @@ class HostedJobs:
 
     def unreadable(self, job: JobId) -> None:
         """Stop hosting a dormant job whose journal can't be opened. Its other replicas go on."""
+        # `keep` leaves the job's spec and output on disk.
         self.jobs.release(job, keep=True)
 
     async def wake(self, job: JobId) -> None:
@@ -292,6 +294,8 @@ class HostedJobs:
         with trio.move_on_after(WAKE_S):
             while (replica := self.replicas.get(job)) is not None:
                 entry = self.jobs.board.get(job)
+                # `planned_term` is the Raft term in which the job was woken, so a lower epoch is an
+                # announcement from before it slept.
                 if entry is not None and entry.announcement.epoch >= replica.planned_term:
                     return
                 await self.queries.announced.park()
@@ -327,7 +331,9 @@ class HostedJobs:
                         replica.spec.name,
                         error,
                     )
-                    # Record the unwritten bytes as a gap, to be filled when the disk works again.
+                    # `log(fd)` is the file of stdout or stderr, and `expect` tells it its true
+                    # length. The unwritten bytes thus become a gap, which is filled when the disk
+                    # works again.
                     hosted.output.log(fd).expect(at + len(data))
                     self.begin_filling(hosted.job, hosted.output, hosted.history)
                     if run := self.jobs.led.get(replica.job):
@@ -339,9 +345,10 @@ class HostedJobs:
             case _ if isinstance(event, NEW_VOLUME):
                 self._pin_if_stored(replica.job, event.blob)
             case Confirmed():
-                # The branch is confirmed, so the output that was withheld may be shown.
+                # `hold` sets the offsets from which output is withheld. None shows all of it.
                 hosted.output.hold(None)
             case Ended(outcome, description):
+                # `shown` is the leader's final description of the job.
                 hosted.shown = unpack_shown(description)
                 self._ended(hosted, replica, unpack_outcome(outcome), replica.branch.name)
 
@@ -396,8 +403,9 @@ class HostedJobs:
         output = hosted.output
         provisional = replica.job_state.provisional
         if hosted.history != replica.branch.name:
-            # An unconfirmed (provisional) branch records how much output it shares with its parent.
-            # If our files are the parent's, they keep that much. Otherwise they are emptied.
+            # `enter` switches to a branch, and truncates stdout and stderr to the given lengths. An
+            # unconfirmed (provisional) branch records how much output it shares with its parent. If
+            # our files are the parent's, they keep that much. Otherwise they are emptied.
             is_child_branch = (
                 provisional is not None and hosted.history == replica.branch.ancestors[-1]
             )
@@ -536,11 +544,13 @@ class HostedJobs:
                 error,
             )
         for file in outcome.files:
+            # `pins_of` is the name of an ended job's pins, which outlast those under `owner_of`.
             self.store.pin(pins_of(replica.job), file.blob.id)  # type: ignore[arg-type]
         # `held_files` pins this peer's part of the large output files, which are spread over peers.
         self.held_files.ended(replica.job, outcome, replica.needs.of(replica.spec))
         output.finish(outcome)
-        # After a minority failure, the job may still be running elsewhere.
+        # Mark the announcement as ended (`close`), and clean up the user's folder. After a minority
+        # failure we do neither, because the job may still be running elsewhere.
         if outcome.alone_in is None:
             self.jobs.board.close(replica.job)
             if marker := self._marker(replica.job, replica.spec):
@@ -600,9 +610,11 @@ class HostedJobs:
         if outcome is not None and hosted.history == replica.branch.name:
             with contained(f"keeping the results of job {short_id(replica.job)}"):
                 kept_blobs += keeping.keep(replica, hosted.folder, self.led.identity, self.store)
+        # With `final`, later requests to keep copies for the job are refused.
         self.copy_holder.release(replica.job, kept_blobs, final=outcome is not None)
         if outcome is not None and replica.job not in self.jobs.archived:
             self.jobs.archive(replica.job, replica.spec, outcome, hosted.describe())
+        # Stop hosting the job. If the replica stopped on an error, its spec and output stay.
         self.jobs.release(
             replica.job, keep=replica.stop_reason in (StopReason.FAILED, StopReason.BROKEN)
         )
@@ -667,7 +679,7 @@ class HostedJobs:
             [stored.blob for stored in replica.job_state.blobs()] if replica is not None else []
         )
         self.copy_holder.trim(job, Needed(referenced_blobs, message.needed))
-        # If this peer runs tasks for the job, their scheduler must learn of the release too.
+        # If this peer runs tasks for the job, their scheduler (`remote`) must learn of it too.
         if helped_job is not None and helped_job.remote is not None and helped_job.ready.is_set():
             helped_job.remote.handle(peer, message)
 
@@ -738,6 +750,7 @@ class HostedJobs:
                 if archived_job is None or entry is None:
                     return
                 branch = entry.announcement.branch
+                # `shown` is the job's archived description, which names its branch in hex.
                 archived_branch = archived_job.shown.branch or ""
                 alone_in = archived_job.outcome.alone_in
                 # Our outcome stands if it is from the announced branch, if it is a regular end of
@@ -770,6 +783,7 @@ class HostedJobs:
         """
         branch = entry.announcement.branch
         failed_job = self.jobs.archived.get(job)
+        # The answer's `led` says whether that peer is in contact with a leader of the branch.
         leader_state = await self.replicas.survey(entry.leader, Survey(job, branch.name))
         is_unchanged = self.jobs.archived.get(job) is failed_job and not self.jobs.is_open(job)
         if leader_state is None or not leader_state.led:
@@ -909,6 +923,7 @@ class HostedJobs:
                 nursery.start_soon(run.copies.run)
                 await nursery.start(input_copies.keep_inputs, replica, run.copies)
                 run.copies.recorded(replica.job_state.blobs())
+                # `spread` has two peers besides the submitter keep each file.
                 for file in (each for each in replica.job_state.blobs() if each.is_file):
                     run.copies.spread(file.blob, file.size, map(PeerId, file.peers))
                 await run.run()

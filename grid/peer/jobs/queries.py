@@ -221,7 +221,7 @@ class JobQueries:
         return await self.request_unproved(peer, job, method, params)
 
     def holders(self, job: JobId) -> list[PeerId]:
-        """Return the other peers that may have a job's data: its replicas, then all connected."""
+        """Return the other peers that may have a job's data: `replicas`, then all connected."""
         return list(dict.fromkeys((*self.replicas(job), *self.mesh.connected())))
 
     def replicas(self, job: JobId) -> list[PeerId]:
@@ -230,6 +230,8 @@ class JobQueries:
         entry = jobs.board.get(job)
         hosted = jobs.hosted.get(job)
         voters = hosted.replica.voters if hosted is not None and hosted.replica is not None else ()
+        # Unlike the method `holders`, `entry.holders` has only the job's announced leader and
+        # voters, and those that it began with.
         holders = entry.holders if entry is not None else ()
         return [peer for peer in dict.fromkeys((*voters, *holders)) if peer != jobs.me]
 
@@ -246,7 +248,9 @@ class _JobStatus(NamedTuple):
     leadership: tuple[Any, ...]
     """The announced leader and its term of office, or () if none is known."""
     may_be_live: bool
+    """False only if the job is announced here, and is known to have ended."""
     has_outcome: bool
+    """This and `may_be_live` are only compared, so that the job's end starts a new round."""
 
 
 class _Search:
@@ -370,6 +374,7 @@ class _Search:
         has_outcome = self._job in self._jobs.archived or (
             hosted is not None and hosted.output.outcome is not None
         )
+        # `running` returns None unless this peer leads the job.
         is_here = has_outcome or self._jobs.running(self._job) is not None
         return _JobStatus(is_here, _leadership(entry), entry is None or entry.live, has_outcome)
 
@@ -400,6 +405,7 @@ class _Search:
             return None
         leader = entry.leader
         leadership = _leadership(entry)
+        # The default lies far enough in the past that a leader without a failure is asked.
         last_failure_s = self._failed_at_s.get(leadership, -RETRY_LEADER_S)
         if trio.current_time() - last_failure_s < RETRY_LEADER_S:
             return None
@@ -564,9 +570,9 @@ class _Search:
 
         An empty answer to a poll is passed on only if the job has ended or the poll's time is up.
         """
-        # A replica that has missed the job's end answers with no files and an empty body. A real
-        # list has the body b"end" or b"more", except from the earliest releases, whose empty answer
-        # must therefore be believed.
+        # A replica that has missed the job's end answers with no files and an empty body, whereas a
+        # real list has the body b"end" or b"more". Releases before 0.10.0, which lack the feature
+        # `MINIMUM_VERSION`, may send a real list without a body, so their empty answer is believed.
         if self._method == "files" and self._params.get(HAS_ENDED) and answer == ([], b""):
             hello = self._queries.mesh.hello(peer)
             return hello is not None and features.MINIMUM_VERSION not in hello.features
@@ -577,7 +583,7 @@ class _Search:
         if entry is not None and poll.state == FAILED and recently_live(entry):
             # After a partition, a job may have several histories, called branches. One that was cut
             # off from the majority may have failed for that reason alone. While the job is live, a
-            # failure therefore counts only if it is in the branch that the leader announces.
+            # failure therefore counts only if its branch (`poll.history`) is the announced one.
             return bool(poll.history == entry.announcement.branch.name.hex())
         return bool(output) or poll.state in FINAL or trio.current_time() >= self._poll_until_s
 

@@ -60,6 +60,7 @@ class Done(NamedTuple):
     than `lo` if this row covers only a later part of the batch.
     """
     result: Where
+    """The pickled batch: its bytes, its place in a blob (`Stored`), or None if it is not kept."""
     peer: bytes
     elapsed_us: int
     turn: int
@@ -69,6 +70,7 @@ class Done(NamedTuple):
 class Piece(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The tasks [lo, hi) of a segment that originally held the tasks [first, first + count).
 
+    The two ranges differ if only a part of the segment is left, as in `StageRecord.left_segments`.
     `size`, `digest` and `arguments` describe the whole segment.
     """
 
@@ -167,7 +169,8 @@ class Results(_NamedTable):
     """The completed tasks of a stage.
 
     The columns are `first`, `blob`, `offset`, `size`, `peer`, `elapsed_us` and `turn - lo`. The
-    turn is stored as a difference so that the value stays correct when a row is split.
+    turn is stored as a difference so that the value stays correct when a row is split. `blob`,
+    `offset`, `size` and the row's payload together encode `Done.result` (see `Names.place`).
     """
 
     __slots__ = ()
@@ -313,6 +316,7 @@ class StageRecord:
         self.cancelled = False
         """True if tasks that are added to the stage later are cancelled at once."""
         self.cancelled_ranges = RangeSet()
+        """The tasks that are cancelled. There may be some even if `cancelled` is False."""
         self.declared = RangeSet()
         """The tasks that exist, which are exactly those that `segments` covers."""
         self.failed = RangeSet()
@@ -322,10 +326,14 @@ class StageRecord:
         self.blobs: dict[int, tuple[Stored, ...]] = {}
         """The blobs that each completed task has stored, by task number."""
         self.lost: Results | None = None
-        """The tasks whose results were lost. When one runs again, it keeps its original turn."""
+        """The completed tasks whose results were lost, so that they must run again. The script may
+        have received such a result already, so its row keeps the turn for the new result.
+        """
         self.left_segments: Segments | None = None
         self.left_results: Results | None = None
-        """These two hold what remains of the segments that a replay has replaced in part."""
+        """These two hold what is left over of the segments that a replay has replaced in part.
+        Like `lost`, they are None until they are first needed.
+        """
 
     @property
     def done(self) -> int:

@@ -107,16 +107,18 @@ class Source:
         """
         self.peer = peer
         self.chunks = chunks
+        """The chunks that a partial source has reported. None marks a holder."""
         self.offers = RangeSet()
         """The chunks that this partial source has and that we may still request from it."""
         self.at_once = 1
         """The number of requests that may be outstanding at this source."""
-        # These bitmaps come from the source's last report. They list the chunks that it has and the
-        # chunks that it has requested.
+        # These bitmaps come from the source's last report. They list the chunks that it has
+        # (`Chunks.here`) and the chunks that it has requested (`Chunks.coming`).
         self._stored_bitmap = b""
         self._requested_bitmap = b""
         self.failures = 0
         self.failed_s = -math.inf
+        """The time of the last failure that was counted in `failures`."""
         self.gone = ""
         """The reason why the source was dropped from this download, or "" if it was not."""
         self.doubt = ""
@@ -218,6 +220,7 @@ class Swarm:
         self._complete = trio.Event()
         self._error: Exception | None = None
         """The error that has aborted the download, which `run` raises."""
+        # `writer.chunks` is the number of chunks. `writer.have` is the set of those on disk.
         start = first % writer.chunks
         missing = [
             index for lo, hi in writer.have.gaps(0, writer.chunks) for index in range(lo, hi)
@@ -327,6 +330,7 @@ class Swarm:
                 continue
             request = _Request(source)
             self._requests_by_chunk.setdefault(index, []).append(request)
+            # Other downloaders see `coming` in our reports, and no longer take the chunk for rare.
             self._writer.coming.add(index)
             try:
                 with request.scope:
@@ -351,7 +355,8 @@ class Swarm:
         )
         if index is not None:
             return index
-        # With no new chunk to request, duplicate a request that is overdue at another source.
+        # With no new chunk to request, duplicate one whose latest request is overdue, provided that
+        # this source isn't being asked for it already.
         for index, requests in self._requests_by_chunk.items():
             if (
                 requests[-1].since_s <= cutoff_s

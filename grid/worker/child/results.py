@@ -154,6 +154,7 @@ class Reporter:
         self._session = session
         self._prints = prints
         self._stopwatch = stopwatch or Stopwatch(memoryview(b""))
+        """Times tasks for the job's trace. It must hear of a task's end before the peer does."""
         self._lock = threading.RLock()
         self._run = wire.Run(-1, -1, -1, 0, 0, 0)
         """The current bundle. This value is a placeholder until the first `begin`."""
@@ -237,6 +238,7 @@ class Reporter:
             large_writer = None
             try:
                 if self.stores_results:
+                    # A result of that size gets a writer of its own. Any other one gives None.
                     large_writer = self._writer.add_or_separate(value, STORED_BYTES_MIN)
                 else:
                     self._writer.add(value)
@@ -302,16 +304,19 @@ class Reporter:
                 task_effects.extend(self._take_outside(index))
             finally:
                 self._folder.store_file = lambda path, size: None
-            # The reads are attached separately below, so that repeated ones can be left out. The
-            # notes that say which of the caller's log files have changed are always sent.
+            # The real reads are attached separately below, so that repeated ones can be left out.
+            # Notes on which of the caller's log files the task has changed travel as reads too, and
+            # are always sent.
             reads = task_effects.reads
             task_effects.reads = [*log_files.reports(task_effects, touches.current.logs)]
             self.attach(index, task_effects)
             # The caller must know of every task that has both read and changed a file. Such a read
-            # is therefore sent even if an earlier task has reported the same one.
+            # is therefore sent even if an earlier task has reported it. A read's `text` is the
+            # file's name.
             changed_names = {change.name for change in task_effects.files}
             self._sent_reads.difference_update(read for read in reads if read.text in changed_names)
             self._attach_reads(index, reads)
+            # `take` returns the temporary files that this task's Python code has opened.
             self._attach_temporaries(index, temporary_copies := self._temporary_files.take())
         return bool(task_effects or temporary_copies)
 
@@ -334,6 +339,7 @@ class Reporter:
         requests = self._session.requests
         spooled = requests.spool_path()
         try:
+            # This raises GridError if the job can't use the feature.
             requests.need(OUTPUTS)
             # The task may only have renamed a file that is not downloaded yet (a stub). Opening the
             # file downloads it.
@@ -397,7 +403,8 @@ class Reporter:
     def flush(self, printed: bool = True) -> None:
         """Send the results collected so far.
 
-        Set `printed` if C code may have written to stdout since the last `take_prints`.
+        With `printed`, stdout is first checked for text that C code has written since the last
+        `take_prints`.
 
         Tasks in one worker share the objects from `grid.put`. If a task has modified such an
         object, other tasks' results may be wrong. The worker then exits instead of sending them.
@@ -456,8 +463,9 @@ class Reporter:
 
     def _make_done(self, count: int, now_ns: int) -> None:
         """Put the `count` pickled results and their tasks' effects into one `wire.Done`."""
-        # 1. Add the effects to the segment. New temporary files can't be traced to a task, so the
-        # first one gets them.
+        # 1. Add the effects to the segment. `new` finds the temporary files that `take_files`
+        # didn't, such as a program's output. They can't be traced to a task, so the first one gets
+        # them.
         if self._temporary_files is not None and (new_temporaries := self._temporary_files.new()):
             self._attach_temporaries(self._first_unreported, new_temporaries)
         lo = self._first_unreported
@@ -568,7 +576,10 @@ class Reporter:
         trace: str,
         error: BaseException | None = None,
     ) -> None:
-        """Report the earlier results, and then the failure of task `index` with its effects."""
+        """Report the earlier results, and then the failure of task `index` with its effects.
+
+        `kind` is a value of `wire.Failure.kind`, such as "raised" or "unpicklable".
+        """
         with self._lock:
             self._report_results(printed=True)
             all_effects = TaskEffects()

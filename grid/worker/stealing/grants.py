@@ -128,6 +128,8 @@ class Granter:
     ) -> tuple[Give, list[TaskRange]] | None:
         """Return a grant for the thief and the ranges in it, or None if there is nothing to give.
 
+        `steal` is the thief's request. Throughout this class, a `work` is a range of tasks.
+
         Shares are measured in estimated run time, counting only tasks that the thief can run.
         `thieves` is the number of peers that are looking for work. The thief's share of the queue
         is 1/(1+thieves). If needed, the share is raised to give the thief one task for each of its
@@ -152,8 +154,8 @@ class Granter:
         self._last += 1
         number = self._last
         self._given[number] = _PendingGrant(works, thief, trio.current_time())
-        # A `bare` request comes from the leader, which takes tasks back. It needs neither their
-        # arguments nor a proof of where they came from.
+        # The leader sets `bare` when it takes tasks back. It has their arguments, and needs no
+        # proof of where they came from. Any other thief gets no tasks if that proof is too large.
         chain = () if steal.bare else self._chain(works)
         if not grant_chain.fits(chain):
             self._take_back(number)
@@ -237,18 +239,23 @@ class Granter:
         def seconds_of(stage: int) -> float | None:
             """Return how long a stage's tasks may take, or None if the thief can't have them."""
             held_stage = held_stages[stage]
+            # A function has no `body` until its pickle has arrived on this machine.
             if not thief_resources.covers(held_stage.needs) or held_stage.function.body is None:
                 return None
+            # Tasks that were sent here because their data is here stay until `stays_until_s`.
             if trio.current_time() < held_stage.stays_until_s or room.get(stage, 1) <= 0:
                 return None
-            # The job was started here with resources reserved for its first task, so keep it.
+            # This machine may have reserved resources for the job (`party`) when it started, which
+            # the job's first task inherits (`is_owed`). If that is the only queued task and there
+            # are free slots for it (`open_to`), it is about to start, so keep it.
             is_reserved = runner.slots.reservations.is_owed(
                 Demand(runner.party, held_stage.needs, 1)
             )
             if is_reserved and runner.queue.total == 1 and runner.slots.open_to(runner.party):
                 return None
-            # Resources are saved for a large task only while it stays in one queue. If the last one
-            # went to every machine that frees a slot, it might never start.
+            # This machine may be gathering free cores, GPUs or memory for a large task, and does so
+            # only while one is queued. Keep the last such task unless the thief can start it at
+            # once. If it went to every machine that frees a slot, it might never start.
             is_last = runner.queue.count(stage) == 1 and not steal.can_start(held_stage.needs)
             if is_last and runner.slots.is_saving_for(held_stage.needs):
                 return None
@@ -294,6 +301,7 @@ class Granter:
             for segment, part in self._runner.pieces(work):
                 segment_count += 1
                 size += min(segment.size, limits.SEGMENT_INLINE_BYTES)
+                # `refs` has the hashes of the blobs that the segment's tasks will read.
                 size += REF_BYTES * len(segment.refs)
                 if segment_count > SEGMENTS_MAX or (size > limits.GRANT_BYTES_MAX and kept):
                     return joined(kept), [
@@ -324,7 +332,8 @@ class Granter:
         segment_refs: list[SegmentRef] = []
         inline: list[bytes] = []
         works: list[TaskRange] = []
-        # `is_still_held` maps each segment's (stage, first task) to False if it has been released.
+        # A segment is released when its tasks have finished, and those tasks are then left out of
+        # the grant. The key is the segment's (stage, first task).
         is_still_held: dict[tuple[int, int], bool] = {}
         for work in taken:
             for segment, part in self._runner.pieces(work):
@@ -354,7 +363,8 @@ class Granter:
             if payloads.size_of(function.body) <= limits.SEGMENT_INLINE_BYTES:
                 functions[function.digest] = payloads.read(function.body)
             else:
-                # Store a large function as a blob, which the thief downloads by its hash.
+                # Store a large function as a blob, which the thief downloads by its hash. The empty
+                # path tells `put` to store the given bytes instead of a file.
                 await self._data.put("", payloads.read(function.body))
         # Pass on what we know of the tasks: their duration in microseconds, the attempt numbers of
         # retried ones, and those that `--verify` wants probed for the cause of differing results.
@@ -402,6 +412,8 @@ class Granter:
 
         Return None if the segment has been released because its tasks have finished.
         """
+        # `segment` only describes the arguments. Their bytes (`body`) and the hash that names them
+        # (`blob`, empty until it is needed) are in the `HeldSegment`.
         held_segments = self._runner.store.stages[stage].held
         held_segment = held_segments.get(segment.first)
         if held_segment is None:

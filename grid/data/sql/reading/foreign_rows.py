@@ -83,13 +83,14 @@ def notes(chunk: Chunk, rows: Any, row_count: int) -> list[Note]:
     """Return the warnings about `chunk`, which has `row_count` rows. `rows` comes from `ends`."""
     max_end_rows = min(END_ROWS, max(END_CELLS // rows.num_columns, 4 * GLANCE_ROWS))
     # Most chunks get a quick check of a few rows, and the full check only if that finds something.
-    # `model` is the layout of the table's first CSV file, so that file and all sheets lack one.
+    # `model` is the layout that a CSV file takes over from the table's first file, so it is None
+    # for that file and for sheets. `start` is the chunk's offset in its file.
     skips_glance = chunk.model is None and not chunk.start
     sample_sizes = [max_end_rows] if skips_glance else [GLANCE_ROWS, max_end_rows]
     for end_rows in sample_sizes:
         cells = [_stripped(column) for column in _ends(rows, end_rows).columns]
-        # We see the whole file if its two ends meet, it wasn't split into chunks (`first_line`),
-        # and the reader had no limit on its `rows`.
+        # We see the whole file if its two ends meet, it wasn't split into chunks (only a part has a
+        # `first_line`), and the query didn't limit the rows to read (`chunk.rows`).
         is_whole = row_count <= 2 * end_rows and not chunk.first_line and chunk.rows is None
         # Each key completes the message below. Its value is the index of the first such row, or
         # None.
@@ -157,6 +158,7 @@ def _begins_with_units(cells: Columns) -> bool:
     A value is a number or a date. Empty cells are ignored, both in the row and in the columns.
     """
     cells_above_values = []
+    # `MISSING` has the usual spellings of a missing value, such as "" and "NA".
     for first, *below in filter(None, cells):
         filled = [cell for cell in below if cell not in MISSING][:20]
         if filled and all(map(resembles_value, filled)):
@@ -195,6 +197,7 @@ def _totals(cells: Columns, is_whole: bool) -> Iterator[int]:
     for column in number_columns:
         for index, column_odds in (_subtotals(column) | _grand_total(column, is_whole)).items():
             odds_by_row.setdefault(index, []).append(column_odds)
+    # `each` is the list of a row's factors, whose product is its score.
     for index, each in odds_by_row.items():
         # The numbers that are no sums, such as an id, suggest an ordinary row.
         non_sum_count = sum(bool(column[index]) for column in number_columns) - len(each)
@@ -252,8 +255,9 @@ def _grand_total(column: list[int], is_whole: bool) -> dict[int, float]:
         return {index: math.inf for index in (0, -1) if is_huge and abs(column[index]) == largest}
     if term_count < 2 or not total or total not in column:
         return {}
-    # The odds start as the total, counted in the column's `unit`, such as 1 or 0.01. Only a sorted
-    # column may have a unit above 1, because 10, 20, 30 add up as easily as 1, 2, 3.
+    # The odds start as the total, counted in the column's `unit`: the largest amount that divides
+    # all its numbers, such as 1 or 0.01. `UNITS` caps it at 1. A sorted column has no cap (0
+    # doesn't affect a gcd), because 10, 20, 30 add up as easily as 1, 2, 3.
     unit = math.gcd(*column, 0 if _is_sorted(column) else UNITS)
     # More numbers rarely add up to one of them, so 2, 3, 4 and more terms multiply the odds by 1,
     # 3, 12 and 60. But if a term exceeds the total, signs cancel out, and more terms lower the
@@ -287,7 +291,8 @@ def _subtotals(column: list[int]) -> dict[int, float]:
 
     Earlier beginnings are kept, since any match may be a coincidence.
     """
-    # Numbers of both signs have small sums, which meet by chance far more often.
+    # A subtotal must reach 10 of the column's units, such as 1 or 0.01. With both signs it must
+    # reach 1000, because such numbers have small sums, which meet by chance far more often.
     min_subtotal = (1000 if min(column) < 0 < max(column) else 10) * math.gcd(*column, UNITS)
     for indexes in () if _is_sorted(column) else (range(len(column)), range(len(column))[::-1]):
         # For each running sum at which a group may begin, this has the count of non-zero numbers
