@@ -199,12 +199,14 @@ def install(home: Home, options: JoinOptions) -> Ready:
     from grid.peer.members.membership import ALONE_NOTE, COMPANY_S, enrol, identity_of
 
     check_available()
-    # 1. Become a member in this process, and save the options (`settle`). The unit then needs
-    # neither the invite nor any option. With `--wait`, a member dials this machine to admit it, and
-    # `enrol` merely finds the saved membership.
+    # 1. Become a member in this process, and save the options. The unit then needs neither the
+    # invite nor any option. With `--wait`, a member dials this machine to admit it, and `enrol`
+    # merely finds the saved membership.
     if options.wait:
         options = join_or_wait(home, options)
     with home.lock():
+        # `settle` completes the options from the saved ones and the defaults. The first call only
+        # finds the machine's name. The second saves the options, once joining has worked.
         trio.run(
             enrol,
             home,
@@ -232,6 +234,7 @@ def install(home: Home, options: JoinOptions) -> Ready:
     # print, and apply `--trust`.
     ready = started(home, options.invites)
     with Client.open(home.path) as client:
+        # The answer has a warning if this machine has no sandbox, and otherwise "".
         ready.warning = client.ask(Trust, "trust", peers=options.trust).warning
     if options.wait and not _sees_other_member(home, COMPANY_S):
         ready.note = f"{ready.note}\n{ALONE_NOTE}".strip()
@@ -254,17 +257,18 @@ def remove(home: Home) -> bool:
 def started(home: Home, invites: str = NEVER) -> Ready:
     """Wait for a peer that systemd is starting or that is restarting, and return its "ready" event.
 
+    `invites` says in which cases the event should contain an invite (see `JoinOptions.invites`).
     Raises ControlError if it doesn't start, or if it has fallen back to its earlier settings.
     """
     unit = unit_path(home)
     # There is no fixed timeout: `waits` yields short waits until the process counts as stuck.
     for wait_s in progress.waits(_process_of(home), console.note, "the peer"):
         deadline = time.monotonic() + wait_s
+        # The file `home.out` marks a machine that is no longer a member, so its peer won't start.
         while time.monotonic() < deadline and not home.out.exists():
             with suppress(NoPeer, ConnectionLost), Client.open(home.path) as client:
                 return client.ask(Ready, "started", invites=invites)
             time.sleep(POLL_S)
-        # This file marks a machine that is no longer a member, so its peer won't start.
         if home.out.exists():
             break
     log = f"journalctl --user -u {unit.name}" if unit.exists() else f"its terminal, or {home.log}"

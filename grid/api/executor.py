@@ -204,7 +204,8 @@ class Executor(concurrent.futures.Executor):
         self._call_options = Options(msgspec.structs.replace(base_options, limit=limit, pool=key))
         self._initializer = initializer
         self._initargs = initargs
-        # Workers use this key to remember that they have run the initializer.
+        # The initializer's key, by which workers remember that they have run it. It is empty until
+        # `_prepare` first needs it, and is unrelated to `_limit_number`.
         self._number: _InitializerKey = ()
         self._prepared: dict[Any, _Prepared] = {}
         """The wrapper of each recently submitted function, by `identity_of` the function."""
@@ -223,8 +224,8 @@ class Executor(concurrent.futures.Executor):
         # These are the unfinished futures, by `id()`, in the order of their calls.
         self._futures: dict[int, GridFuture] = {}
         self._calls_with_output: list[int] = []
-        """The ids of calls that have ended, but still have printed output to show. `shutdown` shows
-        that output.
+        """The `GridFuture.call` of each ended call whose printed output has not been shown. Output
+        normally appears when the result is read, so `shutdown` shows what is left.
         """
         self._stages: weakref.WeakSet[MapStage | DependentMap] = weakref.WeakSet()
         """The maps of an executor without `max_workers`. Their calls have no futures."""
@@ -336,6 +337,7 @@ class Executor(concurrent.futures.Executor):
         """Start an unlimited map of a function from `_prepare`, and return its stage."""
         stage = self._call_options.start(function, iterables, ordered=True, return_exceptions=False)
         if isinstance(stage, MapStage):
+            # As in the standard executors, a task's StopIteration becomes a RuntimeError.
             stage.may_stop_early = False
         self._stages.add(stage)
         return stage
@@ -429,6 +431,8 @@ class Executor(concurrent.futures.Executor):
             then(future)
         with self._lock:
             del self._futures[id(future)]
+            # `future.call` numbers the call among all `map` and `submit` calls of this process.
+            # Output is kept by (call, task), and a submitted call has only task 0.
             if task_output.holds((future.call, 0)):
                 self._calls_with_output.append(future.call)
             if isinstance(future, LimitedFuture) and future.begun:
@@ -458,6 +462,7 @@ class Executor(concurrent.futures.Executor):
             # Tell the user that the limit is holding calls back.
             pool_hints.calls_wait(self._limit)
             session.start_threads()
+            # The script must not exit before `_send_backlog` has called `end_backlog`.
             session.callbacks.begin_backlog()
             feed = partial(contextvars.copy_context().run, partial(self._send_backlog, session))
             # Python may refuse new threads while it shuts down.
@@ -499,7 +504,8 @@ class Executor(concurrent.futures.Executor):
 
         def ahead() -> int:
             # The leader knows the order of the unfinished calls only if they have one function, and
-            # none of them waits for futures.
+            # none of them waits for futures. `session.dependents` is None until some call of this
+            # session has had to wait for a future among its arguments.
             if may_send_ahead and is_uniform and session.dependents is None:
                 return min(AHEAD_MAX, max(0, self._quick_streak - STREAK_MIN))
             return 0
@@ -604,6 +610,8 @@ class Executor(concurrent.futures.Executor):
                     self._prepared.clear()
                 if not self._number:
                     self._number = _number_initializer()
+                    # Workers run the initializer's code too, so they make its assignments to
+                    # attributes themselves.
                     attributes.note_run_by_workers(uses_of(self._initializer).codes)
                 wrapper = self._prepared[key] = _Prepared(
                     function, self._number, self._initializer, self._initargs
@@ -613,6 +621,7 @@ class Executor(concurrent.futures.Executor):
     def _break_if_initializer_failed(self, future: Future[Any]) -> None:
         if self._broken or future.cancelled():
             return
+        # `load` unpickles the call's outcome, and returns its exception or None.
         error = future.load() if isinstance(future, GridFuture) else future.exception()
         if not isinstance(error, BrokenExecutor):
             return
@@ -673,6 +682,8 @@ class _Prepared:
             # sets globals, so it must run once for each copy.
             namespace = getattr(initializer, "__globals__", globals())
             self._done = namespace.setdefault(INITIALIZED, {})
+            # From now on, loading a task's arguments must not reset the functions and classes that
+            # an initializer may have changed (`main_module.after_initializer`).
             initializers.has_begun = True
             self._name = function_name(initializer)
         outcome = self._done.get(self._number)

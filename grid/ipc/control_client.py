@@ -201,6 +201,7 @@ class Client:
         self._channel = Channel(connection, from_peer_decoder)
         self._last_id = 0
         self._version = ""
+        """The peer's version, or "" until `peer_version` has asked for it."""
 
     @classmethod
     def open(cls, home: StrPath) -> Client:
@@ -222,6 +223,7 @@ class Client:
             ) from None
         except OSError:
             connection.close()
+            # Nothing listens on the socket. The files in the home tell us why.
             has_joined = os.path.exists(os.path.join(os.fspath(home), "membership"))
             if has_joined:
                 _check_membership(home)
@@ -260,6 +262,7 @@ class Client:
         request earlier is to close the client.
         """
         version = self.peer_version()
+        # Don't send a request that an older peer would accept, but take to mean something else.
         if release.would_misread(version, method, params):
             raise _too_old("peer-older", version, method)
         self._last_id += 1
@@ -271,10 +274,10 @@ class Client:
         if not self._version:
             if (reply := self._probe("release")) is not None:
                 self._version = str(reply.result["version"])
-            # Two old releases lack the method `release`, and only the later of them has the method
-            # `files`. Calling `files` without parameters is harmless, because the peer refuses the
-            # request.
             else:
+                # Two old releases, `FIRST` and then `UNNUMBERED`, lack the method `release`. Only
+                # the later one has the method `files`. Calling that without parameters is harmless,
+                # because the peer refuses it as a "bad-request".
                 self._version = release.UNNUMBERED if self._probe("files") else release.FIRST
         return self._version
 
@@ -370,7 +373,8 @@ class Stream:
             raise StopIteration
         while True:
             message, body = self._client.receive()
-            # A message with id 0 concerns the whole connection, and so this request too.
+            # Skip the messages of earlier requests. The id 0 is no request's: the peer uses it for
+            # an error that ends the whole connection, and so this request too.
             if message.id not in (self._id, 0):
                 continue
             if not self._began:
@@ -402,7 +406,8 @@ class Stream:
             # restarting the peer.
             if error.code == "internal":
                 raise ControlError(error.code, error.message, release.advice(version))
-        # The warning advises a restart, which is pointless for a peer that is leaving.
+        # `give` warns once if the peer's version differs from ours. The warning advises a restart,
+        # which is pointless for a peer that is leaving.
         if self._method != "leave":
             release.NOTICE.give(version)
 

@@ -62,6 +62,9 @@ class Recipient:
     and the total size of the job's packs, and returns the hashes that the peer has, concatenated.
     """
     peers_index: PeersIndex = None
+    """Returns the fingerprint of the peer's default package index. Only the packing of packages
+    uses it.
+    """
 
 
 NOBODY: Final = Recipient()
@@ -78,14 +81,19 @@ class _File(NamedTuple):
 class _Pack:
     files: list[_File]
     hashes: bytes = b""
-    """The pack's hash. If it has several files, then the digest of each file follows."""
+    """The pack's hash, followed by the digest of each file if it has several. This is b"" until
+    the pack has been found in the hash cache, or copied.
+    """
     began_ns: int = 0
-    """The time at which the copying of the files began."""
+    """The time at which the copying of the files began. The hash cache omits a pack with a file
+    that changed just before then, because a further change might not alter that file's ctime.
+    """
     copied: int = 0
     """The number of bytes that have been copied so far."""
 
     @property
     def blob(self) -> bytes:
+        """The pack's hash alone, which is its name as a blob, or b"" if that is not known yet."""
         return self.hashes[:BLOB_ID_BYTES]
 
     @property
@@ -102,8 +110,8 @@ def stage(
 ) -> None:
     """Write the manifest and the packs that the peer lacks, and enter them into `submission`.
 
-    `found` maps the name of each input file in the manifest to its path. Raises PackError, and
-    whatever `recipient.stock` raises.
+    `input_paths` maps the name of each input file in the manifest to its path. Raises PackError,
+    and whatever `recipient.stock` raises.
     """
     folder = staging / "packs"
     hash_list = folder / "index"
@@ -111,8 +119,8 @@ def stage(
         folder.mkdir(parents=True, exist_ok=True)
         packs = [*map(_Pack, _group(input_paths, f"{staging}/"))]
         # Look up the hashes of the packs whose files are unchanged, and ask the peer which of them
-        # it still has. The file `index` carries the question. Any other pack has the hash b"" for
-        # now, so it counts as missing, and gets its hash while it is copied.
+        # it still has. The file `hash_list` carries the question, and `names_in` splits the answer
+        # into hashes. Any other pack counts as missing, and gets its hash while it is copied.
         with closing(HashCache()) as cache:
             for pack in packs:
                 pack.hashes = cache.get(pack.states) or b""
@@ -122,7 +130,7 @@ def stage(
             _Copier(folder).run(missing, recipient.show)
             for pack in missing:
                 cache.put(pack.states, pack.hashes, pack.began_ns)
-        # The first index had only the cached hashes. Now every pack has its hash.
+        # The first list had only the cached hashes. Now every pack has its hash.
         hash_list.write_bytes(b"".join(dict.fromkeys(pack.blob for pack in packs)))
         _write_manifest(staging / "manifest.json", packs, f"{staging}/")
     except OSError as error:
@@ -263,6 +271,7 @@ class _Copier:
         """
         start = pack.copied
         with open(path, "rb", buffering=0) as file:
+            # Every member can read a job's files, so the grid's recovery key must not be one.
             refuse_key(source := file.fileno(), path)
             state = FileState.of(os.fstat(source))
             # Files such as those in /proc claim to be empty, so read them up to the largest size

@@ -186,6 +186,7 @@ class CopyHolder:
         kept: list[bytes] = []
         refused: list[bytes] = []
         for blob, size in blobs:
+            # `message.files` says which of the blobs are spread blobs.
             is_kept = await self.keep(job, blob, size, sources, blob in message.files)
             (kept if is_kept else refused).append(blob)
         if blobs:
@@ -246,9 +247,9 @@ class CopyHolder:
                 del scopes[scope]
                 if not scopes and self._scopes.get(job) is scopes:
                     del self._scopes[job]
-        # The copy may have been released while `_store_durably` was flushing it to the disk. The
-        # blob was pinned during the flush, so the release could not delete it. We therefore delete
-        # it here.
+        # We get here after a failure or a cancellation. `discard` or `release` may have cancelled
+        # us during the flush, when the blob was pinned and so could not be deleted. We therefore
+        # delete it now. `store.discard` leaves a blob alone that is still pinned.
         if scope.cancel_called:
             self.store.discard(blob_id)
         # An earlier copy has vanished from the store and wasn't replaced, so it stops counting.
@@ -426,6 +427,8 @@ class CopyManager:
         copies = copies or (self._copies if vital else 1)
         if holders is None:
             holders = (self._me,) if self.store.has(BlobId(blob)) else ()
+        # A peer that merely has the bytes is "unconfirmed". Others can download from it, but its
+        # copy counts only once it has been asked to keep the blob and has answered `Have`.
         added = self._plan.add(blob, size, copies, vital=vital, unconfirmed=holders)
         self._plan_changed.unpark_all()
         return added
@@ -514,6 +517,7 @@ class CopyManager:
 
         Return a mapping from each discarded blob to the connected peers that may still have it.
         """
+        # `_plan.discard` returns None for a vital blob, which stays.
         peers_by_blob = {
             blob: peers for blob in blobs if (peers := self._plan.discard(blob)) is not None
         }
@@ -600,12 +604,14 @@ class CopyManager:
         """Send the copy requests that the plan calls for, until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
+                # An order asks `peer` to keep some `blobs`, which it can download from `sources`.
                 for order in self._plan.plan(trio.current_time()):
                     if order.peer == self._me:
                         nursery.start_soon(self._keep_here, order)
                     else:
                         files = tuple(blob for blob, _ in order.blobs if self._plan.is_spread(blob))
                         self._post(order.peer, Keep(self.job, order.blobs, order.sources, files))
+                # Plan again after a change, or when a request times out or may be retried.
                 with trio.move_on_at(self._plan.wake_s()):
                     await self._plan_changed.park()
                     await trio.sleep(GATHER_S)
@@ -642,7 +648,11 @@ class CopyManager:
         return peers
 
     def expected(self, blob: bytes) -> list[PeerId]:
-        """Return the peers that are going to confirm a blob's missing copies."""
+        """Return the peers that are going to confirm a blob's missing copies.
+
+        For a spread blob, this includes peers that have yet to be asked. The list is then empty
+        only if the blob has enough copies, or no further peer will take one.
+        """
         return self._plan.expected(blob, trio.current_time())
 
     def counted(self, blob: bytes) -> int:
@@ -677,6 +687,7 @@ class CopyManager:
         for blob, size in blobs.items():
             if blob not in self._plan:
                 self.add(blob, size, vital=True)
+            # Each of these peers is asked to keep the blob, however many copies it has elsewhere.
             self._plan.require(blob, majority_of)
         self._plan_changed.unpark_all()
         with trio.move_on_after(timeout_s):
@@ -842,6 +853,7 @@ class CopyManager:
                         more_holders=next_holders,
                         owner=owner_of(self.job),
                     )
+                # This peer now has the bytes, so others can download their copies from it.
                 self._plan.note_source(self._me, stored.blob)
                 self._plan_changed.unpark_all()
             return await self._body(stored)

@@ -73,9 +73,13 @@ class Arrays:
         self._seen: list[Any] = []
         """The arrays and tensors that the pickler has met."""
         self._frames: list[Any] = []
-        """The objects of pandas, whose arrays must stay apart: it copies them before a write."""
+        """The `BlockManager`s that the pickler has met. Each holds the arrays of one pandas frame
+        or series. `join` keeps those arrays out of shared buffers.
+        """
         self._places: dict[Layout, _Place] = {}
-        """The place of each overlapping array in the buffer of its group."""
+        """The place of each overlapping array in the buffer of its group, by the array's layout in
+        memory. This is empty during the first pass, and `join` fills it.
+        """
 
     def reduce(self, value: Any) -> Reduced | None:
         """Reduce a tensor, an array that overlaps another, or a view that `slices.py` trims.
@@ -227,11 +231,17 @@ def _arrays_in(value: Any) -> list[Any]:
         )
         return fingerprint.by_address(part) if is_array or is_script_code else NotImplemented
 
+    # The pickler calls `note` for each part. `len` serves as a `write` that does nothing.
     fingerprint.dump(value, fingerprint.Policy(note), len)
     return arrays
 
 
 def _view_of(array: Any) -> View:
+    """Describe an array for `pack`, with the number of bytes of each item that belong to it.
+
+    A view of some fields of a structured array keeps the whole item's size. The bytes of the other
+    fields are not its own, and are not sent.
+    """
     layout = _layout_of(array)
     if not _is_tensor(array):
         field_bytes = without_padding(array.dtype).itemsize
@@ -242,6 +252,7 @@ def _view_of(array: Any) -> View:
 
 def _pack(arrays: list[Any]) -> list[_Place]:
     """Return each array's place in a common buffer, or nothing if they can't be packed."""
+    # The buffer may be the arrays' own memory, and then keeps its `owner` alive.
     if (packed := pack([*map(_view_of, arrays)], owner=arrays)) is None:
         return []
     memory, layouts = packed
@@ -266,7 +277,7 @@ def _reduce_view(array: Any, place: _Place) -> Reduced:
 def reduce_tensor(value: Any, shared_place: _Place | None = None) -> Reduced | None:
     """Reduce a PyTorch tensor to its own items. Return None for other values.
 
-    `shared` is its place in the buffer of its group, if it overlaps another array.
+    `shared_place` is its place in the buffer of its group, if it overlaps another array.
 
     A graph of operations can't be pickled. The copy of a computed tensor is thus a leaf, on which
     `backward` succeeds and does nothing. It gets a hook that warns when a gradient reaches it.

@@ -110,7 +110,9 @@ class _Version:
         self.is_reloaded = False
         self.path = str(module.__file__)
         self.stamp = _stamp(self.path)
+        """The file counts as edited once its stamp differs from this one."""
         self.values = dict(vars(module))
+        """The module's globals, as they were when `source` had just run."""
         self.functions = (
             functions_in(self.values.values(), module.__name__) if is_interactive() else []
         )
@@ -145,14 +147,16 @@ class Sources:
         Each (module's name, name) maps to the reloaded module and the name in it.
         """
         self.given: _Texts = {}
-        """In a worker, the sources to which `run` last updated the loaded modules."""
+        """In a worker, the sources that `run` last applied, by whichever route they came."""
         self.sent: _Texts = {}
-        """In a worker, the caller's result of `capture`, for modules that are imported later. It is
-        empty if the caller had nothing to send, or runs an earlier release.
+        """In a worker, the sources that came by route 2, as the caller's result of `capture`. This
+        is empty on route 1, if the caller had nothing to send, or if it runs an earlier release.
         """
         self._reloads = count()
         self.on_run: Any = None
-        """The callback that a worker calls with each module that it has run again."""
+        """`Modules.note`, which `run` calls with each module that it has run again. That in turn
+        calls `note`, and so updates `versions`.
+        """
 
     def source_for(self, module: types.ModuleType) -> bytes | None:
         """Return the code to run in place of the file of a module that is about to be imported.
@@ -180,7 +184,9 @@ class Sources:
         # The same module object has run its file again, so this is a reload.
         if old_version is not None and old_version.module is module and source is None:
             # A reload of the same text may have other effects, as when a variable of the
-            # environment has changed. The comment makes workers run that text again too.
+            # environment has changed. Workers may have been sent this text already, by an
+            # interactive process or after an earlier reload. A numbered comment at its end makes it
+            # differ, so that they run it again.
             may_repeat_text = is_interactive() or old_version.is_reloaded
             comment = b"\n# Reload %d\n" % next(self._reloads) if may_repeat_text else b""
             self.versions[name].is_reloaded = True

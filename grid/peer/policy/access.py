@@ -158,6 +158,9 @@ class Access:
     mesh: Mesh
     outgoing: OutgoingQueue
     jobs: JobRegistry
+    """The jobs in which this peer takes part. `jobs.board` has all jobs that have been announced
+    to it, and `jobs.me` is this peer's id.
+    """
     _peers: dict[PeerId, _Rights] = field(default_factory=dict, init=False)
     """The certificate and policy of each connected peer. `mesh`, which manages the connections,
     forgets a connection as soon as it closes. An entry in this table stays until the connection's
@@ -290,6 +293,7 @@ class Access:
         rights = self._of(peer)
         if allowed is None or rights is None:
             raise RefusedError(f"{type(message).__name__} is not expected from this sender")
+        # `has_role` accepts the work role or the job's submitter. With None, only the role counts.
         if (
             allowed is Who.MEMBER
             or (allowed is Who.WORKER and policy.has_role(rights.certificate, None))
@@ -336,6 +340,8 @@ class Access:
             return False
         if (entry := self.jobs.board.get(JobId(job))) is None:
             raise NoAnswer("this peer has not heard of the job")
+        # Nobody works for a job that has ended, or whose submitter's certificates (`entry.chain`)
+        # have been revoked.
         if (
             not entry.live
             or self.membership.amendments.is_revoked(entry.chain)
@@ -346,6 +352,8 @@ class Access:
         if peer != entry.leader and peer not in entry.helpers:
             # The chain may start at an earlier leader or the current one. Each is (peer, epoch).
             leaders = *entry.announcement.leaders, (entry.leader, entry.announcement.epoch)
+            # `heard_s` is when the job was last announced. If that is long ago, we don't know that
+            # it still runs, and accept no new proof.
             if trio.current_time() - entry.heard_s > limits.JOB_FORGET_S or not was_granted(
                 peer, grants, job, leaders
             ):
@@ -390,6 +398,7 @@ class Access:
 
 
 def _rights_in(hello: Hello) -> _Rights:
+    # A `Hello` is a peer's handshake. Its chain of certificates ends with that peer's own.
     return _Rights(hello.chain[-1], placement.policy(hello.info))
 
 

@@ -297,7 +297,7 @@ class Volume(msgspec.Struct, array_like=True, gc=False):
     """The blobs that hold large arguments of its `Received` calls. Nothing else refers to them."""
 
     def take(self, caller: Caller, lo: int, hi: int) -> None:
-        """Add a caller's calls [lo, hi) to the summary."""
+        """Add a caller's calls [lo, hi) to the summary. `Caller` explains the parts of `origin`."""
         origin = caller.origin
         self.blobs.update(caller.blobs(lo, hi))
         # The caller belongs to an actor's method, or else is a task, or else is the script.
@@ -391,7 +391,8 @@ class ActorTable(msgspec.Struct, array_like=True):
             caller = self.callers[identity] = Caller(event.origin, {})
             self.size += 2 * RECORD_BYTES
         elif not caller.origin.path:
-            # An earlier release may have logged the caller without the path that a volume needs.
+            # `path` is the key under which a volume stores the caller's calls. An earlier release
+            # may have logged the caller without it.
             caller.origin = event.origin
         caller.end = max(caller.end, event.first + len(event.calls))
         # A refused call never reaches the actor. Its answer is the reason, or the actor's failure.
@@ -476,7 +477,8 @@ class ActorTable(msgspec.Struct, array_like=True):
     def checkpointed(self, kept_stages: RangeSet, skipped_calls: Range) -> None:
         """Drop the answers that nobody will ask for again after a checkpoint of the script.
 
-        The script keeps only these `stages`, and will not repeat its calls in the range `calls`.
+        A restarted script needs only `kept_stages`, and will not repeat its calls whose positions
+        are in the range `skipped_calls`.
         """
         if (script := self.callers.get(SCRIPT.identity)) is not None:
             self.size -= script.drop(*skipped_calls)
@@ -507,7 +509,11 @@ class ActorTable(msgspec.Struct, array_like=True):
         }
 
     def _trim(self, event: ActorsTrimmed) -> None:
-        """Drop the answers that the event lists, and the callers and volumes that are obsolete."""
+        """Drop the answers that the event lists, and the callers and volumes that are obsolete.
+
+        `event.tasks` lists whole callers, which join `trimmed`. `event.calls` lists ranges of
+        positions of single callers.
+        """
         for stage, root, tasks in event.tasks:
             old_ranges = self.trimmed.get(stage, (root, []))[1]
             new_ranges = [(lo, hi) for lo, hi in tasks if 0 <= lo < hi <= limits.TASKS_MAX]
@@ -550,7 +556,10 @@ class ActorTable(msgspec.Struct, array_like=True):
                 self._drop_caller(caller)
 
     def _rebuild_repeats(self, owner: bytes, call: int) -> bool:
-        """Return False if `owner` is an actor whose rebuild would not repeat this call."""
+        """Return False if `owner` is an actor whose rebuild would not repeat this call.
+
+        A caller that belongs to no actor has the owner b"". It gets True, so no snapshot drops it.
+        """
         return owner not in self.actors or self.actors[owner].repeats(call)
 
     def _drop_caller(self, caller: Caller) -> None:

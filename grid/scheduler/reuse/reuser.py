@@ -139,7 +139,9 @@ class Reuser:
     """
 
     known: book.Book
-    """The index of the earlier job's calls and results."""
+    """The earlier job's book. `known.job` is that job's id, `known.earlier` has its calls and
+    results, and `known.holders` are the peers that have kept it.
+    """
     scheduler: Dispatcher
     copies: CopyManager
     """Fetches blobs from other peers."""
@@ -171,7 +173,8 @@ class Reuser:
     def declare(self, number: int, replay: Declare | None) -> Declare:
         """Return the function that declares the next page of the script's stage `number`.
 
-        `replay` answers from this job's own log, after a takeover.
+        `replay` is given after a change of leader. It declares the page itself, settles the tasks
+        whose results are in this job's own log, and returns the others.
         """
         return partial(self._declare, self._verdicts.pop(number, None), replay)
 
@@ -199,6 +202,8 @@ class Reuser:
         else:
             self.scheduler.recorder.segments(stage.index, lo, table, data)
         self._last_page_s = trio.current_time()
+        # `verdict.source` is the index of the corresponding earlier stage, or -1. `verdict.unfit`
+        # lists its tasks whose results describe a failure, and which must therefore run again.
         earlier_stage = self._earlier_stages.get(verdict.source)
         reused_tasks = RangeSet()
         offset = 0
@@ -251,8 +256,8 @@ class Reuser:
         """Return why none of a segment's calls can be reused, or "".
 
         A reason is a phrase for `summary`, such as "changed function". `segment_verdict.doubt` is
-        the reason that the script's process has found, if any. `source` is None if the earlier job
-        has no corresponding stage.
+        the reason that the script's process has found, if any. `earlier_stage` is None if the
+        earlier job has no corresponding stage.
         """
         if earlier_stage is None:
             return segment_verdict.doubt or book.NEW
@@ -330,8 +335,9 @@ class Reuser:
         self, stage: StageState, book_stage: book.Stage, match: _Match, is_call: bool
     ) -> None:
         """Settle tasks with their earlier results, or queue them if anything is missing."""
-        # The results are in the book itself, in a part of a blob, or not kept (None). They are
-        # usable only if all blobs that their tasks have stored still exist.
+        # `data` is the results themselves, the `Part` of a blob that holds them, or None if they
+        # were not kept. `book_stage.blobs` pairs each task with the blobs that it has stored. The
+        # results are usable only if all of those still exist.
         data = match.row.data
         body: Payload | None = None
         try:
@@ -362,7 +368,8 @@ class Reuser:
         if body is not None:
             self._settle(stage, book_stage, match, body)
         elif stage.index in self.scheduler.ledger:
-            # `_matches` has counted these tasks as reused (""), so move them to the true reason.
+            # The scheduler still has the stage, so the tasks join the end of its queue. `_matches`
+            # has counted them as reused (""), so move them to the true reason.
             self._reasons.update({"": -work.size, book.NOT_KEPT: work.size})
             self.scheduler.run_again(work, first=False)
 
@@ -392,6 +399,7 @@ class Reuser:
             return
         # A reused task doesn't run, so it opens none of its nested stages. Later stages would then
         # get lower indexes than before, and thus other seeds. Empty stages use up those indexes.
+        # They exist only in the log, to which `recorder.again` appends an event as it is.
         for task, name in match.among(book_stage.nested):
             index = scheduler.ledger.next_stage
             parent = (stage.index, task)
@@ -410,10 +418,11 @@ class Reuser:
         stored = None
         if isinstance(data := row.data, book.Part):
             stored = Stored(data.blob, data.blob_size, data.offset, data.size, (scheduler.me,))
-        # `body` begins with `skip` values of other tasks, so in this job's numbering its first
-        # value belongs to task `lo - skip`.
+        # The first value in `body` is that of the earlier task `row.first`, so `skip` values of
+        # other tasks precede ours. In this job's numbering, `body` starts at task `lo - skip`.
         skip = earlier_lo - row.first
-        # Log the results of the tasks that are still unsettled, and then deliver them.
+        # `recorder.done` logs the results of the tasks that are still unsettled, and
+        # `scheduler.recorded` then settles those tasks and delivers the results.
         for a, b in list(stage.settled.gaps(lo, hi)):
             peer = PeerId(row.peer)
             scheduler.recorder.done(stage, a, b, lo - skip, body, peer, row.elapsed_us, stored)

@@ -213,7 +213,9 @@ class Watch:
         self._watched = watched
         self._folder = folder
         self._free = usage.free_bytes(folder)
-        """The disk's free bytes at the last poll, as (by blocks, by inodes)."""
+        """The disk's free space at the last poll, as (free bytes, free inodes). Each inode counts
+        as the least number of bytes that we charge for a file.
+        """
         free_bytes, _ = self._free
         self._disk_free_min = min(FREE_BYTES_MIN, free_bytes // 20)
         """The disk counts as nearly full if it has less than this free."""
@@ -244,6 +246,7 @@ class Watch:
         try:
             await self._run(exceeded)
         finally:
+            # A cgroup can be removed only once all of its processes have exited.
             if self._cgroup is not None and not self._cgroup.remove():
                 self._kill()
                 with trio.CancelScope(deadline=trio.current_time() + END_S_MAX, shield=True):
@@ -308,7 +311,8 @@ class Watch:
 
     def _kill(self) -> None:
         for root in self._watched.pids:
-            # When the sandbox's first process dies, the kernel kills all the others.
+            # A limit of one thread yields just `root` and its child, the sandbox's first process.
+            # When that dies, the kernel kills all the others.
             for pid in usage.threads_below(root, 1):
                 with suppress(OSError):
                     os.kill(pid, signal.SIGKILL)
@@ -397,10 +401,12 @@ class Watch:
                 self._memory, 0 if is_machine_low else self._memory_max
             )
             used_bound = used.size
+            # The next poll may be up to `POLL_S_MAX` after `due_s`, so subtract that much.
             due_s = self._due_s(pause_s, self._memory_max - used_bound, RECOUNT_S) - POLL_S_MAX
             if used.size <= self._memory_max:
                 # The job seems to be within its limit. It is still suspect if some of its memory
-                # can't be measured, and much of the machine's memory belongs to no process.
+                # can't be measured (`exact` is False), and much of the machine's memory belongs to
+                # no process, as shared memory and the kernel's buffers do.
                 relieved_s = math.inf
                 if is_machine_low and not used.exact and sum(usage.ownerless_bytes()) > total // 4:
                     self._kill_for_machine_memory()
@@ -433,7 +439,7 @@ class Watch:
         used = self._memory_counter.count(self._threads, exact_above)
         if used.size > self._memory_max and time.thread_time() - began_s < usage.HANDLES_S_MAX:
             # Measure again, because a starting subprocess briefly appears to have its parent's
-            # pages.
+            # pages. We don't if the first measurement has used up its processor time.
             return self._memory_counter.count(self._threads, exact_above)
         return used
 
@@ -464,6 +470,8 @@ class Watch:
     def _kill_for_machine_memory(self) -> None:
         """Kill the sandbox, which also frees its unmeasured memory. The job may start a new one."""
         for child in self._watched.children:
+            # The reason "memory" is a code, which reports that this process used too much. No task
+            # is known to be at fault here, so a worker gets a text that is only shown to the user.
             child.kill(
                 "memory" if child.role == "driver" else f"{self._limits.name} ran out of memory"
             )
@@ -555,6 +563,7 @@ class Watch:
             await next_poll(self._disk_max - used_bound)
             previous_free = self._free
             self._free = usage.free_bytes(self._folder)
+            # Add the drops in both bytes and inodes, because even an empty file is charged.
             used_bound += sum(
                 max(0, old - new) for old, new in zip(previous_free, self._free, strict=True)
             )
@@ -569,6 +578,7 @@ class Watch:
         # was free after they were written.
         skipped = ("lent/",) if self._limits.scratch_bytes else ("lent/", "inputs/")
         try:
+            # The job watches its folders with inotify, and must not take our walk for a task's.
             with trees.announced_walk(self._folder, MEASURING):
                 used, exact = usage.disk(self._folder, self._threads, self._disk_max, skipped)
         except trees.TooDeepError as error:

@@ -85,6 +85,8 @@ def _type(node: exp.Expr) -> None:
 
 def _call(node: exp.Expr) -> None:
     """Mark a call of one of our aggregates, refuse lambdas, and move IGNORE NULLS."""
+    # `AGGREGATES` are those that `functions/` adds to DataFusion's. `tree.is_aggregate` recognises
+    # them only by this mark.
     if node.name.lower() in AGGREGATES:
         node.meta["is_aggregate"] = True
     # The parser takes `x -> x + 1` for an extraction from JSON. We recognise a lambda by the name
@@ -123,6 +125,8 @@ def _null_treatment(node: exp.Expr) -> None:
     for inner in node.expressions:
         if isinstance(inner, exp.IgnoreNulls | exp.RespectNulls):
             inner.replace(inner.this)
+            # sqlglot wraps a call in one node for each clause that follows it, and `whole` is the
+            # outermost. IGNORE NULLS goes around all of them except OVER.
             whole = whole_call(node)
             whole = whole.this if isinstance(whole, exp.Window) else whole
             whole.replace(outer := type(inner)())
@@ -153,6 +157,7 @@ def _limit(node: exp.Expr) -> None:
         )
     if options and options.args.get("percent"):
         raise _RefusedError("a limit in percent is not supported. Write USING SAMPLE 10%", "")
+    # sqlglot parses `SELECT TOP 5` as a LIMIT with this mark.
     if node.meta.get("top") and node.parent:
         places = (node.parent, node.parent.parent)
         if any(isinstance(each, exp.SetOperation) for each in places):
@@ -237,11 +242,11 @@ def _pivot_statement(node: exp.Expr) -> None:
 def _pivot(
     source: exp.Expr, keys: list[exp.Expr], aggregates: list[exp.Expr], group: exp.Expr | None
 ) -> exp.Select:
-    """Return a query with a column for each of `totals` and each combination of the `keys`.
+    """Return a query with a column for each of `aggregates` and each combination of `keys`.
 
-    `totals` are the aggregates. `ON city IN ('Oslo') USING sum(n)` yields the column
+    A key is a clause such as `city IN ('Oslo')`. With the aggregate `sum(n)`, it yields the column
     `sum(n) FILTER (WHERE city IS NOT DISTINCT FROM 'Oslo') AS "Oslo"`. Without `group`, the rows
-    are grouped by all the columns that neither `keys` nor `totals` read.
+    are grouped by all the columns that neither `keys` nor `aggregates` read.
     """
     if not keys or not all(isinstance(key, exp.In) and key.expressions for key in keys):
         raise _RefusedError(
@@ -256,9 +261,11 @@ def _pivot(
         ]
         for aggregate in aggregates:
             item = exp.Alias(this=aggregate.unalias().copy())
+            # An item such as `sum(a) / sum(b)` needs the FILTER on each of its calls.
             for each in list(filter(is_aggregate, item.find_all(exp.Anonymous))):
                 with_filter(each, exp.and_(*tests))
             name_parts = [value.alias or _label(value) for value in values]
+            # The name mentions the aggregate only if that has an alias, or is one of several.
             name_parts += (
                 [aggregate.alias or write(aggregate)] if aggregate.alias or aggregates[1:] else []
             )
@@ -346,6 +353,7 @@ def _unnest(node: exp.Expr) -> None:
 
 _REWRITES: dict[type[exp.Expr], Callable[[exp.Expr], None]] = {
     **dict.fromkeys(BIT_PRECEDENCE, _bit_operator),
+    # Our parser makes every function call an `Anonymous` node.
     exp.Anonymous: _call,
     exp.DataType: _type,
     exp.Fetch: _limit,

@@ -90,6 +90,7 @@ def _random_coalesce(choice: Call) -> Replacement:
 
 
 def _is_random(node: exp.Expr) -> bool:
+    """Return whether `node` is volatile (calls `random()` or `uuid()`), and has no subquery."""
     return is_volatile(node) and not node.find(exp.Query)
 
 
@@ -101,6 +102,7 @@ def _refuse_distinct_bit_xor(node: exp.Expr, context: Context) -> None:
     also grouping by `x`. It does so only if each other aggregate is `min`, `max` or `sum`, or is
     `DISTINCT x` too.
     """
+    # `own_nodes` leaves out nested queries, whose aggregates belong to another SELECT.
     aggregates = filter(is_aggregate, own_nodes(node)) if node.args.get("group") else ()
     calls = [Call(each, whole_call(each), context) for each in aggregates]
     xor = next((each for each in calls if each.name == "bit_xor" and each.is_distinct), None)
@@ -188,6 +190,7 @@ def _may_have_constant_term(condition: exp.Expr) -> bool:
     Such terms come from subqueries, random values and nulls. For example, `n NOT IN (1, NULL)`
     becomes `n <> 1 AND NULL`. Any computed constant may turn out to be null.
     """
+    # `Anonymous` is any function call, and `Bracket` a subscript such as `list[5]`.
     computed = condition.find_all(exp.Null, exp.Anonymous, exp.Case, exp.TryCast, exp.Bracket)
     return bool(condition.find(exp.Query)) or any(map(is_constant, computed))
 
@@ -224,6 +227,7 @@ def _filtered_total(node: exp.Expr, context: Context) -> Replacement:
     )
     # A filter on a random key would draw that key again (apache/datafusion#25415).
     needs_limit = has_total or (group and any(map(is_volatile, [group, *node.expressions])))
+    # A total within an expression also becomes a table, in a distributed plan.
     is_planned_as_table = is_written_as_table or (enclosing is not None and is_total(node))
     if not is_planned_as_table or not needs_limit or is_correlated(node) or node.args.get("limit"):
         return None
@@ -248,6 +252,8 @@ def _distinct_on(node: exp.Expr, context: Context) -> Replacement:
     """
     distinct = node.args.get("distinct")
     order = node.args.get("order")
+    # `meta["fields"]` has the columns of a query's result, or None if they are unknown. If they are
+    # known, each item has an alias.
     if not distinct or not distinct.args.get("on") or not node.meta.get("fields"):
         return None
     items = {item.alias: item.this for item in node.expressions}
@@ -262,6 +268,7 @@ def _distinct_on(node: exp.Expr, context: Context) -> Replacement:
     outer = exp.Select(
         expressions=[column(value).as_(identifier(name)) for name, value in items.items()]
     )
+    # A key may name an item by its alias or position. `with_items` puts in the item's expression.
     for each in order.expressions if order else ():
         each.set("this", column(with_items(each.this, node)))
     keys = [column(with_items(each, node)) for each in distinct.args["on"].expressions]
@@ -317,6 +324,7 @@ def _rounded_decimal(node: exp.Expr, context: Context) -> Replacement:
         return None
     value = node.expressions[0]
     kind = type_of(node)
+    # `round` gets its present type fixed by a cast. The operand of `ceil` or `floor` gets the room.
     if node.name.lower() == "round":
         return cast(node, f"DECIMAL({kind.precision}, {kind.scale})")
     wider = f"DECIMAL({min(kind.precision + 1, DIGITS_MAX)}, {kind.scale})"
@@ -326,6 +334,7 @@ def _rounded_decimal(node: exp.Expr, context: Context) -> Replacement:
 @rule(exp.Window)
 def _sliding_booleans(node: exp.Expr, context: Context) -> None:
     """Replace bool_and and bool_or, which DataFusion refuses for a frame whose start moves."""
+    # This is the call itself, without any FILTER clause. Its "this" is the function's name.
     function = unfiltered(node.this)
     if name := {"bool_and": "min", "bool_or": "max"}.get(function.name.lower()):
         function.set("this", name)
@@ -353,6 +362,7 @@ def _computed_sort_keys(node: exp.Expr, context: Context) -> None:
         terms = node.expressions if node.arg_key == "order" else []
         keys = [each.this for each in terms if isinstance(each, exp.Ordered)]
     for key in list(keys):
+        # `ORDERINGS` are <, <=, >, >= and BETWEEN.
         may_be_misjudged = any(
             isinstance(each, (*ORDERINGS, exp.Neg)) or is_call(each, "abs")
             for each in own_nodes(key)

@@ -73,7 +73,8 @@ def guess(
 ) -> tuple[Layout, Iterator[bytes]]:
     """Return the layout of the file whose lines are in `blocks`, and the blocks from its header on.
 
-    `model` is the layout of the table's first file. An empty file's layout has no names.
+    A `file_format` of "tsv" makes the tab the default delimiter. A table may have several files,
+    and `model` is the layout of its first. An empty file's layout has no names.
     """
     user_skip = options.get("skip", 0)
     blocks = without_lines(blocks, user_skip)
@@ -89,7 +90,8 @@ def guess(
     syntax = _syntax(sample, delim[0] if is_padded else delim, options)
     raw_rows, rows = _rows(sample, syntax)
     doubts = _doubts_of_tabs(sample, syntax, rows, options) if file_format == "tsv" else {}
-    # 2. Skip the title. A row with quotes may span several lines, and `skip` counts lines.
+    # 2. Skip the title, unless the user has said how many lines to skip. A row with quotes may span
+    # several lines. `skipped_lines` counts the lines that we skip beyond `user_skip`.
     title_row_count = 0 if "skip" in options else title_rows(rows, options.get("header", True))
     skipped_lines += _line_count(raw_rows[:title_row_count])
     # The warning quotes the first row of the title that is not empty.
@@ -264,6 +266,8 @@ def _unquoted(text: bytes, syntax: Syntax) -> bytes:
 
 def _rows(sample: bytes, syntax: Syntax) -> tuple[list[bytes], list[Row]]:
     """Return the raw text of each of the first rows, and the cells of each."""
+    # `repaired` rewrites irregularly quoted fields in the standard form, and reports each repair to
+    # the callback. `cut` then splits the text into rows, and `fields` a row into cells.
     repaired, _ = csv_text.repaired(sample, syntax, lambda kind, text: None, is_last=True)
     texts = syntax.cut(repaired)[:SAMPLE_ROWS]
     return texts, [[each.decode().strip() for each in syntax.fields(text)] for text in texts]
@@ -332,6 +336,9 @@ def title_rows(rows: list[Row], has_header: bool) -> int:
     We look for the first *full* row, which has the table's width and is not mostly empty. Any text
     above it is a title if the full row evidently starts a table. In `Sales report` / `shop;amount`
     / `Oslo;12`, the second row is full and has a word above a number, so the result is 1.
+
+    If the table is known to have no header (`has_header` is False), the full row can't be expected
+    to look like one, so any text above it is a title.
     """
     leading_blanks = len([*itertools.takewhile(lambda row: row == [""], rows)])
     # The table's width is that of most rows. The greater width wins a tie.
@@ -369,6 +376,7 @@ def _has_gap_then_header(rows: list[Row], width: int) -> bool:
     """Return whether `rows` begin with an empty row, and go on with an unmistakable header."""
     if len(rows) < 3 or any(rows[0]) or len(first := rows[1]) != width or not any(rows[2]):
         return False
+    # `MISSING` has the usual markers of a missing value, such as "" and "NA".
     is_names = not any(cell in MISSING or _is_value(cell) for cell in first)
     return is_names and any(map(_holds_values, _cells_below(first, rows[2:])))
 
@@ -400,7 +408,8 @@ def is_header(first: Row, body: list[Row], known: Sequence[str]) -> tuple[bool, 
         shop,2023,2024      Oslo,5,7     yes       no      5
         Bergen,8            Oslo,12      no        no      5
     """
-    # 1. A row with a known name is a header, unless one of its other cells is a value.
+    # 1. A row with a known name is a header, unless one of its other cells is a value. `folded`
+    # ignores case and spaces.
     names = {*map(folded, known)}
     unknown_names = [cell for cell in first if folded(cell) not in names]
     if len(unknown_names) < len(first) and not any(map(_is_value, unknown_names)):

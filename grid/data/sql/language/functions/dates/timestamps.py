@@ -127,6 +127,7 @@ def _may_have_nanoseconds(node: exp.Expr) -> bool:
     """Return whether the value of `node` may have digits beyond the microseconds."""
     if is_constant(node):
         return any(re.search(r":\d\d\.\d{7}", each.name) for each in node.find_all(exp.Literal))
+    # Name resolution has given each column a `meta["field"]`, which says where it comes from.
     return unit_of(node) == "ns" and any(
         _is_stored(each.meta.get("field")) for each in node.find_all(exp.Column)
     )
@@ -135,7 +136,8 @@ def _may_have_nanoseconds(node: exp.Expr) -> bool:
 def _is_stored(field: Field | None) -> bool:
     """Return whether `field` may come from a table, unlike `t` in `(SELECT now() AS t)`."""
     # `item` is the SELECT expression that computes a field, and `inputs` are the fields that it
-    # passes on, as in a UNION. A field with neither is a table's own column.
+    # passes on, as in a UNION. A field with neither is a table's own column. None stands for an
+    # unknown origin, which may be a table too.
     if field and field.item:
         return not is_constant(field.item) or _may_have_nanoseconds(field.item)
     return not field or not field.inputs or any(map(_is_stored, field.inputs))
@@ -202,7 +204,7 @@ def _midnight(day: exp.Expr, unit: str, zone: str) -> exp.Expr:
 
 
 def in_one_zone(*times: exp.Expr) -> list[exp.Expr]:
-    """Return `times` converted as `align` does, if one of them is local to a zone."""
+    """Return `times` converted as `align` does, if one of them has a zone other than UTC."""
     # `align` replaces nodes within their parent, so give them one from which to read the results.
     holder = exp.Tuple(expressions=list(times))
     _align_zoned(list(times))
@@ -231,7 +233,7 @@ def _comparison(node: exp.Expr, context: Context) -> None:
 
 
 def _align_zoned(sides: Sequence[exp.Expr]) -> None:
-    """Call `align` if one of `sides` is local to a zone. DataFusion gets the other cases right."""
+    """Call `align` if a side has a zone other than UTC. DataFusion gets the other cases right."""
     if any(zone_of(side) not in UTC_NAMES for side in sides):
         align(sides)
 
@@ -241,6 +243,7 @@ def _difference(node: exp.Expr, context: Context) -> None:
     sides = node.this, node.expression
     if all(is_a(side, "date", "timestamp", "text") for side in sides):
         # DataFusion alone would also use nanoseconds for a date or text, whose unit is "".
+        # sqlglot's `unnest` only strips brackets, and has nothing to do with SQL's.
         node.meta["was_nanoseconds"] = any(
             unit_of(side) in ("", "ns") or side.unnest().meta.get("was_nanoseconds")
             for side in sides
@@ -266,6 +269,7 @@ def _if(call: Call) -> None:
 
 @rule(exp.Case)
 def _case(node: exp.Expr, context: Context) -> None:
+    # In `CASE x WHEN a THEN …`, `node.this` is `x`, which is compared with each `a`.
     if node.this:
         _align_zoned(compared_by(node))
     align(branches(node))
