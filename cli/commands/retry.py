@@ -60,13 +60,13 @@ def retry(
     # For each selected job, the ids of the new jobs that were submitted for it and its dependents.
     retries: dict[str, list[str]] = defaultdict(list)
 
-    def repair(job: str) -> int:
+    def repair(job_id: str) -> int:
         """Resubmit one selected job and the dependents that have failed because of it."""
         # The job may have been retried already, as a dependent of another selected job.
-        if job not in pipeline.due:
+        if job_id not in pipeline.due:
             return 0
-        pipeline.due.remove(job)
-        to_retry = pipeline.repairs(job)
+        pipeline.due.remove(job_id)
+        to_retry = pipeline.repairs(job_id)
         # All jobs are checked before any is submitted, so that a missing variable or an edited file
         # doesn't leave half a pipeline running.
         variables = {each.id: _check(home, client, each) for each in to_retry}
@@ -95,7 +95,7 @@ def retry(
                 "kept": ["*"] if keep_finished else [],
             }
             new_id, submit_status = _submit(home, client, old_job, submission)
-            retries[job].append(new_id)
+            retries[job_id].append(new_id)
             status = status or submit_status
             # From here on, `dependencies_of` gives the new job in place of the old one.
             pipeline.add(new_id)
@@ -104,8 +104,8 @@ def retry(
         # Without `--detach`, `follow` supplies the exit status.
         return status if detach else 0
 
-    def follow(job: str) -> int:
-        for new_id in retries[job]:
+    def follow(job_id: str) -> int:
+        for new_id in retries[job_id]:
             logs(new_id, follow=True, task=None, json=False)
             if status := status_of_outcome(client.ask(Ending, "wait", job=new_id)):
                 return status
@@ -127,10 +127,10 @@ class _Pipeline:
     first attempt, their *origin*, stands for all of them.
     """
 
-    def __init__(self, client: Client, jobs: list[str]) -> None:
+    def __init__(self, client: Client, selected_ids: list[str]) -> None:
         self._client = client
         self._show = functools.cache(lambda id_: client.ask(Description, "show", job=id_))
-        self.due = set(jobs)
+        self.due = set(selected_ids)
         """The selected jobs that have not been retried yet, directly or as dependents."""
         self._newest: dict[str, Description] = {}
         """The newest attempt for each origin."""
@@ -144,13 +144,13 @@ class _Pipeline:
         # dependencies.
         owners = set()
         since_s = float("inf")
-        for job in jobs:
+        for job_id in selected_ids:
             with suppress(ControlError):
-                selected_job = self._show(job)
+                selected_job = self._show(job_id)
                 owners.add(selected_job.owner)
                 since_s = min(since_s, selected_job.submitted_s)
                 # The job's own dependencies may have been retried before it was submitted.
-                for id_ in (job, *(dependency.id for dependency in selected_job.after or ())):
+                for id_ in (job_id, *(dependency.id for dependency in selected_job.after or ())):
                     with suppress(ControlError):
                         since_s = min(since_s, self._show(self._origin(id_)).submitted_s)
         # Oldest first. A job is submitted after its dependencies, so this order is topological.
@@ -159,10 +159,10 @@ class _Pipeline:
                 with suppress(ControlError):
                     self.add(row.id)
 
-    def add(self, job: str) -> None:
+    def add(self, job_id: str) -> None:
         """Record a job that is newer than all that were added before."""
-        origin = self._origin(job)
-        self._newest[origin] = description = self._show(job)
+        origin = self._origin(job_id)
+        self._newest[origin] = description = self._show(job_id)
         self._order.setdefault(origin, len(self._order))
         for dependency in description.after or ():
             self._dependents[self._origin(dependency.id)].add(origin)
@@ -177,31 +177,31 @@ class _Pipeline:
             unvisited += new
         return reached
 
-    def _origin(self, job: str) -> str:
+    def _origin(self, job_id: str) -> str:
         """Return the id of the first attempt, by following `reuses` while the name is the same."""
         with suppress(ControlError):
-            while earlier := self._show(job).reuses:
-                name = self._show(job).name
-                later = job
-                # Step back before asking about `earlier`. If the grid has forgotten that job, its
+            while earlier_id := self._show(job_id).reuses:
+                name = self._show(job_id).name
+                later_id = job_id
+                # Step back before asking about `earlier_id`. If the grid has forgotten it, its
                 # id is still the origin that its retries have in common.
-                job = earlier
-                if self._show(earlier).name != name:
-                    return later
-        return job
+                job_id = earlier_id
+                if self._show(earlier_id).name != name:
+                    return later_id
+        return job_id
 
-    def _latest(self, job: str) -> Description:
+    def _latest(self, job_id: str) -> Description:
         """Return a job, or the newest attempt in its place if it has not succeeded."""
-        description = self._show(job)
+        description = self._show(job_id)
         return (
-            self._newest.get(self._origin(job), description)
+            self._newest.get(self._origin(job_id), description)
             if description.state in UNSUCCESSFUL
             else description
         )
 
-    def _has_failed(self, job: str) -> bool:
+    def _has_failed(self, job_id: str) -> bool:
         with suppress(ControlError):
-            return self._show(job).state in UNSUCCESSFUL
+            return self._show(job_id).state in UNSUCCESSFUL
         return False
 
     def dependencies_of(self, job: Description) -> list[Step]:
@@ -211,16 +211,16 @@ class _Pipeline:
             for each in job.after or ()
         ]
 
-    def _failed_dependency(self, job: Description, repaired: Container[str]) -> Description | None:
-        """Return a dependency that still blocks `job` after the `repaired` jobs are retried."""
+    def _failed_dependency(self, job: Description, to_retry: Container[str]) -> Description | None:
+        """Return a dependency that still blocks `job` after the `to_retry` jobs are retried."""
         dependencies = (self._latest(each.id) for each in job.after or () if each.must_succeed)
         blocking = (
-            each for each in dependencies if each.state in UNSUCCESSFUL and each.id not in repaired
+            each for each in dependencies if each.state in UNSUCCESSFUL and each.id not in to_retry
         )
         return next(blocking, None)
 
-    def _obstacle(self, job: Description, repaired: Container[str]) -> str:
-        """Return why a dependent can't be retried along with the `repaired` jobs, or ""."""
+    def _obstacle(self, job: Description, to_retry: Container[str]) -> str:
+        """Return why a dependent can't be retried along with the `to_retry` jobs, or ""."""
         if job.state == CANCELLED:
             return f"it was cancelled. To run it, type: grid retry {short(job.id)}"
         try:
@@ -228,21 +228,21 @@ class _Pipeline:
             self.dependencies_of(job)
         except ControlError as error:
             return f"{error.message}. To run it, repeat its grid submit line"
-        dependency = self._failed_dependency(job, repaired)
+        dependency = self._failed_dependency(job, to_retry)
         return (
             f"it needs {_label(dependency)} too. Type: grid retry {short(dependency.id)}"
             if dependency
             else ""
         )
 
-    def repairs(self, named: str) -> list[Description]:
+    def repairs(self, selected_id: str) -> list[Description]:
         """Return the jobs to retry, dependencies first. Raises UsageError if there are none.
 
-        The list has the newest attempt at `named`, if that was unsuccessful, and each job
+        The list has the newest attempt at `selected_id`, if that was unsuccessful, and each job
         downstream that needed an unsuccessful job to succeed. A dependent that was cancelled, or
         that also needs some other failed job, is left out.
         """
-        root = self._latest(named)
+        root = self._latest(selected_id)
         to_retry = dict[str, Description]()
         if root.state in UNSUCCESSFUL:
             if dependency := self._failed_dependency(root, ()):

@@ -258,12 +258,12 @@ def _dry_run(job: Job) -> int:
     return 0
 
 
-def _submit(job: Job, local: int | None, notify: str | None) -> int:
+def _submit(job: Job, local_peers: int | None, notify: str | None) -> int:
     """Run the job on this machine's grid or on a local grid, and return the exit status."""
     home = Home.open()
-    if job.after and local is not None:
+    if job.after and local_peers is not None:
         raise UsageError("a job that waits for another can't have --local", "leave out --local")
-    if local is None:
+    if local_peers is None:
         try:
             client = Client.open(home.path)
         except NoPeer:
@@ -272,7 +272,7 @@ def _submit(job: Job, local: int | None, notify: str | None) -> int:
             if home.joined or job.detach or job.after or job.reuse is not None:
                 raise
             job.notes.append("this machine isn't on a grid: the job runs on a local grid instead")
-            local = 1
+            local_peers = 1
         else:
             with (
                 client,
@@ -283,7 +283,7 @@ def _submit(job: Job, local: int | None, notify: str | None) -> int:
     from cli.peer_process.local import LocalGrid
 
     shares = [f"{os.getcwd()}:rw"] if job.in_place else []
-    with LocalGrid(local, shares) as grid, staging_folder(grid.staging) as staging:
+    with LocalGrid(local_peers, shares) as grid, staging_folder(grid.staging) as staging:
         # The script is packed while the first peer is starting, to save time.
         submission = pack_job(job, staging)
         console.busy("Starting a local grid")
@@ -443,7 +443,7 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
 
 def _follow(
     job: Job,
-    path: Path,
+    peer_folder: Path,
     client: Client,
     submission: Any,
     on_accepted: OnAccepted,
@@ -452,7 +452,7 @@ def _follow(
 ) -> int:
     """Submit the job, show it until it ends, download its files, and return the exit status.
 
-    `path` is the folder of the peer. `home` is None if that peer belongs to a local grid.
+    `peer_folder` is the folder of the peer. `home` is None if that peer belongs to a local grid.
     """
     from cli.staging import Staging
 
@@ -480,9 +480,9 @@ def _follow(
             output_stream.staging.begin(output_stream.client)
 
     output_stream = (
-        BatchOutputStream(path, client, job.command, is_local_grid=is_local_grid)
+        BatchOutputStream(peer_folder, client, job.command, is_local_grid=is_local_grid)
         if job.command
-        else OutputStream(path, client, is_local_grid=is_local_grid)
+        else OutputStream(peer_folder, client, is_local_grid=is_local_grid)
     )
     try:
         stream = client.stream("submit", submission=submission, detach=False)
@@ -647,16 +647,16 @@ def _is_given_input(job: Job) -> bool:
     return bool(reads) and not HEADER_STDIN.search(text)
 
 
-def _stdin_file(text: str, staging: Path) -> Path:
+def _stdin_file(file_name: str, staging: Path) -> Path:
     """Return the file that `--stdin` names. For "-", copy our own stdin into `staging` first."""
-    if text != "-":
-        if not Path(text).is_file():
+    if file_name != "-":
+        if not Path(file_name).is_file():
             raise UsageError(
-                f"no such file for --stdin: {text}",
+                f"no such file for --stdin: {file_name}",
                 "name a regular file, or pipe the input in with --stdin -",
             )
         # The path must be absolute, because the peer runs in a different working folder.
-        return Path(text).absolute()
+        return Path(file_name).absolute()
     path = staging / "stdin"
     stdin = sys.stdin.fileno()
     with path.open("wb") as file:

@@ -190,13 +190,15 @@ class Roster:
         """Return the admissions that exceed the invite's limit on uses, or that a withdrawal of the
         invite makes void.
         """
-        uses = self.uses(invite, terms)
-        assert uses[0].grant is not None
-        inviter = uses[0].sponsor[-1].key
+        ranked_uses = self.uses(invite, terms)
+        assert ranked_uses[0].grant is not None
+        inviter = ranked_uses[0].sponsor[-1].key
         # The winners are the best-ranked machines up to the invite's limit, and all that the
         # inviter admitted itself.
-        signed_by_inviter = {use.claim.key for use in uses if signer(use) == inviter}
-        winners = signed_by_inviter | {use.claim.key for use in uses[: uses[0].grant.uses]}
+        signed_by_inviter = {use.claim.key for use in ranked_uses if signer(use) == inviter}
+        winners = signed_by_inviter | {
+            use.claim.key for use in ranked_uses[: ranked_uses[0].grant.uses]
+        }
         # A withdrawal spares only the machines that it lists as joined. The inviter's own
         # withdrawal also spares those that it admitted itself, since it cannot retract that.
         for withdrawal in self.withdrawals(invite, inviter):
@@ -222,7 +224,7 @@ class Roster:
         signers are accepted too. Raises `CodecError` if the page is malformed.
         """
         names = []
-        count = len(self.statements)
+        count_before = len(self.statements)
         for statement in _page(decode(page, tuple[Statement, ...])):
             names.append(name_of(statement))
             if names[-1] not in self.statements:
@@ -231,7 +233,7 @@ class Roster:
                 except MembershipError:
                     continue
                 self._keep(statement)
-        if len(self.statements) != count:
+        if len(self.statements) != count_before:
             self._settle(now_s)
         return names
 

@@ -439,25 +439,25 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             stored = await self._ask_for(node_to_ask, Kind.STORE, Store(record), Stored)
         return stored.status in (STORED, STALE)
 
-    async def believe(self, source: Contact, record: Record) -> bool:
+    async def believe(self, sender: Contact, record: Record) -> bool:
         """Return whether `record` is valid and was issued by a member.
 
-        If the issuer's certificate chain is unknown, it is fetched from `source`.
+        If the issuer's certificate chain is unknown, it is fetched from `sender`.
         """
         try:
             verify_record(self.membership.grid, record, self.clock())
             self.storage.check_value(record)
             if self.chain_of(record.issuer) is None:
-                await self.introductions.pull(source, record.issuer)
+                await self.introductions.pull(sender, record.issuer)
         except (RecordError, Unanswered):
             self.rpc.counters["disbelieved_record"] += 1
             return False
         return True
 
-    def _contacts(self, infos: Sequence[ContactInfo], source: Contact) -> list[Contact]:
+    def _contacts(self, infos: Sequence[ContactInfo], reporter: Contact) -> list[Contact]:
         """Convert another peer's report into contacts, preferring addresses from our own table."""
         contacts = []
-        report = Report(source.id, trio.current_time())
+        report = Report(reporter.id, trio.current_time())
         table_size = len(self.router)
         for contact in (Contact(key, (host, port)) for key, host, port in infos):
             if contact.id == self.source_node.id:

@@ -102,20 +102,20 @@ class Pool:
                 "grid.Pool ignores maxtasksperchild, so a task may find the globals and the memory "
                 "that earlier tasks have left: have each task reset what it needs"
             )
-        limit = processes
+        enforced_limit = processes
         if not current().worker and is_embedded():
             # The script was started with `python job.py`, so the grid is only this machine. As in
             # the standard pool, the default size is then what the machine can run at once, its
             # `slots()`. Enforcing a limit costs each call a round trip, so we skip that if the
             # number of slots already imposes the limit.
             processes = processes or slots()
-            limit = processes if processes == 1 or processes < slots() else None
+            enforced_limit = processes if processes == 1 or processes < slots() else None
         self._limit = processes
         """The pool's size, or None for the whole grid. It sets the number of chunks, even if the
         executor need not enforce it.
         """
         self._initializer = initializer
-        self._executor = Executor(limit, initializer, tuple(initargs), options=options)
+        self._executor = Executor(enforced_limit, initializer, tuple(initargs), options=options)
         self._is_running = True
         self._wrappers: dict[tuple[Any, bool], Fixed] = {}
         """The results of `_wrap` for global functions, by (function, for_chunks)."""
@@ -163,9 +163,9 @@ class Pool:
         in a thread of the script.
         """
         self._check_running()
-        func, bound, keywords = _split(func)
+        func, bound_args, keywords = _split(func)
         function = self._wrap(func)
-        start = partial(self._executor._start, function, (*bound, *args), {**keywords, **kwds})
+        start = partial(self._executor._start, function, (*bound_args, *args), {**keywords, **kwds})
         return AsyncResult([start], is_map=False, callback=callback, error_callback=error_callback)
 
     def map(
@@ -319,7 +319,7 @@ class Pool:
         func: Function,
         as_rows: Callable[[Sequence[Any]], Iterable[Any]],
         iterable: Iterable[Any],
-        size: int | None,
+        chunk_size: int | None,
         callback: Callback = None,
         error_callback: Callback = None,
     ) -> AsyncResult:
@@ -334,10 +334,13 @@ class Pool:
             # A restarted script must make the same chunks, even if the grid has grown. `slots` is
             # therefore called in a task, whose result is recorded and returned again.
             chunk_count = CHUNKS_PER_PROCESS * (self._limit or submit(slots).result())
-        size = max(1, size or math.ceil(len(items) / chunk_count))
+        chunk_size = max(1, chunk_size or math.ceil(len(items) / chunk_count))
         func, bound_args, keywords = _split(func)
         function = self._wrap(func, for_chunks=True)
-        chunks = (as_rows(items[offset : offset + size]) for offset in range(0, len(items), size))
+        chunks = (
+            as_rows(items[offset : offset + chunk_size])
+            for offset in range(0, len(items), chunk_size)
+        )
         starts = [
             partial(self._executor._start, function, (rows, bound_args, keywords), {})
             for rows in chunks
@@ -345,23 +348,25 @@ class Pool:
         return AsyncResult(starts, is_map=True, callback=callback, error_callback=error_callback)
 
     def _iterate(
-        self, func: Callable[[Any], Any], iterable: Iterable[Any], size: int, is_ordered: bool
+        self, func: Callable[[Any], Any], iterable: Iterable[Any], chunk_size: int, is_ordered: bool
     ) -> IMapIterator:
         self._check_running()
-        if size < 1:
-            raise ValueError(f"Chunksize must be 1+, not {size}")
-        func, bound, keywords = _split(func)
-        function = self._wrap(func, for_chunks=size > 1)
+        if chunk_size < 1:
+            raise ValueError(f"Chunksize must be 1+, not {chunk_size}")
+        func, bound_args, keywords = _split(func)
+        function = self._wrap(func, for_chunks=chunk_size > 1)
 
         def start(chunk: list[Any], on_settled: OnDone) -> Future[Any]:
-            if size > 1:
-                args = zip(chunk), bound, keywords
+            if chunk_size > 1:
+                args = zip(chunk), bound_args, keywords
                 return self._executor._start(function, args, {}, None, on_settled)
-            return self._executor._start(function, (*bound, *chunk), keywords, None, on_settled)
+            return self._executor._start(
+                function, (*bound_args, *chunk), keywords, None, on_settled
+            )
 
         unfinished_max = AHEAD_PER_PROCESS * self._limit if self._limit else AHEAD_MAX
         iterator = IMapIterator(
-            start, self._paced(iterable, size), size, is_ordered, unfinished_max
+            start, self._paced(iterable, chunk_size), chunk_size, is_ordered, unfinished_max
         )
         self._iterators.add(iterator)
         # The first call pickles the function, which must happen before the script can change its
@@ -374,7 +379,7 @@ class Pool:
         ).start()
         return iterator
 
-    def _paced(self, iterable: Iterable[Any], size: int) -> Iterable[Any]:
+    def _paced(self, iterable: Iterable[Any], chunk_size: int) -> Iterable[Any]:
         """Return `iterable` in a form that yields no chunk before the previous one is pickled.
 
         A generator may change an object that it has yielded, for example by refilling one list.
@@ -387,7 +392,7 @@ class Pool:
             for count, item in enumerate(items, 1):
                 may_change |= not _is_immutable(item)
                 yield item
-                if may_change and count % size == 0:
+                if may_change and count % chunk_size == 0:
                     self._executor._wait_for_room()
                     may_change = False
 
@@ -409,8 +414,8 @@ _call_each: Any = lambda function, rows, bound, keywords: (  # noqa: E731
 def _split(func: Any) -> tuple[Function, Args, Kwargs]:
     """Return the plain function behind a callable, and the arguments and keywords bound to it."""
     if type(func) is partial:
-        function, bound, keywords = _split(func.func)
-        return function, (*bound, *func.args), keywords | func.keywords
+        function, bound_args, keywords = _split(func.func)
+        return function, (*bound_args, *func.args), keywords | func.keywords
     if type(func) is types.MethodType and not isinstance(func.__self__, type):
         return func.__func__, (func.__self__,), {}
     if callable(func) and is_own(type(func)) and not isinstance(func, type):
@@ -420,8 +425,8 @@ def _split(func: Any) -> tuple[Function, Args, Kwargs]:
 
 def _has_objects(func: Function) -> bool:
     """Return True if something is bound to a callable that a task could change."""
-    _, bound, keywords = _split(func)
-    return any(type(value) not in SCALARS for value in (*bound, *keywords.values()))
+    _, bound_args, keywords = _split(func)
+    return any(type(value) not in SCALARS for value in (*bound_args, *keywords.values()))
 
 
 def _as_sequence(iterable: Iterable[Any]) -> Sequence[Any]:

@@ -127,7 +127,7 @@ class Repair:
             applied,
             expected_back,
             now_s // IDLE_S,
-            [(peer, each.version, each.stores) for peer, each in statuses.items()],
+            [(peer, status.version, status.stores) for peer, status in statuses.items()],
         )
         if round_inputs == self._idle_inputs:
             return False
@@ -175,11 +175,13 @@ class Repair:
         """Return whether some garbage is still too recent to be deleted."""
         return any(now_s - since_s < GARBAGE_S for since_s in self._garbage_s.values())
 
-    async def _reconcile_holders(self, old_contents: list[Content], statuses: Statuses) -> Statuses:
+    async def _reconcile_holders(
+        self, contents_before: list[Content], statuses: Statuses
+    ) -> Statuses:
         """Correct the catalogue from the peers' lists of copies. Return the statuses of the peers
         that sent their lists.
 
-        `old_contents` holds the catalogue's entries from before the peers were asked.
+        `contents_before` holds the catalogue's entries from before the peers were asked.
         Only copies in those entries can be recorded as lost. A copy that was made later might be
         missing from its peer's list just because the list is older than the copy.
         """
@@ -197,7 +199,7 @@ class Repair:
             async for lost in _Batches(
                 [
                     old.blob
-                    for old in old_contents
+                    for old in contents_before
                     if peer in old.holders and old.blob not in held_blobs
                 ]
             ):
@@ -235,7 +237,7 @@ class Repair:
             self._inventories[peer] = version, dict.fromkeys(held)
         return self._inventories[peer][1]
 
-    async def _free(self, plan: PlacementPlan, statuses: Statuses, now_s: float) -> None:
+    async def _free(self, plan: PlacementPlan, inventoried_peers: Statuses, now_s: float) -> None:
         """Have peers delete surplus copies, garbage and orphans.
 
         All peers are told to delete a garbage blob, not only its recorded holders, because a peer
@@ -256,18 +258,18 @@ class Repair:
         # second finds that no holder is left, and removes the blob's record from the catalogue. If
         # a holder stays away, the record is removed after `ORPHAN_S`.
         blobs_to_forget = [
-            each.blob
-            for each in expired_contents
-            if not each.holders or now_s - self._garbage_s[each.blob] > ORPHAN_S
+            content.blob
+            for content in expired_contents
+            if not content.holders or now_s - self._garbage_s[content.blob] > ORPHAN_S
         ]
         # The peers are asked to delete these blobs. One whose remaining holders are all absent is
         # left out, or it would be requested in vain in every round.
         garbage = [
-            each.blob
-            for each in expired_contents
-            if not each.holders or any(peer in statuses for peer in each.holders)
+            content.blob
+            for content in expired_contents
+            if not content.holders or any(peer in inventoried_peers for peer in content.holders)
         ]
-        for peer in statuses:
+        for peer in inventoried_peers:
             orphans = [
                 blob for blob, at_s in self._orphans_s[peer].items() if now_s - at_s > ORPHAN_S
             ]
@@ -279,7 +281,7 @@ class Repair:
                 # A deposed leader's plan may be outdated. `at_s` is the time of the survey on the
                 # peer's clock, which lets the peer keep a copy that a writer has asked for since.
                 if self._replica.leads():
-                    await self._peers.ask(peer, Release(blobs, statuses[peer].at_s))
+                    await self._peers.ask(peer, Release(blobs, inventoried_peers[peer].at_s))
 
         await each(plan.drop, release)
         async for blobs in _Batches(blobs_to_forget):

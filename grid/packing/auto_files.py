@@ -263,8 +263,8 @@ class FileCollector:
             path = os.path.normpath(os.path.join(self.cwd, word))
             # An absolute or hidden path gets no exception. Like a pattern or a missing file, it is
             # treated as if it were a string in the source.
-            is_barred = os.path.isabs(word) or is_hidden(word, os.path.isfile(path))
-            if not word or is_barred or not os.path.exists(path):
+            is_absolute_or_hidden = os.path.isabs(word) or is_hidden(word, os.path.isfile(path))
+            if not word or is_absolute_or_hidden or not os.path.exists(path):
                 self.take(word, self.cwd)
                 continue
             self.argument_paths.append(Path(path))
@@ -322,10 +322,10 @@ class FileCollector:
             for path in self._search(word, near)[:1]
         ]
 
-    def _has_sendable_match(self, path: str, is_path: bool) -> bool:
+    def _has_sendable_match(self, path: str, is_known_path: bool) -> bool:
         """Return whether the absolute path or pattern refers to something that may be sent.
 
-        `is_path` is true if the string is known to be a path, and is not just any text.
+        `is_known_path` is true if the string is known to be a path, and is not just any text.
         """
         prefix = fixed_prefix(path)
         if not os.path.exists(prefix) or not self._may_send(prefix):
@@ -349,7 +349,7 @@ class FileCollector:
             deciding_part = pattern if pattern.startswith(ANYWHERE) else pattern.split("/")[0]
             if (
                 not deciding_part.strip(UNKNOWN + "*./")
-                or not (is_path or SUFFIXED.search(pattern))
+                or not (is_known_path or SUFFIXED.search(pattern))
                 or pattern.endswith(".py")
             ):
                 return False
@@ -472,8 +472,10 @@ class FileCollector:
         # `_may_send` is slow, so a plain file takes the verdict on its folder.
         is_folder_allowed = functools.cache(self._may_send)
         for examined_count, (path, size) in enumerate(candidates):
-            is_plain = not os.path.islink(path) and os.access(path, os.R_OK)
-            if (is_plain and is_folder_allowed(os.path.dirname(path))) or self._may_send(path):
+            is_readable_non_link = not os.path.islink(path) and os.access(path, os.R_OK)
+            if (
+                is_readable_non_link and is_folder_allowed(os.path.dirname(path))
+            ) or self._may_send(path):
                 sizes[path] = size
             else:
                 self._note_link(path)
@@ -508,7 +510,7 @@ class FileCollector:
         Return the chosen files, the included groups and the omitted groups. The files in `known`
         are packed anyway, so they don't count against `room`.
         """
-        packed_paths: OrderedSet = dict.fromkeys(known)
+        sent_paths: OrderedSet = dict.fromkeys(known)
         chosen: list[str] = []
         included: list[Group] = []
         omitted: list[Group] = []
@@ -522,11 +524,11 @@ class FileCollector:
             # reported as omitted if all of them are sent anyway, as with `--file`.
             while candidate is not None:
                 if candidate.files is None and _is_covered(
-                    candidate.path.replace(UNKNOWN, "*"), packed_paths
+                    candidate.path.replace(UNKNOWN, "*"), sent_paths
                 ):
                     break
                 # Groups may overlap, so each one pays only for the files that it adds.
-                new_paths = [path for path in candidate.files or () if path not in packed_paths]
+                new_paths = [path for path in candidate.files or () if path not in sent_paths]
                 size = sum(map(os.path.getsize, new_paths))
                 if (
                     candidate.files is not None
@@ -536,7 +538,7 @@ class FileCollector:
                     if new_paths:
                         included.append(candidate)
                     room -= size
-                    packed_paths.update(dict.fromkeys(new_paths))
+                    sent_paths.update(dict.fromkeys(new_paths))
                     chosen += new_paths
                     break
                 candidate = candidate.fallback
@@ -550,8 +552,8 @@ def _is_covered(pattern: str, sent: Collection[str]) -> bool:
     """Return whether all files of a folder or an absolute pattern are in `sent`."""
     # `all` stops at the first match that is not sent. If a pattern has no match, though, it would
     # walk the whole tree. So require first that the pattern matches some sent file.
-    is_likely = os.path.isdir(pattern) or any(map(patterns.matcher(pattern), sent))
-    return is_likely and all(path in sent for path in inputs.expand(pattern, Path("/"), []))
+    may_be_covered = os.path.isdir(pattern) or any(map(patterns.matcher(pattern), sent))
+    return may_be_covered and all(path in sent for path in inputs.expand(pattern, Path("/"), []))
 
 
 def _glob_files(folder: str, pattern: str) -> Iterator[tuple[str, int]]:

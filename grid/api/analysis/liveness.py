@@ -110,7 +110,7 @@ class Later:
         )
         # Frames at the same position, as in a recursion, need only one analysis of the source.
         active = tuple(dict.fromkeys((key, position) for key, position, *_ in frames))
-        all_reads, by_frame, sure, summaries = _names_read(
+        all_reads, by_frame, sure_reads, summaries = _names_read(
             _scopes_by_file(files), active, frozenset(map(_key, tasks))
         )
         self.paths = all_reads
@@ -133,17 +133,17 @@ class Later:
         for key, position, frame, namespace in frames:
             frame_reads = by_frame.get((key, position), {})
             closure_names = (*frame.f_code.co_cellvars, *frame.f_code.co_freevars)
-            paths = {
+            reads_of_locals = {
                 name: frame_reads.get(f"{name}@", set()).union(
                     (all_reads if name in closure_names else frame_reads).get(name, ())
                 )
                 for name in namespace
             }
-            self._add_roots(namespace, paths)
+            self._add_roots(namespace, reads_of_locals)
             # Only the innermost frame has sure reads.
             if (key, position) == next(iter(by_frame), None) and not self.sure:
                 values = frame.f_globals | namespace
-                self.sure = [(name, values.get(name), each) for name, each in sure.items()]
+                self.sure = [(name, values.get(name), each) for name, each in sure_reads.items()]
 
     @functools.cached_property
     def values(self) -> list[tuple[Any, set[str]]]:
@@ -260,7 +260,7 @@ def _names_read(
     A loop asks the same question for each of its maps, so the result is cached and must not be
     changed.
     """
-    scopes = [((file, each.line, each.name), each) for file, found in files for each in found]
+    scopes = [((file, each.line, each.name), each) for file, in_file in files for each in in_file]
     # These are the functions that the second pass may enter, by name. It removes each name that it
     # visits, so recursion in the script can't make it loop.
     unvisited_scopes: dict[str, list[_Scope]] = {scope.name: [] for _, scope in scopes}
@@ -325,7 +325,7 @@ def locals_of(frame: types.FrameType) -> Namespace:
 class _Scope:
     """The reads, assignments and loops of a module or function, without nested functions."""
 
-    def __init__(self, node: Any, paths: AccessPaths) -> None:
+    def __init__(self, node: Any, path_finder: AccessPaths) -> None:
         is_function = isinstance(node, _SCOPES)
         self.name = getattr(node, "name", "<lambda>") if is_function else "<module>"
         decorators = getattr(node, "decorator_list", ())
@@ -363,8 +363,8 @@ class _Scope:
                 case ast.Name(name, ast.Store()) | ast.arg(name) if is_function:
                     local_names.add(name)
             if name := _name_of(child):
-                position = _takes_effect(child, paths)
-                access_paths = paths.of(child)
+                position = _takes_effect(child, path_finder)
+                access_paths = path_finder.of(child)
                 # A variable that is only assigned is a binding, and everything else is a read.
                 if isinstance(child, ast.Name) and access_paths == {(STORED,)}:
                     self._bindings.append((name, position, end_of(child)))
@@ -417,12 +417,12 @@ class _Scope:
         """Yield the name and the path of each read that may follow `call_end`."""
         loops = sorted((loop for loop in self.loops if _within(call_end, loop[0])), reverse=True)
         # If the call is in one arm of an `if`, only a loop's next round can reach the other arm.
-        excluded = [block for block, other in self._branches if _within(call_end, other)]
+        other_arms = [block for block, other in self._branches if _within(call_end, other)]
         for name, path, position in self.reads:
             variable = name.strip("@")
             if (
                 position > call_end
-                and not any(_within(position, block) for block in excluded)
+                and not any(_within(position, block) for block in other_arms)
                 and not self._is_rebound(variable, call_end, position, call_end, position)
             ):
                 yield name, path
@@ -439,9 +439,11 @@ class _Scope:
     def sure_after(self, call_end: Position, functions: set[str]) -> Reads:
         """Return the sure reads after `call_end`. `functions` names the user's functions."""
         # Certainty ends at the next branch, jump, mention of a user's function, or `return`.
-        ends = [start for (start, _), _ in self._branches] + self._jumps
-        ends += [position for name, _, position in self.reads if name.strip(".@") in functions]
-        ends += [position for name, position, _ in self._bindings if name == _EVERY_NAME]
+        certainty_ends = [start for (start, _), _ in self._branches] + self._jumps
+        certainty_ends += [
+            position for name, _, position in self.reads if name.strip(".@") in functions
+        ]
+        certainty_ends += [position for name, position, _ in self._bindings if name == _EVERY_NAME]
         # Only a variable's first mention is sure, because that mention may change the value. Begin
         # with its next assignment, which the loop below replaces with any earlier read.
         first_mention = {
@@ -449,11 +451,16 @@ class _Scope:
             for name, position, _ in sorted(self._bindings, reverse=True)
             if position >= call_end
         }
-        end = min((position for position in ends if position > call_end), default=(sys.maxsize, 0))
+        certain_until = min(
+            (position for position in certainty_ends if position > call_end),
+            default=(sys.maxsize, 0),
+        )
         sure_reads: Reads = {}
         for name, path, position in self.reads:
             variable = name.strip("@")
-            if call_end < position < end and position <= first_mention.get(variable, position):
+            if call_end < position < certain_until and position <= first_mention.get(
+                variable, position
+            ):
                 first_mention[variable] = position
                 if self._is_unavoidable(position, call_end):
                     sure_reads.setdefault(variable, set()).add(path)
@@ -505,20 +512,20 @@ class _Scope:
         )
 
 
-def _takes_effect(node: Any, paths: AccessPaths) -> Position:
+def _takes_effect(node: Any, path_finder: AccessPaths) -> Position:
     """Return the position at which a name, an attribute or a key is read or assigned.
 
     That is not always where it is written. In `x = f(x)`, the target is assigned at the statement's
     end. In `[f(x) for x in xs]`, it is assigned before `f(x)`, and so at the opening bracket.
     """
-    parent = paths.parents[node]
+    parent = path_finder.parents[node]
     while isinstance(parent, ast.Tuple | ast.List | ast.Starred):
-        parent = paths.parents[parent]
+        parent = path_finder.parents[parent]
     match node.ctx, parent:
         case ast.Store(), ast.Assign() | ast.AnnAssign() | ast.NamedExpr():
             return end_of(parent)
         case ast.Store(), ast.comprehension():
-            return _first_position_in(paths.parents[parent])
+            return _first_position_in(path_finder.parents[parent])
     return end_of(node)
 
 
@@ -563,11 +570,11 @@ def _scopes(file: str, source: str) -> tuple[_Scope, ...]:
     """Return all scopes in a source file, or an empty tuple if the source can't be parsed."""
     try:
         tree = ast.parse(source)
-        paths = AccessPaths(tree)
-        scopes = [_Scope(tree, paths)]
+        path_finder = AccessPaths(tree)
+        scopes = [_Scope(tree, path_finder)]
     except (SyntaxError, ValueError, RecursionError):
         # A notebook cell may contain commands that are not Python.
         return ()
     for scope in scopes:
-        scopes += [_Scope(node, paths) for node in scope.inner]
+        scopes += [_Scope(node, path_finder) for node in scope.inner]
     return tuple(scopes)

@@ -239,9 +239,9 @@ class _Search:
             if code.co_freevars:
                 self.bound.update(set(operands(code, "STORE_DEREF")) & set(code.co_freevars))
 
-    def _peek_global(self, values: Any, name: str) -> Any:
-        """Return a global from the namespace `values`, without triggering a lazy import."""
-        return peek(values.get(name), self._loaded)
+    def _peek_global(self, namespace: Any, name: str) -> Any:
+        """Return a global from the namespace `namespace`, without triggering a lazy import."""
+        return peek(namespace.get(name), self._loaded)
 
     def _add_arguments(self, args: Args | None, keywords: Kwargs | None) -> None:
         """Record a function's defaults, or a partial's arguments, as one entry of `others`."""
@@ -250,8 +250,8 @@ class _Search:
             self.scalars.add(_unique(ARGUMENT, self.others))
         _add_unique(self.others, ARGUMENT, (args, keywords))
 
-    def _add_variable(self, names: tuple[str, ...], get: Callable[[], Any]) -> None:
-        """Record a variable under `names`. `get` returns the variable's value.
+    def _add_variable(self, keys: tuple[str, ...], get: Callable[[], Any]) -> None:
+        """Record a variable under `keys`. `get` returns the variable's value.
 
         If the value is one of the user's classes or an instance of one, record the value's
         attributes instead.
@@ -267,10 +267,10 @@ class _Search:
         if type(value) is types.FunctionType or not is_own(
             value if issubclass(type(value), type) else type(value)
         ):
-            for name in names:
+            for name in keys:
                 self.variables.setdefault(name, get)
         elif id(value) not in self._seen:
-            self.others.update(dict.fromkeys(names, get))
+            self.others.update(dict.fromkeys(keys, get))
             self.pending.extend(_class_member(value, name) for name in _IMPLICIT_METHODS)
             self._add_owner(value)
 

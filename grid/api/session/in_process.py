@@ -167,21 +167,25 @@ class InProcess(Session):
         kwargs: Kwargs,
     ) -> Any:
         """Run the call, and return a future that is already done."""
-        table = ClassTable()
-        writer = serialize.SegmentWriter(segment_format.CALL, table)
-        item = pickle_call(args, kwargs, table)
+        class_table = ClassTable()
+        writer = serialize.SegmentWriter(segment_format.CALL, class_table)
+        pickled_arguments = pickle_call(args, kwargs, class_table)
         stage_and_index = self._submitted[function_name(function), self.task]
         future = DoneFuture()
         future.set_running_or_notify_cancel()
         try:
-            if isinstance(item, Pickled) and (futures := placeholders.futures_in(item)):
+            if isinstance(pickled_arguments, Pickled) and (
+                futures := placeholders.futures_in(pickled_arguments)
+            ):
                 # If an argument's call has failed, this call fails with the same error.
                 for dependency in futures:
                     dependency.result()
                 # Replace each future among the arguments with its result.
-                item = placeholders.filled(item, [dependency.segment for dependency in futures])
+                pickled_arguments = placeholders.filled(
+                    pickled_arguments, [dependency.segment for dependency in futures]
+                )
                 writer.flags = segment_format.HAS_REFS
-            writer.add_pickled(item)
+            writer.add_pickled(pickled_arguments)
             value = self.run(function, writer, options, stage_and_index[0], stage_and_index[1])
             future.segment = placeholders.segment_of(value)
             future.set_result(value)
@@ -223,9 +227,9 @@ class InProcess(Session):
         data = b"".join(writer.finish()[0])
         retries = self._retries if options.retries is None else options.retries
         # All attempts share this table, so that a retry resumes from the last `grid.checkpoint`.
-        saved: dict[int, LoopCheckpoint] = {}
+        checkpoints: dict[int, LoopCheckpoint] = {}
         for attempt in range(retries + 1):
-            attempt_token = self._attempt.set(Attempt(saved))
+            attempt_token = self._attempt.set(Attempt(checkpoints))
             segment = serialize.load_segment(data)
             outer_task = self.task
             self.task = (stage, index, attempt)
@@ -254,9 +258,9 @@ class InProcess(Session):
 
     # ---- the end ----
 
-    def forget(self, opened: InProcessMap) -> None:
+    def forget(self, ended_map: InProcessMap) -> None:
         """Stop tracking a map that has no calls left to run."""
-        self._unfinished_maps.pop(opened, None)
+        self._unfinished_maps.pop(ended_map, None)
 
     def finish(self) -> None:
         """Run the calls of the maps that the script never began to read."""

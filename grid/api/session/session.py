@@ -237,40 +237,42 @@ class Session:
 
     def _take(self, message: Any, body: Any) -> None:
         """Pass one message from the peer to its recipient. This runs in the reading thread."""
-        kind = type(message)
-        stage = self.stages.by_number.get(message.stage) if kind in _STAGE_MESSAGES else None
-        if kind is wire.Result or kind is wire.Failure:
+        message_type = type(message)
+        stage = (
+            self.stages.by_number.get(message.stage) if message_type in _STAGE_MESSAGES else None
+        )
+        if message_type is wire.Result or message_type is wire.Failure:
             self.stages.ended += 1
         if stage is not None:
-            if kind is wire.Result:
+            if message_type is wire.Result:
                 stage.on_result(message.lo, message.hi, body, message.path, message.skip)
-            elif kind is wire.Failure:
+            elif message_type is wire.Failure:
                 # If the grid itself has refused the call, `finish` reports that even if the script
                 # ignores the error.
                 refusals.note_failure(getattr(stage, "name", ""), message)
                 stage.on_failure(message, body)
-            elif kind is wire.Cancelled:
+            elif message_type is wire.Cancelled:
                 stage.on_cancelled(message.lo, message.hi)
             else:
                 stage.on_throttle(message.hold)
-        elif kind in (wire.ActorAnswers, wire.ActorAhead, wire.ActorStalled):
+        elif message_type in (wire.ActorAnswers, wire.ActorAhead, wire.ActorStalled):
             if self.actor_calls is not None:
                 self.actor_calls.on_actor(message)
-        elif kind is wire.ActorWork or kind is wire.ActorStart:
+        elif message_type is wire.ActorWork or message_type is wire.ActorStart:
             if self.actor_server is not None:
                 self.actor_server.take(message)
-        elif kind is wire.Released:
+        elif message_type is wire.Released:
             self.shared_memory.released(message.path, message.reusable)
-        elif kind is wire.Broken:
+        elif message_type is wire.Broken:
             self._fail(message.reason)
-        elif kind is wire.Reply:
+        elif message_type is wire.Reply:
             self.requests.answer(message)
-        elif kind is wire.Printed and self.callers is not None:
+        elif message_type is wire.Printed and self.callers is not None:
             self.callers.show(message, body)
-        elif kind is wire.Result and message.path:
+        elif message_type is wire.Result and message.path:
             # The stage is closed, so nobody will read the result's file.
             self.requests.unlink(message.path)
-        elif kind not in _STAGE_MESSAGES and self._on_other is not None:
+        elif message_type not in _STAGE_MESSAGES and self._on_other is not None:
             self._on_other(message, body)
 
     def lose(self, cause: BaseException) -> None:
@@ -432,5 +434,5 @@ class Session:
                 with contextlib.suppress(RuntimeError):
                     thread.join(JOIN_S_MAX)
         # These tables hold the script's functions, modules and settings, to send them to workers.
-        for aspect in (DEFINITIONS, MODULES, PROTOTYPES, PROCESS, SETUPS):
-            aspect.release()
+        for table in (DEFINITIONS, MODULES, PROTOTYPES, PROCESS, SETUPS):
+            table.release()

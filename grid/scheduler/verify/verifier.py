@@ -257,16 +257,18 @@ class Verifier:
         )
         return segment_name(segment.first, stored_segment.digest)
 
-    def _signed(self, peer: PeerId, receipt: Receipt, signed: Sequence[bytes]) -> Signed:
+    def _signed(self, peer: PeerId, receipt: Receipt, key_and_signature: Sequence[bytes]) -> Signed:
         """Return the signed receipt. Raises RefusedError if a helper's signature is invalid."""
         if peer == self._scheduler.me:
             return sign(receipt, RECEIPT_DOMAIN, self._members.identity)
-        proof = Signed(codec.encode(receipt), *signed)
+        signed_receipt = Signed(codec.encode(receipt), *key_and_signature)
         try:
-            verify(proof.key, RECEIPT_DOMAIN, proof.payload, proof.signature)
+            verify(
+                signed_receipt.key, RECEIPT_DOMAIN, signed_receipt.payload, signed_receipt.signature
+            )
         except BadSignature:
             raise RefusedError("the results do not match the signature on their receipt") from None
-        return proof
+        return signed_receipt
 
     def _count_votes(self, peer: PeerId, stage: StageState, votes: dict[int, Vote]) -> None:
         """Count one peer's votes, keyed by task, and settle the tasks that they decide.
@@ -369,9 +371,9 @@ class Verifier:
                     (vote.item.receipt, witnesses[0].item.receipt, witnesses[1].item.receipt),
                 )
 
-    def _close_ballots(self, stage: int, tasks: Iterable[int]) -> None:
+    def _close_ballots(self, stage_index: int, tasks: Iterable[int]) -> None:
         for task in list(tasks):
-            _release(self.validator.close(stage, task))
+            _release(self.validator.close(stage_index, task))
 
     def sweep(self) -> None:
         """Close the ballots that are not needed any more, and replace checkers that are late or
@@ -386,20 +388,20 @@ class Verifier:
         trust.quarantined += [
             peer for peer in trust.streaks if peer not in trust.quarantined and self.is_barred(peer)
         ]
-        for index, ballots in list(self.validator.ballots.items()):
-            if index not in ledger or (stage := ledger.stage(index)).complete:
-                self._close_ballots(index, ballots)
-                self.validator.forget(index)
-                self.nesting.discard(index)
+        for stage_index, ballots in list(self.validator.ballots.items()):
+            if stage_index not in ledger or (stage := ledger.stage(stage_index)).complete:
+                self._close_ballots(stage_index, ballots)
+                self.validator.forget(stage_index)
+                self.nesting.discard(stage_index)
             elif self.why_own(stage):
                 # The stage has turned out to be uncheckable. Its open ballots are given up, and
                 # their tasks run again on own machines.
-                for part in list(self.validator.open[index]):
-                    self._close_ballots(index, range(*part))
-                    self._scheduler.run_again(TaskRange(index, *part))
+                for part in list(self.validator.open[stage_index]):
+                    self._close_ballots(stage_index, range(*part))
+                    self._scheduler.run_again(TaskRange(stage_index, *part))
             else:
-                self._close_ballots(index, filter(stage.settled.contains, ballots))
-                self._settle(stage, self.validator.sweep(index, self.conditions(stage)))
+                self._close_ballots(stage_index, filter(stage.settled.contains, ballots))
+                self._settle(stage, self.validator.sweep(stage_index, self.conditions(stage)))
         self.findings.save()
         self._on_change()
 
