@@ -112,29 +112,31 @@ def walk(
     named. If the script is run with `-m`, it is `module`. `collector` receives every file path that
     appears in the modules. Raises PackError for a syntax error or a local module named `grid`.
     """
-    search = [collector.script.parent if module is None else collector.cwd]
+    search_folders = [collector.script.parent if module is None else collector.cwd]
     # An installed tool such as `.venv/bin/pylint` is an ordinary script in its own folder.
     if module and module.tool:
-        search = [module.tool.parent]
+        search_folders = [module.tool.parent]
         module = None
-    packages = {*map(name_of, declared)}
+    declared_packages = {*map(name_of, declared)}
     # The lambda tells `ImportPath` which names not to search for. If a declared package may supply
     # a module (`candidates`), the job gets that package instead of a copy from the import path. The
     # exception is the user's own module that `-m` names.
     main_module = top_level(module.name) if module and not module.is_installed else ""
     import_path = ImportPath(
         collector.script,
-        lambda top: bool(packages and top != main_module and candidates(top) & packages),
+        lambda top: bool(
+            declared_packages and top != main_module and candidates(top) & declared_packages
+        ),
     )
     import_path_places: set[Path] = set()
     while True:
-        traversal = _Walk(collector, search, import_path, import_path_places)
+        traversal = _Walk(collector, search_folders, import_path, import_path_places)
         imports = traversal.run(tree, module)
-        if len(imports.search) == len(search):
+        if len(imports.search) == len(search_folders):
             return imports
         # The source adds folders to sys.path. Modules that seemed foreign may be in those folders,
         # so the walk is repeated.
-        search = imports.search
+        search_folders = imports.search
         # Suppose that src/lib was found through PYTHONPATH, and that setup.py adds src to sys.path.
         # The next walk finds lib in a search folder, and would leave src off the job's import path.
         # But the job may never run setup.py. Such places are therefore remembered, unless code that
@@ -162,27 +164,31 @@ class _Walk:
     answer for it, whose `own` lists the places in the user's folders. A *regular* module is any but
     a namespace package.
 
-    The places in `kept` count as found through the import path, even if they lie in the search
+    The `import_path_places` count as found through the import path, even if they lie in the search
     folders (see the end of `walk`).
     """
 
     def __init__(
-        self, collector: FileCollector, search: list[Path], path: ImportPath, kept: Collection[Path]
+        self,
+        collector: FileCollector,
+        search_folders: list[Path],
+        import_path: ImportPath,
+        import_path_places: Collection[Path],
     ) -> None:
         self.added: set[Path] = set()
         """The additions to `sys.path` that the job can be trusted to make by itself: those in the
         script, and in the modules that it imports from the search folders.
         """
-        self._import_path_places = kept
+        self._import_path_places = import_path_places
         self._collector = collector
         # The result, which the traversal fills in.
-        self._found = Imports(search=[*search])
-        self._search_folders = search
+        self._found = Imports(search=[*search_folders])
+        self._search_folders = search_folders
         # The search folders' entries without suffixes. They rule out most names without any I/O.
         self._names_in_folders = {
-            name.partition(".")[0] for folder in search for name in os.listdir(folder)
+            name.partition(".")[0] for folder in search_folders for name in os.listdir(folder)
         }
-        self._import_path = path
+        self._import_path = import_path
         # The files that have been queued for analysis. Each is analysed only once.
         self._seen = {collector.script}
         # The name of each top-level module whose files are in the result, by its place.
@@ -301,8 +307,8 @@ class _Walk:
             self._found.mentioned.update(_top_level_imports(tree) if strict else ())
             self._follow_strings(path, tree, strict)
 
-    def _import(self, name: str, where: str, location: Location | None = None) -> None:
-        """Follow an import that must succeed. `where` is its "file:line", for messages.
+    def _import(self, name: str, site: str, location: Location | None = None) -> None:
+        """Follow an import that must succeed. `site` is its "file:line", for messages.
 
         `location` is the result of searching the import path, or None if that was not done yet.
         """
@@ -314,11 +320,11 @@ class _Walk:
         if top in sys.builtin_module_names or top in ("__future__", "__main__"):
             return
         if location is None and self._needs_import_path(top):
-            self._to_locate.setdefault(name, where)
+            self._to_locate.setdefault(name, site)
             return
         places = self._places(name, location or Location())
         if not places and top not in sys.stdlib_module_names:
-            self._found.foreign.setdefault(name, where)
+            self._found.foreign.setdefault(name, site)
         for place in places:
             self._take(top, place)
             for file, package in _files_run_by_import(place, name):

@@ -321,13 +321,13 @@ class ReplicaManager:
     async def _start(
         self,
         journal: Journal,
-        found: Founding | None = None,
+        founding: Founding | None = None,
         enlister: PeerId | None = None,
         loaded: bool = False,
     ) -> Replica:
         """Create a replica from an open journal (its log on disk), and start it in the background.
 
-        `found` is given if the replica founds a new group. `enlister` is the peer that asked for
+        `founding` is given if the replica founds a new group. `enlister` is the peer that asked for
         the replica, and `loaded` is true if the replica existed before this process started. Raises
         JournalDamaged if the journal is inconsistent, and OSError if the disk fails.
         """
@@ -344,7 +344,7 @@ class ReplicaManager:
                 settled=lambda replica: self._branches.settle(
                     replica, self._replicas_of(replica.job)
                 ),
-                found=found,
+                found=founding,
                 enlister=enlister,
                 key=self._key(journal.info),
                 needs=self._needs,

@@ -171,7 +171,7 @@ def _frame(*entry: Any) -> tuple[types.FrameType, int]:
     code = compile(tree, place.file, "eval").co_consts[0]
     code = code.replace(co_name=place.name, co_qualname=place.qualified_name)
     wanted_position = (place.line, place.end_line, place.column, place.end_column)
-    index = next(
+    instruction = next(
         (
             2 * index
             for index, position in enumerate(code.co_positions())
@@ -182,7 +182,7 @@ def _frame(*entry: Any) -> tuple[types.FrameType, int]:
     generator = types.FunctionType(
         code, {name: None for name in place.names if name != "__builtins__"}
     )()
-    return generator.gi_frame, index
+    return generator.gi_frame, instruction
 
 
 def without_own_frames(trace: types.TracebackType | None) -> types.TracebackType | None:
@@ -227,11 +227,11 @@ def reduce_exception(error: BaseException, dumps: Callable[[Any], bytes]) -> Any
             else error.__reduce_ex__(5)
         )
         if type(reduced) is tuple:
-            make, arguments, state = (*reduced, None)[:3]
+            make, arguments, own_state = (*reduced, None)[:3]
             return (
                 make,
                 arguments,
-                (chain, (state, vars(error).get("__notes__"))),
+                (chain, (own_state, vars(error).get("__notes__"))),
                 None,
                 None,
                 _settle,

@@ -144,11 +144,11 @@ def pack_command(
     has_items = command.items is not None
     template = Template(program.words, command.headings, command.named)
     has_placeholder = template.varies if has_items else lambda word: False
-    scripts = _collect_mentions(command, collector, has_placeholder)
+    shell_scripts = _collect_mentions(command, collector, has_placeholder)
     if command.lines_file:
         # With `--commands`, each item is itself a line of shell code.
-        scripts += [row[0] for row in command.items or ()]
-    notes += _about_conda("\n".join(scripts), has_conda)
+        shell_scripts += [row[0] for row in command.items or ()]
+    notes += _about_conda("\n".join(shell_scripts), has_conda)
     if code_files:
         misplaced = [word for word in program.words if word in option_names]
         checks.check_misplaced(misplaced, code_files, notes)
@@ -397,8 +397,10 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     ]
     submission.arguments = arguments_text([*program.words[1:], *source_words], job_options)
     submission.needs.append(features.COMMANDS)
-    code = [script, *script_imports.files] if program.file else []
-    return Prepared(text, collector, script_imports, code, specs, submission, shipment.has_conda)
+    code_files = [script, *script_imports.files] if program.file else []
+    return Prepared(
+        text, collector, script_imports, code_files, specs, submission, shipment.has_conda
+    )
 
 
 def _collect_mentions(
@@ -413,7 +415,7 @@ def _collect_mentions(
     A word for which `has_placeholder` is true names own files, and is skipped.
     """
     program = command.program
-    scripts = [*shells.scripts(program.words)]
+    shell_scripts = [*shells.scripts(program.words)]
     # The first word is a path only if the program is sent. Otherwise it is an installed program.
     fixed_words = [
         word for word in program.words[0 if program.file else 1 :] if not has_placeholder(word)
@@ -426,10 +428,10 @@ def _collect_mentions(
         if not has_placeholder(path):
             collector.take(path, collector.cwd)
     if is_shell_script(program) and os.path.getsize(program.file) <= auto_files.TEXT_BYTES_MAX:
-        scripts.append(Path(program.file).read_text("utf-8", "replace").replace("\0", ""))
-    for script in scripts:
+        shell_scripts.append(Path(program.file).read_text("utf-8", "replace").replace("\0", ""))
+    for shell_script in shell_scripts:
         # Expansions become wildcards, so `data/$1.csv` mentions all CSV files in `data`.
-        text = EXPANSION.sub(UNKNOWN, script)
+        text = EXPANSION.sub(UNKNOWN, shell_script)
         # In a Slurm script (the only kind with `adjust`), the targets of `>` don't count as inputs.
         text = placeholders.without_outputs(text) if command.adjust else text
         for word in dict.fromkeys(placeholders.paths_in(text)):
@@ -438,14 +440,14 @@ def _collect_mentions(
             # Most words of a script are no paths. Take those that look like one or name a file.
             if "." in word or "/" in word or os.path.isfile(word.replace(UNKNOWN, "*")):
                 collector.take(word, collector.cwd)
-    return scripts
+    return shell_scripts
 
 
-def _about_conda(script: str, has_conda: bool) -> Notes:
+def _about_conda(shell_code: str, has_conda: bool) -> Notes:
     """Return a warning if a shell script relies on a conda that other machines lack."""
     # A job with conda packages provides the usual paths in the user's home, so those are fine.
-    script = home.PROVIDED.sub("", script) if has_conda else script
-    conda_line = LOADS_CONDA.search(script) or (not has_conda and ACTIVATES.search(script))
+    shell_code = home.PROVIDED.sub("", shell_code) if has_conda else shell_code
+    conda_line = LOADS_CONDA.search(shell_code) or (not has_conda and ACTIVATES.search(shell_code))
     advice = (
         "remove that line, since the job's conda packages are active already"
         if has_conda
@@ -492,14 +494,14 @@ def _about_absolute(paths: list[str], arguments: Words) -> Notes:
 def _split_by_size(
     collector: FileCollector,
     specs: list[FileSpec],
-    code: list[Path],
+    code_files: list[Path],
     sent_labels: list[str],
     notes: Notes,
     item_path_templates: list[str],
 ) -> tuple[list[str], list[str]]:
     """Return the shared files that go into the tarball, and those that are too large for it.
 
-    The files of `specs`, the `code`, and the files that are arguments are sent whatever their size.
+    The files of `specs`, the `code_files`, and files that are arguments are sent at any size.
     A file that a script merely mentions is sent only if it fits. `item_path_templates` are the
     command's paths with placeholders, such as "in/{}.fq". A description of the automatically chosen
     files is appended to `sent_labels`. Raises PackError.
@@ -512,7 +514,7 @@ def _split_by_size(
             f"a command can't open {absolute[0]} on another machine",
             "give --file a relative path, or share the folder with: grid set --share",
         )
-    sizes |= tarball.sizes_of(code)
+    sizes |= tarball.sizes_of(code_files)
     # Fill the tarball with the required files first, then with the mentioned ones, and then with
     # the shared libraries that any of them need.
     in_tarball, free_bytes = tarball.fit(sizes, tarball.BYTES_MAX)
@@ -548,8 +550,8 @@ def _split_by_size(
             )
     if sent_groups:
         sent_labels.append(auto_files.listed(sent_groups))
-    packed = dict.fromkeys([*in_tarball, *mentioned_files])
-    return [*packed], [path for path in too_large if path not in packed]
+    tarball_files = dict.fromkeys([*in_tarball, *mentioned_files])
+    return [*tarball_files], [path for path in too_large if path not in tarball_files]
 
 
 def _shared_folders(collector: FileCollector) -> set[Path]:

@@ -257,27 +257,29 @@ class Repair:
         for job, name in goal.unmet(census):
             lacking.setdefault(job, {})[job, name] = census.states[job, name]
         for job, states in lacking.items():
-            if (ended := self.jobs.archived.get(job)) is None:
+            if (archived_job := self.jobs.archived.get(job)) is None:
                 continue
             # A rank is (is borrowed, is the submitter), and lower is better.
             ranks = {
-                peer: (census.is_borrowed[peer], peer == first_leader(ended.spec))
+                peer: (census.is_borrowed[peer], peer == first_leader(archived_job.spec))
                 for peer in goal.machines(census)
-                if peer != self.jobs.me and self.access.runs(peer, ended.spec)
+                if peer != self.jobs.me and self.access.runs(peer, archived_job.spec)
             }
             if ranks and note is not None:
-                await note(f"handing over the results of {ended.spec.name}")
+                await note(f"handing over the results of {archived_job.spec.name}")
             # Try the preferred machines first, then also the submitter, and then borrowed ones.
             for worst_rank in sorted({*ranks.values()}):
                 targets = {peer for peer in ranks if ranks[peer] <= worst_rank}
-                await self._copy_job(ended, goal, Census(states, census.is_borrowed), targets)
+                await self._copy_job(
+                    archived_job, goal, Census(states, census.is_borrowed), targets
+                )
 
     async def _copy_job(
-        self, ended: ArchivedJob, goal: Goal, census: Census, targets: Collection[PeerId]
+        self, archived_job: ArchivedJob, goal: Goal, census: Census, targets: Collection[PeerId]
     ) -> None:
         """Have `targets` make the copies that one job's parts lack, until none will make more."""
         me = self.jobs.me
-        job = ended.job
+        job = archived_job.job
         counted = goal.machines(census)
         plan = CopyPlan(me, may_run=targets.__contains__)
         # This machine is not in `counted` if it is leaving, or is borrowed and the goal excludes
@@ -291,29 +293,31 @@ class Repair:
             # enter as unconfirmed, so the plan asks them too, and `_send` reports their answers.
             # `spread` marks an output file, and `vital` exempts it from the plan's limit on the
             # number of blobs.
-            size = self.adoption.size_of(ended, name)
+            size = self.adoption.size_of(archived_job, name)
             sources = census.states[job, name]
             plan.add(name, size, goal.copies, vital=True, spread=True, unconfirmed=sources)
         # Each order asks one machine to keep some parts. The plan is always given the time 0, so
         # its retry delays never expire, and a machine that has refused a part is not asked again. A
         # negative `wake_s` means that the plan has not scanned all parts yet.
         while (orders := plan.plan(0.0)) or plan.wake_s() < 0:
-            await for_each(partial(self._send, ended, plan, census), orders)
+            await for_each(partial(self._send, archived_job, plan, census), orders)
             # Stop if the job was removed meanwhile, or if this machine has begun to leave while the
             # plan still counts its copies.
             if job not in self.jobs.archived or (self.holdings.is_leaving and me in counted):
                 return
 
-    async def _send(self, ended: ArchivedJob, plan: CopyPlan, census: Census, order: Order) -> None:
+    async def _send(
+        self, archived_job: ArchivedJob, plan: CopyPlan, census: Census, order: Order
+    ) -> None:
         """Ask one machine to keep some parts, and enter its answer in `plan` and `census`."""
         names = [name for name, _ in order.blobs]
-        kept = names if order.peer == self.jobs.me else await self.adoption.ask(ended, order)
+        kept = names if order.peer == self.jobs.me else await self.adoption.ask(archived_job, order)
         if kept is None:
             plan.down(order.peer)
             return
         for name in names:
             if name in kept:
                 plan.kept(order.peer, name, 0.0)
-                census.states[ended.job, name][order.peer] = KEPT
+                census.states[archived_job.job, name][order.peer] = KEPT
             else:
                 plan.refused(order.peer, name, 0.0)

@@ -108,13 +108,13 @@ class ReuseRequests:
 
     async def answer(self, job: JobId, asker: PeerId) -> bytes:
         """Return the encoded answer for a machine of the job's owner. Raises ControlError."""
-        source = self.jobs.get(job)
+        known_job = self.jobs.get(job)
         hosted_job = self.jobs.hosted.get(job)
-        if source is None or self.queries.mesh.owner_of(asker) != source.spec.owner:
+        if known_job is None or self.queries.mesh.owner_of(asker) != known_job.spec.owner:
             raise _not_owner_error(job)
         hello = self.queries.mesh.hello(asker)
         # Refuse if the job used `OUTPUTS` (large files stored as blobs) and the asker lacks it.
-        if hello and features.OUTPUTS in set(source.describe().needs) - set(hello.features):
+        if hello and features.OUTPUTS in set(known_job.describe().needs) - set(hello.features):
             text = "reusing this job needs a later release of peergrid: update your machine"
             raise ControlError("refused", text)
         folder = self.jobs.folder / job.hex()
@@ -124,7 +124,7 @@ class ReuseRequests:
         try:
             reuse_record = codec.decode(folders.read(folder / folders.REUSABLE), keeping.Kept)
             signed = codec.decode(folders.read(folder / "spec"), SignedSpec)
-            key = keeping.env_key(reuse_record, job, self.membership.identity)
+            env_key = keeping.env_key(reuse_record, job, self.membership.identity)
             encoded_stages = await keeping.whole(reuse_record, job, self.store)
             blob = BlobRef(bytes(await self.store.put(encoded_stages)), len(encoded_stages))
         except (OSError, ValueError, RefusedError, *BLOB_ERRORS):
@@ -132,7 +132,7 @@ class ReuseRequests:
             # record was ever written. `_ask` turns these codes into the user's message.
             code = "no-room" if (folder / folders.REUSABLE_BLOBS).exists() else "too-old"
             raise ControlError(code, f"the results of job {short_id(job)} are not kept") from None
-        return codec.encode(_Answer(signed, blob, reuse_record.env_digest, key))
+        return codec.encode(_Answer(signed, blob, reuse_record.env_digest, env_key))
 
     async def prepare(
         self, spec: JobSpec, submission: Mapping[str, Any], pins: str
@@ -147,7 +147,9 @@ class ReuseRequests:
         # 1. Find the results, and check that they may be reused. From here on, `job` is the job
         # that has them, which may be an earlier one than the user named.
         named_job = await self.find(job, pins)
-        job, holders, old_spec, earlier, env_digest, key = await self.with_results(named_job, pins)
+        job, holders, old_spec, earlier, env_digest, env_key = await self.with_results(
+            named_job, pins
+        )
         if old_spec.in_place and not submission.get("retry"):
             text = f"job {short_id(job)} can't be reused, because it was submitted with --in-place"
             raise ControlError("not-reusable", text, f"type: grid retry {short_id(job)}")
@@ -162,7 +164,7 @@ class ReuseRequests:
             global_change = book.PACKAGES
         elif (
             old_spec.env != spec.env
-            or keeping.env_digest(submission.get("env") or {}, key) != env_digest
+            or keeping.env_digest(submission.get("env") or {}, env_key) != env_digest
         ):
             global_change = book.ENVIRONMENT
         elif old_spec.seed != spec.seed:
@@ -260,13 +262,20 @@ class ReuseRequests:
                     body = await self.answer(job, peer)
                 else:
                     _, body = await self.queries.request(peer, job, "reusable", {})
-                signed, ref, digest, key = codec.decode(body, _Answer)
+                signed, ref, env_digest, env_key = codec.decode(body, _Answer)
                 # A job's id is the hash of its spec, so this proves the spec to be genuine. The key
                 # is a 32-byte BLAKE3 key, or empty if the job had no `--env` variables.
-                if job_id(signed.payload) == job and len(key) in (0, 32):
+                if job_id(signed.payload) == job and len(env_key) in (0, 32):
                     data = await trio.Path(await self._fetch(ref, [peer], pins)).read_bytes()
-                    old = codec.decode(signed.payload, JobSpec)
-                    return Kept(job, holders, old, codec.decode(data, book.Earlier), digest, key)
+                    old_spec = codec.decode(signed.payload, JobSpec)
+                    return Kept(
+                        job,
+                        holders,
+                        old_spec,
+                        codec.decode(data, book.Earlier),
+                        env_digest,
+                        env_key,
+                    )
             except ControlError as error:
                 codes.append(error.code)
                 if error.code in ("refused", "not-owner"):
@@ -368,7 +377,7 @@ def _check_verified(job: JobId, old: JobSpec, new: JobSpec) -> None:
 
 
 def _check_kept_functions(
-    job: JobId, old: JobSpec, new: JobSpec, earlier: book.Earlier, kept: Sequence[str]
+    job: JobId, old: JobSpec, new: JobSpec, earlier: book.Earlier, kept_functions: Sequence[str]
 ) -> None:
     """Raise ControlError if `--keep-results-of` names a function that the job didn't call."""
     kinds = {kind_of(old), kind_of(new)}
@@ -376,7 +385,7 @@ def _check_kept_functions(
         return
     is_script = JobKind.COMMANDS not in kinds
     names = list(dict.fromkeys(stage.name for stage in earlier.stages if is_script))
-    for function in kept:
+    for function in kept_functions:
         if not any(book.is_named(name, [function]) for name in names):
             raise ControlError(
                 "not-reusable",

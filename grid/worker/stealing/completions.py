@@ -311,7 +311,9 @@ class CompletionQueue:
             and inline_bytes < limits.COMPLETION_BYTES_MAX
             and len(results) < RESULTS_MAX
         ):
-            stage, function, segment, lo, hi, body, elapsed_us = result = self._results.popleft()
+            stage, function, arguments_name, lo, hi, body, elapsed_us = result = (
+                self._results.popleft()
+            )
             receipt = self._receipt(result) if self._adds_receipts else b""
             size = payloads.size_of(body)
             inline = b""
@@ -327,7 +329,17 @@ class CompletionQueue:
                     return self._sign([], [], blobs)
             results.append(
                 ResultRange(
-                    stage, function, lo, hi, lo, inline, blob, size, elapsed_us, segment, receipt
+                    stage,
+                    function,
+                    lo,
+                    hi,
+                    lo,
+                    inline,
+                    blob,
+                    size,
+                    elapsed_us,
+                    arguments_name,
+                    receipt,
                 )
             )
             if receipt and sum(each.hi - each.lo for each in results) >= BATCH_TASKS_MAX:
