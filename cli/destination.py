@@ -94,7 +94,8 @@ def is_as_old(status: os.stat_result, time_ns: int) -> bool:
 def names_inside(given: list[str], prefix: str = "") -> list[str]:
     """Return names that don't lead out of a folder.
 
-    Leading `../` components and `prefix` are removed, unless two names would become the same.
+    Leading `../` components and `prefix`, such as "output/", are removed, unless two names would
+    become the same.
     """
     names = given
     while any(name.startswith("../") for name in names):
@@ -138,6 +139,7 @@ class Destination:
         self._home = home_folder()
         self._umask = umask.current()
         self._temporary = f".grid-{os.urandom(6).hex()}"
+        # These are `_resolve` (the real path) and `_is_startup` with caches, for use on folders.
         self._real = functools.lru_cache(FOLDERS_CACHED)(self._resolve)
         self._is_startup_folder = functools.lru_cache(FOLDERS_CACHED)(self._is_startup)
 
@@ -183,7 +185,8 @@ class Destination:
     ) -> bool:
         """Create a file, symbolic link or folder at `path`, depending on the type in `mode`.
 
-        `bodies` yields the file's content or the link's target. `staged` is a file with the same
+        `time_ns` is the file's modification time, or 0 if that is unknown. `bodies` yields the
+        file's content or the link's target. `staged` is an already downloaded file with the same
         content, which is moved to `path` if possible. Return False for a link whose target is
         outside the bounds or is a startup file. Raises OSError.
         """
@@ -219,7 +222,10 @@ class Destination:
         return os.path.realpath(path) if os.path.islink(path) else path
 
     def _is_startup(self, path: str, base: str) -> bool:
-        """Return whether `path`, or a folder of it that does not contain `base`, is for startup."""
+        """Return whether `path` or one of its ancestors is a startup file or a folder of them.
+
+        The search goes upwards, and ends before it would check `base` or an ancestor of `base`.
+        """
         if lies_within(base, path):
             return False
         folder, name = os.path.split(path)
@@ -231,7 +237,7 @@ class Destination:
             os.path.lexists(os.path.join(path, mark)) for mark in STARTUP_MARKS
         ):
             return True
-        # Continue with the parent folder. `_is_startup_folder` is this method with a cache.
+        # Continue with the parent folder.
         return self._is_startup_folder(folder, base)
 
     def _link(self, path: str, bodies: Iterable[bytes]) -> bool:
@@ -311,6 +317,7 @@ class Destination:
             os.chmod(path, new)
 
     def _replacing_mode(self, mode: int, old_mode: int) -> int:
+        """Return the mode of a file that replaces one with `old_mode`, as `_inherit` explains."""
         return old_mode & 0o777 if mode == 0o666 else mode & (~self._umask | old_mode)
 
 

@@ -60,6 +60,8 @@ def retry(
     # For each selected job, the ids of the new jobs that were submitted for it and its dependents.
     retries: dict[str, list[str]] = defaultdict(list)
 
+    # `repair` and `follow` use `selection`, `home`, `client` and `pipeline`, which the `with` block
+    # at the end sets before it calls them.
     def repair(job_id: str) -> int:
         """Resubmit one selected job and the dependents that have failed because of it."""
         # The job may have been retried already, as a dependent of another selected job.
@@ -78,6 +80,7 @@ def retry(
             )
         # Variables that none of the old jobs had go to the first job only.
         variables[to_retry[0].id] += env_values.keys() - needed_names
+        # A job that has `stages` has made calls, whose finished results the retry may reuse.
         if to_retry[0].in_place and to_retry[0].stages and not keep_finished:
             console.note(
                 "a file that you edited while the job was still running counts as unchanged: "
@@ -100,7 +103,7 @@ def retry(
             # From here on, `dependencies_of` gives the new job in place of the old one.
             pipeline.add(new_id)
             pipeline.due.discard(old_job.id)
-            reruns.inherit(home, new_id, old_job.id)
+            reruns.inherit(home, new_id, old_job.id)  # Copy the saved `grid submit` line.
         # Without `--detach`, `follow` supplies the exit status.
         return status if detach else 0
 
@@ -125,6 +128,9 @@ class _Pipeline:
 
     Jobs of one name that repeat each other are *attempts* at the same work. The id of the
     first attempt, their *origin*, stands for all of them.
+
+    A job's `Description` lists its dependencies in `after`. One with `must_succeed` makes the job
+    fail if it fails. For the others, the job only waits until they have ended.
     """
 
     def __init__(self, client: Client, selected_ids: list[str]) -> None:
@@ -137,7 +143,7 @@ class _Pipeline:
         self._order: dict[str, int] = {}
         """Each origin's position in a topological order, in which dependencies come first."""
         self._dependents: dict[str, set[str]] = defaultdict(set)
-        """Maps a job to the jobs that depend on it. Each is named by its first attempt's id."""
+        """Maps each origin to the origins of the jobs that depend on it."""
         # A job names its dependencies, but not its dependents or its retries. To find those, we
         # scan the list of jobs. Each job costs a request, so the scan is limited to the same
         # owners, and to the time since the first attempt at a selected job or at one of its
@@ -212,7 +218,7 @@ class _Pipeline:
         ]
 
     def _failed_dependency(self, job: Description, to_retry: Container[str]) -> Description | None:
-        """Return a dependency that still blocks `job` after the `to_retry` jobs are retried."""
+        """Return a dependency that still blocks `job` once those in `to_retry` are retried."""
         dependencies = (self._latest(each.id) for each in job.after or () if each.must_succeed)
         blocking = (
             each for each in dependencies if each.state in UNSUCCESSFUL and each.id not in to_retry
@@ -220,7 +226,7 @@ class _Pipeline:
         return next(blocking, None)
 
     def _obstacle(self, job: Description, to_retry: Container[str]) -> str:
-        """Return why a dependent can't be retried along with the `to_retry` jobs, or ""."""
+        """Return why a dependent can't be retried along with the jobs in `to_retry`, or ""."""
         if job.state == CANCELLED:
             return f"it was cancelled. To run it, type: grid retry {short(job.id)}"
         try:
@@ -296,6 +302,8 @@ def _check(home: Home, client: Client, job: Description) -> list[str]:
 
     For a job with `--in-place`, an edited file raises UsageError instead.
     """
+    # The peer looks for edits in this folder. `in_place` is the folder in which such a job works.
+    # `of_job` is the one from which the job was submitted here, or "" if that is unknown.
     folder = os.fsencode(job.in_place or folders.of_job(home, job.id))
     answer = client.ask(Retryable, "retryable", job=job.id, folder=folder)
     if answer.edited and job.in_place:

@@ -137,8 +137,9 @@ class Job:
     module: Runnable | None = None
     """The module that `-m` names, or the tool of `--as-is`. `script` is then its file."""
     reuse: str | None = None
+    """The earlier job whose results `--reuse` takes, as the user named it."""
     kept: Sequence[str] = ()
-    """The values of `--keep-results-of`."""
+    """The functions or programs whose old results count despite changes (`--keep-results-of`)."""
     after: list[dependencies.Wanted] = field(default_factory=list)
     """The jobs for which this one waits."""
     typed: Sequence[str] = ()
@@ -259,7 +260,10 @@ def _dry_run(job: Job) -> int:
 
 
 def _submit(job: Job, local_peers: int | None, notify: str | None) -> int:
-    """Run the job on this machine's grid or on a local grid, and return the exit status."""
+    """Run the job on this machine's grid or on a local grid, and return the exit status.
+
+    `local_peers` is the N of `--local N`, or None without that option.
+    """
     home = Home.open()
     if job.after and local_peers is not None:
         raise UsageError("a job that waits for another can't have --local", "leave out --local")
@@ -282,6 +286,7 @@ def _submit(job: Job, local_peers: int | None, notify: str | None) -> int:
                 return _run(job, home, client, staging, on_accepted)
     from cli.peer_process.local import LocalGrid
 
+    # A job can work in place only in a folder that the peers share for writing.
     shares = [f"{os.getcwd()}:rw"] if job.in_place else []
     with LocalGrid(local_peers, shares) as grid, staging_folder(grid.staging) as staging:
         # The script is packed while the first peer is starting, to save time.
@@ -346,6 +351,7 @@ def detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> i
                 job_id = typed(Accepted, data).job
                 on_accepted(job_id)
                 home.remember_job(job_id)
+                # Save the folder and the command line from which the job was submitted.
                 folders.remember(home, job_id)
                 job.remember(home, job_id)
             elif name == "copying":
@@ -452,7 +458,9 @@ def _follow(
 ) -> int:
     """Submit the job, show it until it ends, download its files, and return the exit status.
 
-    `peer_folder` is the folder of the peer. `home` is None if that peer belongs to a local grid.
+    `peer_folder` serves to reconnect to the peer, which replaces `output_stream.client`. `home` is
+    where the job is remembered for later commands. It is None for a local grid, which they can't
+    reach.
     """
     from cli.staging import Staging
 
@@ -461,6 +469,7 @@ def _follow(
     output = Path(output_option) if output_option else None
 
     def accepted(id_: str) -> None:
+        """Announce the job. `output_stream`, which is made below, calls this from its `run`."""
         on_accepted(id_)
         if is_terminal(sys.stderr):
             console.say_line(
@@ -475,6 +484,8 @@ def _follow(
         if home is not None:
             home.remember_job(id_)
             folders.remember(home, id_)
+        # Have the peer download finished output files while the job runs. `Staging` is the hidden
+        # folder in which they wait, and is unrelated to the submission's `staging_folder`.
         if home is not None and not job.in_place:
             output_stream.staging = Staging(id_, output or Path(os.curdir))
             output_stream.staging.begin(output_stream.client)
@@ -488,6 +499,7 @@ def _follow(
         stream = client.stream("submit", submission=submission, detach=False)
         outcome = output_stream.run(stream, accepted)
         status = status_of_outcome(outcome)
+        # After a job in place, refresh this machine's NFS cache so that the job's files show.
         see_files(output_stream.client, output_stream.job)
         report_end(output_stream.client, output_stream.job, outcome)
         _download_files(output_stream, job, output, status)
@@ -524,6 +536,8 @@ def _download_files(
         # gzip, gets a made-up path in the working folder.
         script = Path(job.command.program.file or "program") if job.command else job.script
         if output is None:
+            # Each file goes where a local run would have put it. That may be above the working
+            # folder if the user's arguments name such a path.
             arguments = job.command.mentioned if job.command else job.arguments
             fetch_in_place(output_stream.client, output_stream.job, files, script, arguments)
         else:
@@ -618,6 +632,8 @@ def _send_replaceable(job: Job, options: OptionValues) -> None:
     """
     from grid.packing.commands.sources import replaceable
 
+    # A source is an option that supplies items, such as `--each-line`. `replaceable` gives a file's
+    # relative path, or "" if no job could write the file, as for a pipe.
     paths = [source.file for source, _ in job.command.sources] if job.command else []
     if job.stdin and (path := replaceable(job.stdin)):
         options["stdin-path"] = path

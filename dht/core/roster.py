@@ -114,7 +114,9 @@ class Roster:
         self._bytes_by_quota: Counter[object] = Counter()
         """The bytes in use of each quota."""
         self._uses: dict[tuple[bytes, bytes], list[Admitted]] = {}
-        """The admissions by (the invite's public key, the hash of its terms)."""
+        """The admissions by (the invite's public key, the hash of its terms). Unlike the result of
+        the method `uses`, a list is unsorted and may have several admissions of one machine.
+        """
         self._withdrawals: dict[bytes, list[Withdrawal]] = {}
         """The withdrawals by the invite's public key."""
 
@@ -147,6 +149,7 @@ class Roster:
                 return ()
             visited_names.add(name)
             # A renewal leads to the same member's previous certificate, which is not listed again.
+            # Both have the same `subject`: the key, the roles and the owner.
             if not lineage or lineage[-1].subject != chain[-1].subject:
                 lineage.append(chain[-1])
             admitted = self.statements.get(name)
@@ -193,8 +196,8 @@ class Roster:
         ranked_uses = self.uses(invite, terms)
         assert ranked_uses[0].grant is not None
         inviter = ranked_uses[0].sponsor[-1].key
-        # The winners are the best-ranked machines up to the invite's limit, and all that the
-        # inviter admitted itself.
+        # The winners are the best-ranked machines up to the invite's limit (`grant.uses`), and all
+        # that the inviter admitted itself.
         signed_by_inviter = {use.claim.key for use in ranked_uses if signer(use) == inviter}
         winners = signed_by_inviter | {
             use.claim.key for use in ranked_uses[: ranked_uses[0].grant.uses]
@@ -265,6 +268,7 @@ class Roster:
         verify_statement(self._grid, statement)
         # The signer must still be a member. An admission is exempt: its chain is the new member's,
         # and peers need even a void admission in order to know that its certificate is void.
+        # `ANY_TIME` skips the check for expiry, but not that for revocation.
         if not isinstance(statement, Admitted):
             self.amendments.check(statement.chain, ANY_TIME if vouched else now_s)
         if isinstance(statement, Extension):
@@ -331,6 +335,8 @@ class Roster:
         match statement:
             case Revocation():
                 self.amendments.revoked.update(statement.keys)
+                # The admin has chosen to keep these members, although their chains may pass through
+                # a revoked key.
                 self.amendments.kept.update(statement.kept)
             case Extension():
                 self.amendments.extended[statement.chain[-1].subject] = statement.until_s
@@ -374,7 +380,9 @@ class Roster:
         machines. Revocations are never dropped.
         """
         amendments = self.amendments
-        # A void admission must stay, because its certificate would be valid again without it.
+        # `holds` is true for a chain that is neither expired, revoked nor void. This copy leaves
+        # out `void`: a void admission must stay, because its certificate would be valid again
+        # without it.
         ignoring_void = Amendments(
             revoked=amendments.revoked, kept=amendments.kept, extended=amendments.extended
         )

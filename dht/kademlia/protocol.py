@@ -139,6 +139,8 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         self._gone_s = BoundedTable[bytes, float](GONE_MAX, lambda id_, _: self.left.discard(id_))
         # The ids of the peers in `_gone_s` that announced their shutdown.
         self.left: set[bytes] = set()
+        # This notices members that other peers keep reporting, but that never answer us. It serves
+        # only to inform the user.
         self.indirect_reports = IndirectReports()
         self.attention = trio.Event()
         # The time at which a contact was last removed for not answering.
@@ -157,6 +159,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         """Record that a member has just proven to be alive at the address of `contact`."""
         if contact.id == self.source_node.id:
             return
+        # `rpc.states` has what we know about each peer, whether or not it is in the routing table.
         state = self.rpc.states.of(contact.id)
         state.heard_s, state.heard_at, state.misses = trio.current_time(), contact.address, 0
         self.suspects.pop(contact.id, None)
@@ -298,6 +301,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             self.rpc.counters["bad_certificate"] += 1
         if not self.introductions.is_member(sender.key):
             return Kind.WHO, b""
+        # `want` is the public key whose chain the sender asks for.
         chain = self.chain_of(hello.want) or ()
         return Kind.ANSWER, encode(
             Welcome(chain[hello.offset : hello.offset + CERTIFICATES_MAX], len(chain))
@@ -318,8 +322,11 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
 
     def rpc_find_value(self, sender: Contact, value: Value) -> Values:
         """Return one page of the records under a key (see `dht.core.messages.Value`)."""
+        # A large grid stores records near their key, and also near its bitwise complement, the
+        # antipode. The place decides only which contacts are returned.
         place = antipode(value.key) if value.at_antipode else value.key
         contacts = self._infos(place, sender, VALUE_CONTACTS_MAX) if value.page == 0 else ()
+        # `value.kind` is a kind of record, or "" for all. It is unrelated to a datagram's `Kind`.
         records = self.storage.records(value.key, value.kind)
         # Page n starts at the record with index n - 1. Pages 0 and 1 thus start at the same record,
         # but page 0 also has the contacts, which may leave no room for it. In the answer, a next
@@ -341,6 +348,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             verify_record(self.membership.grid, record, self.clock())
             chain = self.chain_of(record.issuer)
             if chain is None:
+                # The sender must give us the issuer's certificates, and then ask again.
                 return Stored(NEED_CHAIN)
             return Stored(STORED if self.keep(record, chain) else STALE)
         except RecordError:
@@ -364,6 +372,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             for c in nearest
             if len(c.ip) <= HOST_CHARS_MAX and (is_loopback(asker.ip) or not is_loopback(c.ip))
         ]
+        # Leave a few bytes for the encoding of the message around the list.
         while len(encode(infos)) > BODY_BYTES_MAX - 8:
             infos.pop()
         return tuple(infos)
@@ -378,7 +387,8 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         except Unanswered:
             self.missed(contact, asked_s)
             raise
-        # An answer through the tunnel says nothing about the address that was tried.
+        # The tunnel carries datagrams over TCP, and finds a peer by its id. An answer through it
+        # says nothing about the UDP address that was tried, so the table keeps its address.
         table_entry = self.router.get(contact) if self.rpc.is_tunnelled(contact.id) else None
         self.heard(table_entry or contact)
         return answer

@@ -112,7 +112,7 @@ class Pool:
             enforced_limit = processes if processes == 1 or processes < slots() else None
         self._limit = processes
         """The pool's size, or None for the whole grid. It sets the number of chunks, even if the
-        executor need not enforce it.
+        executor's `enforced_limit` is None.
         """
         self._initializer = initializer
         self._executor = Executor(enforced_limit, initializer, tuple(initargs), options=options)
@@ -278,6 +278,8 @@ class Pool:
             prepared = self._executor._prepare(func)
             wrapper = Fixed(_call_each, prepared) if for_chunks else Fixed(prepared)
             vars(wrapper).update(dict.fromkeys(("__name__", "__qualname__"), function_name(func)))
+            # This key identifies the pool's initializer. In a worker, the functions with the same
+            # key share one `__main__`, and so see the globals that the initializer has set.
             wrapper.pool = self._executor._number
             if _is_global(func) and len(self._wrappers) < PREPARED_MAX:
                 self._wrappers[func, for_chunks] = wrapper
@@ -293,7 +295,9 @@ class Pool:
         if names is None:
             # Find the script's globals that `func` reads and that existed when the pool was made.
             # `uses.values` has a getter for each variable that it uses, and `uses.bound` the names
-            # that it assigns. The test with `is` leaves out other variables of the same name.
+            # that it assigns. Tasks get their own value for a name that they or the initializer
+            # assign, so such names are left out. The test with `is` leaves out a closure's or
+            # another module's variable of the same name.
             uses = uses_of(func)
             assigned_in_workers = uses.bound | uses_of(self._initializer).bound
             inherited_names = uses.values.keys() & (
@@ -357,6 +361,7 @@ class Pool:
         function = self._wrap(func, for_chunks=chunk_size > 1)
 
         def start(chunk: list[Any], on_settled: OnDone) -> Future[Any]:
+            """Submit one chunk. `on_settled` tells the iterator that the call has ended."""
             if chunk_size > 1:
                 args = zip(chunk), bound_args, keywords
                 return self._executor._start(function, args, {}, None, on_settled)
@@ -418,6 +423,7 @@ def _split(func: Any) -> tuple[Function, Args, Kwargs]:
         return function, (*bound_args, *func.args), keywords | func.keywords
     if type(func) is types.MethodType and not isinstance(func.__self__, type):
         return func.__func__, (func.__self__,), {}
+    # An instance of one of the user's own classes is split like its bound `__call__` method.
     if callable(func) and is_own(type(func)) and not isinstance(func, type):
         return _split(func.__call__)
     return func, (), {}
@@ -438,6 +444,7 @@ def _is_global(func: object) -> bool:
     """Return True for a function that the standard pool would send by its name."""
     if isinstance(func, types.BuiltinFunctionType):
         return isinstance(getattr(func, "__self__", None), types.ModuleType)
+    # Lambdas and nested definitions have `<lambda>` or `<locals>` in their names.
     return isinstance(func, types.FunctionType | type) and "<" not in func.__qualname__
 
 

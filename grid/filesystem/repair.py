@@ -112,6 +112,7 @@ class Repair:
         # Step 1. The catalogue's entries are copied before the survey (see `_reconcile_holders`).
         contents_before = list(state.contents.values())
         applied = self._replica.applied
+        # The request also carries `standing`, from which each peer learns who leads the catalogue.
         statuses = await self._peers.survey(self._replica.standing)
         now_s = trio.current_time()
         # These peers fell silent less than `GONE_S` ago, and may only be restarting.
@@ -121,8 +122,9 @@ class Repair:
             if peer not in statuses and now_s - at_s < GONE_S
         }
         self._seen_s = expected_back | dict.fromkeys(statuses, now_s)
-        # `applied` changes with the catalogue, and a peer's `version` with its copies. The quotient
-        # changes every `IDLE_S`, which forces a full round.
+        # `applied` changes with the catalogue, and a peer's `version` with its copies. `stores` is
+        # true if the peer accepts new copies. The quotient changes every `IDLE_S`, which forces a
+        # full round.
         round_inputs = (
             applied,
             expected_back,
@@ -133,8 +135,10 @@ class Repair:
             return False
         # Step 2. A peer that fails to send its list is left out of the rest of the round.
         inventoried_peers = await self._reconcile_holders(contents_before, statuses)
-        # Step 3. `state.contents` has all known blobs, and `state.links` those that have a path. A
-        # plan limits what each peer fetches, so the blobs nearest to being lost come first.
+        # Step 3. `state.contents` has all known blobs, and `state.links` those that have a path.
+        # `repair` and `balance` fill `plan.fetch` and `plan.drop`, which have a list for each peer.
+        # A plan limits what each peer fetches, so the blobs nearest to being lost come first.
+        # `kept` gives a blob's holders that are reachable and accept copies.
         plan = PlacementPlan(inventoried_peers)
         live_contents = sorted(
             (state.contents[blob] for blob in state.links),
@@ -160,6 +164,7 @@ class Repair:
         async def fetch(peer: PeerId) -> None:
             copied_blobs.extend(await hold(self._peers, peer, plan.fetch[peer]))
 
+        # `each` runs the calls concurrently, and ignores those that raise `NoAnswer`.
         await each(plan.fetch, fetch)
         # Failed requests and the ageing of garbage don't show in `round_inputs`. The next round
         # must therefore run in full if this one had any work, has garbage waiting or missed a list.
@@ -226,6 +231,7 @@ class Repair:
         """Return a peer's undamaged copies, which are cached until it reports a new `version`."""
         if peer not in self._inventories or self._inventories[peer][0] != version:
             held: list[BlobId] = []
+            # The list is sorted. Each request names the last blob so far, or b"" at the start.
             for _ in range(INVENTORY_PAGES_MAX):
                 if not (
                     page := await self._peers.ask(

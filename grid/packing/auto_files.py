@@ -93,7 +93,9 @@ class Group:
     fallback: Group | None = None
     """A smaller group to pack if this one does not fit."""
     is_input: bool = False
-    """True if the script reads these files only through `grid.files` or `grid.sql`."""
+    """True if the script reads these files only through `grid.files` or `grid.sql`. Those fetch on
+    demand, so large files needn't be on each machine before its tasks start.
+    """
     is_listed: bool = False
     """True if the script lists these files, as with `glob`. If they were not sent, the listing
     would be empty instead of failing, and the script would silently give a wrong result.
@@ -139,7 +141,9 @@ class FileCollector:
     argument_paths: list[Path] = field(default_factory=list)
     """Paths in the script's arguments. They may be sent even from outside the base folders."""
     is_withheld: Callable[[str], bool] = lambda path: False
-    """Says whether a file stays here although a mentioned folder or pattern includes it."""
+    """Says whether a file, such as one with credentials, stays here although a mentioned folder or
+    pattern includes it.
+    """
     _match_cache: dict[tuple[str, str], Sizes | None] = field(default_factory=dict)
     """The cached results of `_matching`, by (folder, pattern)."""
     _listings: dict[str, list[tuple[str, str, int]] | None] = field(default_factory=dict)
@@ -175,6 +179,8 @@ class FileCollector:
             group = self._add(path, is_input)
             # A single mention outside `grid.files` and `grid.sql` clears the flag.
             group.is_input &= is_input
+            # `path_literals` passes a listing such as `os.listdir("data")` as a `ROOTED` pattern.
+            # `has_magic` is true for text with glob wildcards.
             group.is_listed |= text.startswith(ROOTED) and patterns.has_magic(text)
         # Nothing can be sent. The cause may be a link out of the base folders, a location outside
         # them, or a leading dot. These are recorded in `links`, `outside` and `hidden`.
@@ -469,7 +475,7 @@ class FileCollector:
             )
         else:
             candidates = _glob_files(folder, pattern)
-        # `_may_send` is slow, so a plain file takes the verdict on its folder.
+        # `_may_send` is slow, so a readable file that is no link takes the verdict on its folder.
         is_folder_allowed = functools.cache(self._may_send)
         for examined_count, (path, size) in enumerate(candidates):
             is_readable_non_link = not os.path.islink(path) and os.access(path, os.R_OK)
@@ -510,7 +516,7 @@ class FileCollector:
         Return the chosen files, the included groups and the omitted groups. The files in `known`
         are packed anyway, so they don't count against `room`.
         """
-        sent_paths: OrderedSet = dict.fromkeys(known)
+        sent_paths: OrderedSet = dict.fromkeys(known)  # This stays `known` plus `chosen`.
         chosen: list[str] = []
         included: list[Group] = []
         omitted: list[Group] = []

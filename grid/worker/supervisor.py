@@ -67,7 +67,11 @@ ASKED_MAX = 16
 asks for the use of one optional protocol feature.
 """
 ON_PURPOSE = frozenset({"dropped", "idle"})
-"""If a worker is killed for one of these reasons, its task is not to blame."""
+"""If a worker is killed for one of these reasons (`Child.why`), its task is not to blame.
+
+The reason "dropped" is also given when this peer interrupts a task that is still wanted. Only
+`Bundle.dropped` says which tasks must not be queued again.
+"""
 
 
 class SupervisedRunner(Protocol):
@@ -75,6 +79,7 @@ class SupervisedRunner(Protocol):
 
     slots: Slots
     party: Party
+    """The job, as it competes with other jobs for this machine."""
     scheduler: SchedulerLink
     queue: TaskQueue
     store: SegmentStore
@@ -213,6 +218,7 @@ class WorkerSupervisor:
         self._runner.slots.fill()
         try:
             async for message, data in child.frames:
+                # A disowned worker was killed, and even what it had already sent must not count.
                 if not worker.is_disowned:
                     self._handle(worker, message, data)
         finally:
@@ -239,6 +245,7 @@ class WorkerSupervisor:
             case wire.Slow():
                 # This describes a single task for the job's trace, while it runs or when it ends.
                 self._runner.tracer.slow(worker, message)
+                # The scheduler hears at once that a task is running.
                 if not message.has_ended:
                     self._runner.task_begins()
             case wire.Waiting():
@@ -288,11 +295,14 @@ class WorkerSupervisor:
                 # calls, so their worker is killed when the leader changes. `wire.Need` is the
                 # exception: it only asks to use a protocol feature, and can be repeated to a new
                 # leader. We keep these requests in `only_asked` until the task makes a real call.
+                # `depends_on_leader` is true once it has.
                 if isinstance(message, wire.Need) and not worker.depends_on_leader:
                     worker.only_asked = [message, *worker.only_asked][:ASKED_MAX]
                 else:
                     worker.only_asked = []
                 worker.has_nested_calls = True
+                # A page of arguments may arrive as a file. If `adopt` can't take the file over, it
+                # kills the worker and returns None.
                 body = (
                     worker.adopt(self._runner.spool, message.path)
                     if isinstance(message, wire.Page) and message.path
@@ -318,7 +328,7 @@ class WorkerSupervisor:
         self._runner.scheduler.result(
             bundle.stage, message.lo, message.hi, body, message.elapsed_us
         )
-        if message.final:
+        if message.final:  # This is the bundle's last report.
             self._runner.slots.fill()
         # The trace comes last, so that neither the caller nor the worker waits for it.
         self._runner.tracer.reported(worker, bundle, message.lo, message)
@@ -329,10 +339,12 @@ class WorkerSupervisor:
         if bundle is None or message.index != bundle.at or bundle.at >= bundle.hi:
             worker.end("broke the protocol")
             return
+        # `noted` adds a note that names the task to the failure.
         message = self._runner.tracer.noted(worker, bundle, message)
         self._progress(worker, bundle, message.index + 1, message)
         self._runner.tracer.reported(worker, bundle, message.index, message)
         if not worker.may_blame_leak(bundle, message.index, message):
+            # `with_limit` adds the task's memory limit to the text of a MemoryError.
             self._fail(worker, bundle.stage, worker.with_limit(message), data)
         # A retired worker is already being killed, but it ran this task before the signal arrived.
         # It may have been retired because an earlier task also ran out of memory. Its slot has then
@@ -349,7 +361,7 @@ class WorkerSupervisor:
     def _fail(self, worker: WorkerHandle, stage: int, failure: wire.Failed, data: bytes) -> None:
         """Report a failure once the task's last checkpoint has been saved for its retry."""
         if error := self.blame_machine(f"{failure.message}\n{failure.traceback}"):
-            self._runner.fail(error)
+            self._runner.fail(error)  # This ends the job on this machine, and fails no task.
             return
         report: Callable[[], None] = partial(self._runner.scheduler.failure, stage, failure, data)
         if self._runner.store.stages[stage].options.retries and worker.child.has_descendants():
@@ -403,6 +415,7 @@ class WorkerSupervisor:
         # An idle worker's first report shows a bundle's overhead: the time not spent in tasks.
         if bundle.began_s is not None and bundle.at == bundle.lo:
             stage.pace.record_cost(trio.current_time() - bundle.began_s - elapsed_s)
+        # `attempts` has the attempt number of each task that is being retried.
         if stage.attempts:
             forget_tasks(stage.attempts, bundle.at, at)
         self._start_failures = 0
@@ -464,8 +477,9 @@ class WorkerSupervisor:
         tracer = self._runner.tracer
         death = tracer.noted(worker, culprit, worker.death(culprit, index)) if culprit else None
         tracer.ended(worker, death)
-        # An interrupted task's next run is a new attempt. Commands are exempt, because they compare
-        # their attempt with their allowed retries.
+        # An interrupted task's next run is a new attempt. The tasks of a command job are exempt:
+        # they compare their attempt number with their allowed retries, so an interruption would use
+        # one up.
         if (
             not counts_as_failure
             and not self._runner.runs_commands

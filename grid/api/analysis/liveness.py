@@ -120,7 +120,7 @@ class Later:
         `ATTRIBUTE` or `CALLED`.
         """
         self.roots: list[tuple[Any, set[Path]]] = []
-        """The current values of those variables and attributes, each with its paths."""
+        """The current values of the variables and attributes in `paths`, each with its paths."""
         self.sure: list[tuple[str, Any, set[Path]]] = []
         """The name, the current value and the paths of each variable that is sure to be read."""
         # Turn the names into objects, starting with the globals of each module on the stack.
@@ -140,7 +140,8 @@ class Later:
                 for name in namespace
             }
             self._add_roots(namespace, reads_of_locals)
-            # Only the innermost frame has sure reads.
+            # Only the innermost frame, whose position is first in `by_frame`, has sure reads. In a
+            # recursion, outer frames may have the same position, and must not replace them.
             if (key, position) == next(iter(by_frame), None) and not self.sure:
                 values = frame.f_globals | namespace
                 self.sure = [(name, values.get(name), each) for name, each in sure_reads.items()]
@@ -281,7 +282,9 @@ def _names_read(
                 overwritten = scope.overwritten_after(position)
             frame_reads = found.by_frame.setdefault((key, position), {})
             for name, path in scope.read_after(position):
-                # Skip a read that passes through an overwritten attribute or key.
+                # Skip a read that passes through an overwritten attribute or key. A path's last
+                # element says how the value is used, and those before it are the steps to the
+                # value. `STORED` means that the value is replaced and not read.
                 if overwritten.isdisjoint((name, *path[:-1])) or path[-1] == STORED:
                     pending.append((name, path))
                     frame_reads.setdefault(name, set()).add(path)
@@ -289,7 +292,8 @@ def _names_read(
     while pending:
         name, path = pending.pop()
         found.paths.setdefault(name, set()).add(path)
-        # For a method call such as `x.fit(data)`, the path is itself the summary.
+        # A method call such as `x.fit(data)` gives the name `.fit` paths such as `(CALLED,)`. Each
+        # has one of `CALLS`, which describe the call, and is its own summary.
         is_call = name[0] == "." and path[0] in CALLS
         found.names.setdefault(name, set()).update(path if is_call else summary(path))
         # An attribute that is read or called is also listed without its dot.
@@ -427,8 +431,8 @@ class _Scope:
             ):
                 yield name, path
             # Otherwise the read may still come in the next round of a loop around the call. The
-            # exception is the path of `grid.submit(work, rows[i])`: we assume that the next round
-            # sends another item.
+            # exception is `grid.submit(work, rows[i])`, in which a computed index (`ANY`) picks an
+            # item that is `SENT` to a task. We assume that the next round sends another item.
             elif path != (ANY, SENT):
                 for (start, end), iterable_span in loops:
                     repeats = start <= position <= end and not _within(position, iterable_span)
@@ -505,6 +509,7 @@ class _Scope:
         That is so if each block that contains `at` also contains `other`. A loop's iterable is
         exempt, because it is evaluated even if the loop has no rounds.
         """
+        # A branch's `exempt` is the other arm of its `if`, which never overlaps the block.
         return all(
             _within(other, block)
             for block, exempt in self._branches + self.loops

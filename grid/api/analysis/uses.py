@@ -73,8 +73,10 @@ class Uses(NamedTuple):
     bound: set[str]
     """The names of the globals, closure variables and attributes that `codes` assign to."""
     values: Variables
-    """The entries of `variables`, and getters for the other objects that a call gets: the user's
+    """A superset of `variables`. It adds getters for the other objects that a call gets: the user's
     own instances, the object of a bound method, defaults, and the arguments of a partial.
+
+    In the example above, `variables` has "results" and ".weights", and `values` also has "model".
     """
     scalars: set[str]
     """The keys of the entries in `values` that can't be modified, because they are defaults or a
@@ -100,7 +102,7 @@ def uses_of(function: Any, loaded: Container[str] = sys.modules) -> Uses:
         try:
             search.visit(search.unwrapped(search.pending.pop()))
         except Exception as error:
-            unknown.warn(error)
+            unknown.warn(error)  # Tell the user that lost changes may go unnoticed.
             is_complete = False
     return Uses(
         search.codes,
@@ -240,7 +242,7 @@ class _Search:
                 self.bound.update(set(operands(code, "STORE_DEREF")) & set(code.co_freevars))
 
     def _peek_global(self, namespace: Any, name: str) -> Any:
-        """Return a global from the namespace `namespace`, without triggering a lazy import."""
+        """Return a global from `namespace`, without triggering a lazy import."""
         return peek(namespace.get(name), self._loaded)
 
     def _add_arguments(self, args: Args | None, keywords: Kwargs | None) -> None:
@@ -253,8 +255,8 @@ class _Search:
     def _add_variable(self, keys: tuple[str, ...], get: Callable[[], Any]) -> None:
         """Record a variable under `keys`. `get` returns the variable's value.
 
-        If the value is one of the user's classes or an instance of one, record the value's
-        attributes instead.
+        If the value is one of the user's classes or an instance of one, its attributes go into
+        `variables` instead, and the value itself into `others`.
         """
         self.pending.append(value := get())
         if (

@@ -113,6 +113,8 @@ class InProcess(Session):
         script = script_path()
         options = script_header.options_of(script)
         self._folder = TemporaryFolder()
+        # A peer would send this description of the job. The ids of the job and the peer are made
+        # up, and `spool` is the folder for temporary files.
         self.setup = wire.Setup(
             role="driver",
             job=secrets.token_hex(32),
@@ -138,6 +140,7 @@ class InProcess(Session):
         self._attempt: contextvars.ContextVar[Attempt | None]
         self._attempt = contextvars.ContextVar("attempt", default=None)
         self.attempt = self._attempt.get
+        # The cache of `grid.put` objects asks which task is reading an object.
         cache.running_task = self._running.get
         self._retries: int = options.get("retries", 0)
         self._stage_numbers = itertools.count()
@@ -167,6 +170,8 @@ class InProcess(Session):
         kwargs: Kwargs,
     ) -> Any:
         """Run the call, and return a future that is already done."""
+        # The call's arguments become the only item of a segment. `class_table` collects the pickles
+        # of the classes that they use.
         class_table = ClassTable()
         writer = serialize.SegmentWriter(segment_format.CALL, class_table)
         pickled_arguments = pickle_call(args, kwargs, class_table)
@@ -184,6 +189,7 @@ class InProcess(Session):
                 pickled_arguments = placeholders.filled(
                     pickled_arguments, [dependency.segment for dependency in futures]
                 )
+                # This flag makes `bind` replace any `grid.put` references with their objects.
                 writer.flags = segment_format.HAS_REFS
             writer.add_pickled(pickled_arguments)
             value = self.run(function, writer, options, stage_and_index[0], stage_and_index[1])
@@ -294,6 +300,7 @@ class InProcessMap:
         self._number = number
         self._function = function
         self._options = options
+        # Each item is a single argument (`ONE`), or a tuple of arguments (`MANY`).
         self._kind = segment_format.ONE if len(iterables) == 1 else segment_format.MANY
         self._items: Iterator[Any] = (
             iter(iterables[0]) if len(iterables) == 1 else zip(*iterables, strict=False)

@@ -89,7 +89,7 @@ class Session:
     (`grid.api.session.attempts.Attempt`), or None outside a task.
     """
     seed_stage = -1
-    """In a worker, the number that stands for the running task's stage in its seed."""
+    """In a worker, the stage number from which the running task's random seed is derived."""
     actor_calls: Any = None
     """This process's calls to actors (`grid.api.actors.calls.ActorCalls`)."""
     actor_server: Any = None
@@ -125,6 +125,8 @@ class Session:
         self.callers: Callers | None = None
         """The object that displays the output of tasks. It exists only after `grid.connect`."""
         self._on_other = on_other
+        # If the script is running again after a takeover, `setup.replay` names a file with the page
+        # sizes of the earlier run. Maps use the same sizes again.
         self.stages = OpenStages(RecordedHints("" if self.worker else setup.replay))
         self.slot = TaskSlot(self.send, self.stages) if self.worker else None
         self.reading = Reading(self, channel, self._take, self.slot)
@@ -218,7 +220,8 @@ class Session:
         """Repeat `step` until nothing can make more calls. `step` must wait for the pending calls.
 
         A future's callback can make more calls. An executor (see `grid.api.executor`) may also have
-        calls that it has not sent yet. `step` may also ask for another round by returning true.
+        a *backlog* of calls that it has not sent yet. `step` may ask for another round by returning
+        true.
         """
         callbacks = self.callbacks
         while True:
@@ -245,6 +248,8 @@ class Session:
             self.stages.ended += 1
         if stage is not None:
             if message_type is wire.Result:
+                # These are the results of the tasks [lo, hi). They are in `body`, or else in the
+                # file `path`, after `skip` values that belong to other tasks.
                 stage.on_result(message.lo, message.hi, body, message.path, message.skip)
             elif message_type is wire.Failure:
                 # If the grid itself has refused the call, `finish` reports that even if the script
@@ -254,6 +259,7 @@ class Session:
             elif message_type is wire.Cancelled:
                 stage.on_cancelled(message.lo, message.hi)
             else:
+                # The peer tells the stage to pause sending pages (`hold`), or to resume.
                 stage.on_throttle(message.hold)
         elif message_type in (wire.ActorAnswers, wire.ActorAhead, wire.ActorStalled):
             if self.actor_calls is not None:
@@ -262,6 +268,7 @@ class Session:
             if self.actor_server is not None:
                 self.actor_server.take(message)
         elif message_type is wire.Released:
+            # The peer has finished with shared memory that this process passed to it.
             self.shared_memory.released(message.path, message.reusable)
         elif message_type is wire.Broken:
             self._fail(message.reason)
@@ -340,8 +347,9 @@ class Session:
         """Return the number of a new stage, which is announced together with its first page.
 
         `fn` is the number that `Functions.define` gave to the stage's function. `kind` is a
-        constant of `segment_format` that says how the arguments are packed. `key` and `files` are
-        the fields of `wire.Stage`. Raises GridError if the session has failed.
+        constant of `segment_format` that says how the arguments are packed. `key` lets a later job
+        with `--reuse` recognize the stage. If the script is running again after a takeover, `files`
+        lists the files that it has written so far. Raises GridError if the session has failed.
         """
         with self.stages.lock:
             stage.number = number = self.stages.count
@@ -352,7 +360,7 @@ class Session:
             # stages).
             place = (self.caller.call, self.caller.stages) if self.worker else None
             self.caller.stages += 1
-        parent = self.begin_call()[:2]
+        parent = self.begin_call()[:2]  # The stage and index of the task that opens this stage.
         self.channel.defer(
             wire.Stage(number, fn, name, ordered, options, *parent, kind, place, key, files)
         )
@@ -364,6 +372,7 @@ class Session:
             if self.error is not None:
                 raise self.error
             self.stages.by_number[calls.number] = calls
+        # In a worker, any call is made by the running task.
         self.nested = self.worker
 
     def begin_call(self) -> wire.Caller:
@@ -406,11 +415,12 @@ class Session:
         `nested` for the next task.
         """
         if error is not None:
+            # The task's failure will show this error, so `finish` must not report it as well.
             refusals.shown(error)
             self.cancel_all("the task that made the call failed")
         self.finish()
         self.nested = False
-        self.caller.begin(-1)
+        self.caller.begin(-1)  # Count from zero again. The -1 means outside any actor call.
         assert self.slot is not None
         self.slot.resume()
 

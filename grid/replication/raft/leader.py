@@ -59,7 +59,12 @@ class LeaderRole(RaftBase):
     """The part of a Raft member that leads. It tracks followers only while the member leads."""
 
     progress: dict[NodeId, Progress]
-    """The replication state of every other member of the current configuration."""
+    """The replication state of every other member of the current configuration.
+
+    `match` is the last index that the follower is known to have, and `next` is the next index to
+    send. In the `mode` PROBE, the leader looks for the point where the logs agree, one message at a
+    time. In REPLICATE it sends without waiting for each reply, and in SNAPSHOT it sends a snapshot.
+    """
     # These two limits are attributes so that tests can lower them.
     append_entries_max = APPEND_ENTRIES_MAX
     snapshot_chunk_bytes = SNAPSHOT_CHUNK_BYTES
@@ -142,6 +147,7 @@ class LeaderRole(RaftBase):
             if node in self.progress and (not among or node.peer in among)
         ]
         if voters:
+            # Among equal logs, prefer the voter that has answered the most recent message.
             successor = max(
                 voters, key=lambda node: (self.progress[node].match, self.progress[node].contact_s)
             )
@@ -197,7 +203,7 @@ class LeaderRole(RaftBase):
         self.log.append(entries, self.commit)
         if any(entry.kind is Kind.CONFIG for entry in entries):
             self._track_members()
-        self._persist_hard()
+        self._persist_hard()  # Write the term and the vote, if they have changed.
         # The messages precede the write, so that all disks work in parallel. The write must precede
         # `_advance_commit`, which counts these entries as stored here.
         for node, progress in self.progress.items():
@@ -208,6 +214,7 @@ class LeaderRole(RaftBase):
     def _replicate(self, node: NodeId, progress: Progress) -> None:
         """Send the entries that the follower lacks, up to the limit on unanswered messages."""
         while not progress.blocked() and progress.next <= self.log.last_index:
+            # The entries up to `base_index` have been replaced by the snapshot.
             if progress.next <= self.log.base_index:
                 self._begin_snapshot(node, progress)
                 return
@@ -303,6 +310,8 @@ class LeaderRole(RaftBase):
             # current message has the `prev_index` `next - 1`. In REPLICATE mode, several are in
             # flight, so any index below `next` may be current.
             return
+        # The follower's entry at `hint_index` has `hint_term`. Terms never decrease along a log, so
+        # none of our entries with a higher term can match up to there.
         last_possible_match = self.log.agree_at_most(
             min(reply.hint_index, reply.index - 1), reply.hint_term
         )
@@ -325,6 +334,7 @@ class LeaderRole(RaftBase):
         index = stored_indexes[-config.quorum]
         if index > self.commit and self._committable(index):
             self._commit_to(index)
+            # Followers learn of the commit from the next heartbeat, so send that one early.
             self._heartbeat_due_s = min(self._heartbeat_due_s, self._now_s + COMMIT_NOTICE_S)
             # A leader that removes itself steps down once the removal is committed (4.2.2).
             if self.node not in self.log.config.voters and self.log.config_index <= index:
@@ -403,6 +413,7 @@ class LeaderRole(RaftBase):
             return Why.BAD_CONFIG
         if config == current_config:
             return Why.NO_CHANGE
+        # `config_index` is the index of the log's newest configuration.
         if self.log.config_index > self.commit:
             return Why.CHANGE_PENDING
         if not self._own_commit():

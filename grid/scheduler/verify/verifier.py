@@ -155,11 +155,14 @@ class Verifier:
         )
 
     def conditions(self, stage: StageState) -> Conditions:
-        """Return the peers that can run the stage at the moment, and how long its tasks take."""
+        """Return the peers that can run the stage at the moment, how long its tasks take, and
+        whether some of them have yet to start.
+        """
         scheduler = self._scheduler
         needs = stage.options.needs
         now_s = trio.current_time()
         peers = [peer for peer, steal in self._steal_requests.items() if steal.offer.covers(needs)]
+        # The leader sends no requests, so its own slots show whether it can run the stage.
         slots = scheduler.runner.slots
         if slots.total and not slots.draining and slots.offer.covers(needs):
             peers.append(scheduler.me)
@@ -184,8 +187,9 @@ class Verifier:
     ) -> None:
         """Take the results of the tasks in `work`, which `peer` has run.
 
-        A helper signs a *receipt*, which lists the hashes of its results. `signed` holds the
-        helper's public key and that signature, and is empty for the leader's own results. Raises
+        `function` is the identifier of the function that ran, and must be that of the stage. A
+        helper signs a *receipt*, which lists the hashes of its results. `signed` holds the helper's
+        public key and that signature, and is empty for the leader's own results. Raises
         RefusedError if the results are invalid, and OSError if they can't be read.
         """
         stage = self._stage(function, work)
@@ -207,6 +211,7 @@ class Verifier:
         owner = self.owner_of(peer)
         per_task_us = max(0, elapsed_us) // work.size
         self._speculator.finished(peer, work.stage, work.size, elapsed_us)
+        # Each vote carries its `Run` as `vote.item`, so the result is at hand if the vote wins.
         votes = {
             task: runs.vote_of(
                 peer,
@@ -222,7 +227,10 @@ class Verifier:
     def failure(
         self, peer: PeerId, index: int, function: bytes, failure: wire.Failed, exception: bytes
     ) -> None:
-        """Count a task's failure on `peer` as a vote. Raises RefusedError for an unknown task."""
+        """Count a task's failure on `peer` as a vote. Raises RefusedError for an unknown task.
+
+        `index` is the stage's index, and `failure.index` is the task's.
+        """
         stage = self._stage(function, TaskRange(index, failure.index, failure.index + 1))
         if failure.index not in stage.settled:
             self._count_votes(
@@ -251,6 +259,8 @@ class Verifier:
         segment = stored_stage.segments.at(task)
         if segment is None or not segment.first <= work.lo < work.hi <= segment.end:
             raise RefusedError("one receipt covers results from several segments")
+        # `segment` is only the range of tasks [first, end). `held` has the segment's bytes, and
+        # caches their hash.
         stored_segment = stored_stage.held[segment.first]
         stored_segment.digest = stored_segment.digest or payloads.hash_of(
             stored_segment.body or b""
@@ -314,6 +324,7 @@ class Verifier:
 
     def _settle(self, stage: StageState, decisions: list[DecidedTask]) -> None:
         """Record the decisions, and pass the winning results and failures to the scheduler."""
+        # `findings.failed` is true once verification has failed the whole job.
         if not decisions or self.findings.failed:
             return
         scheduler = self._scheduler
@@ -322,6 +333,8 @@ class Verifier:
         for decided in decisions:
             self._accuse(decided)
             _release(vote for vote in decided.votes if vote is not decided.decision.witnesses[0])
+        # This returns False if the job has now failed, as when other machines contradict the
+        # leader.
         if not self.findings.record_decisions(stage.name, decisions):
             return
         for batch in runs.batches(decisions):
@@ -395,7 +408,7 @@ class Verifier:
                 self.nesting.discard(stage_index)
             elif self.why_own(stage):
                 # The stage has turned out to be uncheckable. Its open ballots are given up, and
-                # their tasks run again on own machines.
+                # their tasks run again on own machines. `open` has those tasks as (lo, hi) ranges.
                 for part in list(self.validator.open[stage_index]):
                     self._close_ballots(stage_index, range(*part))
                     self._scheduler.run_again(TaskRange(stage_index, *part))
