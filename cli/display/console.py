@@ -57,6 +57,8 @@ class Console:
     def __init__(self) -> None:
         self.json = False
         self.debug = False
+        # The live lines, and whether they are on the screen. A `Line` is a list of (text, style),
+        # where a style is a key of `_STYLES` or "".
         self._live: Lines = []
         self._is_drawn = False
         self._busy_text = ""
@@ -65,6 +67,8 @@ class Console:
         # These flags are true if the last write to stdout or stderr, respectively, ended a line.
         self._at_line_start = True
         self._at_error_line_start = True
+        # The filters remove dangerous escape sequences from their streams. They note in `_screen`
+        # what the other sequences have changed, so that `restore` can undo it.
         self._screen = Screen()
         self._stdout, self._stderr = Filter(self._screen), Filter(self._screen)
 
@@ -115,6 +119,7 @@ class Console:
 
     def lines(self, lines: Iterable[Line]) -> None:
         """Print styled lines, such as a table, to stdout."""
+        # `unfolded` splits a line at any line breaks in its text, and indents the further parts.
         self._write(
             "\n".join(render(line, sys.stdout) for line in unfolded(lines)).encode() + b"\n"
         )
@@ -229,7 +234,7 @@ class Console:
         self._write(("\x1b[H" + "\x1b[K\n".join(shown) + "\x1b[J").encode("utf-8", "replace"))
 
     def _erase(self) -> None:
-        """Take the live lines off the screen. Any caller but the timer of `busy` also ends it."""
+        """Take the live lines off the screen. Also stop `busy`, unless its timer calls this."""
         if self._timer_thread is not None and self._timer_thread is not threading.current_thread():
             self._stop_timer.set()
             self._timer_thread.join()
@@ -246,11 +251,13 @@ class Console:
         ) or not self._at_error_line_start
 
     def _fresh_line(self) -> None:
+        """End any unfinished line of output that the next message would otherwise continue."""
         if not self._at_error_line_start or (is_terminal(sys.stderr) and self._mid_line()):
             self._write_stderr("\n")
             self._at_line_start = self._at_error_line_start = True
 
     def _draw(self) -> None:
+        """Draw the live lines, unless erasing them would also erase an unfinished line."""
         if self._live and not self._mid_line():
             width, height = size()
             lines = self._live[: height - 1]
@@ -319,6 +326,7 @@ def _cleaned(line: Line) -> Line:
 
 def _painted(text: str, code: str) -> str:
     """Colour `text` with an ANSI code, except for a progress bar's unfilled part, which is grey."""
+    # `EMPTY` is the character of which the unfilled part consists.
     if (unfilled_start := text.find(EMPTY)) >= 0:
         return (
             _painted(text[:unfilled_start], code)

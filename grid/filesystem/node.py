@@ -100,6 +100,7 @@ class FileNode:
         self.supervisor = supervisor
         self.awake = False
         self.leaving = False
+        """Set by `service.py` when this peer begins to leave the grid, and told to other peers."""
         self.is_borrowed = is_borrowed
         self.group = Group(folder, peers, self._post, journal_disk, rng, entropy, supervisor)
         self.catalogue = CatalogueClient(peers, self.group, grants)
@@ -109,6 +110,7 @@ class FileNode:
         self._access = access.FileAccess(peers, self.group, self.catalogue, works_for)
         self._last_replicas = LastReplicas(self.group.home, folder / "keepers", journal_disk)
         self._listings = answers.Listings(rng)
+        # Requests that this peer sends to itself come here directly, without the network.
         peers.answer = self._answer
 
     async def start(self) -> None:
@@ -130,6 +132,7 @@ class FileNode:
         for each in (folder, *folder.parents[:2]):
             sync_folder(self.fetcher.store.disk, each)
         self.awake = True
+        # `keep` runs a background task, and restarts it if it raises.
         self.supervisor.keep(self.group.run)
         self.supervisor.keep(self.scrubber.run)
         self.supervisor.keep(repair.run, self.group, self.peers)
@@ -163,10 +166,13 @@ class FileNode:
                 case asked.Survey(standing, founding):
                     return await self._status(peer, standing, founding=founding)
                 case asked.Found(anyway):
+                    # `anyway` creates a catalogue even if the grid once had one, as long as no
+                    # reachable peer has a replica. The result says if this peer now has one.
                     if await self.group.found(anyway):
                         self.wake()
                 case asked.Enlist(history, term):
                     self.wake()
+                    # `history` names the Raft group to join, and `term` is its leader's term.
                     return await self.group.enlist(history, term)
                 case asked.Commit():
                     return await self._commit(peer, request.event)
@@ -174,8 +180,12 @@ class FileNode:
                     return await self._query(peer, request)
                 case asked.Hold(contents):
                     self.wake()
+                    # With `strict`, a failed download raises NoAnswer. Merely leaving the blob out
+                    # of the answer would make the sender blame this peer's disk.
                     return await self.holdings.hold(contents, strict=True)
                 case asked.Release(blobs, at_s):
+                    # The leader decided from our status of the time `at_s`, so copies that were
+                    # requested since then stay.
                     await self.holdings.release(blobs, at_s)
                 case asked.Inventory(after):
                     return self.holdings.inventory(after)
@@ -183,6 +193,7 @@ class FileNode:
                     # With 0, the copy is hashed however recently it was verified.
                     await self.scrubber.check(blob, 0)
                     await self.scrubber.repair(blob)
+                # A check without a blob covers all copies. A sleeping node has none.
                 case asked.Check() if self.awake:
                     self.scrubber.check_all()
                 case asked.Chunk(blob, index):
@@ -226,6 +237,8 @@ class FileNode:
             holdings.quota_bytes,
             len(holdings.damaged),
             self.scrubber.checking,
+            # The next three are a number that changes with the set of copies, the `at_s` that a
+            # `Release` quotes, and the replicas of the catalogue as this peer last knew them.
             holdings.version,
             boot_time_s(),
             self._last_replicas.last,
@@ -279,7 +292,8 @@ class FileNode:
 
         Packed files are small files that share one blob. A peer of an earlier release could not
         list them. If it has a replica, it could not even read the log, so the replicas that are not
-        connected count too.
+        connected count too, as do the old voters that a provisional catalogue waits for
+        (`awaited`). Once the catalogue has had packed files (`has_packs`), no peer is returned.
         """
         replicas = asked.peers_of(replica.raft.log.config.members)
         peers = {*replicas, *replica.state.awaited, *self.peers.mesh.connected()}
@@ -301,6 +315,7 @@ class FileNode:
         Normally only the leader answers. If `query.stale` says that an outdated answer will do, any
         replica answers, once it has applied some of the log.
         """
+        # `Count` asks for the file system's health, which is computed from all peers' statuses.
         statuses = await self.peers.survey() if isinstance(query, asked.Count) else {}
         replica = self.group.replica
         await self._settle(
@@ -309,6 +324,7 @@ class FileNode:
         )
         if replica is None or not replica.applied or not (query.stale or replica.leads()):
             raise NoAnswer("this peer does not lead the catalogue")
+        # A follower answers from its whole log (`latest`), including uncommitted entries.
         state = replica.state if replica.leads() else replica.latest()
         # The answer is flagged as possibly outdated if it comes from a follower, or if the
         # catalogue has split off without a majority. `awaited` then lists its old voters.
@@ -319,7 +335,9 @@ class FileNode:
             case asked.Locate():
                 return state.contents.get(BlobId(query.blob))
             case asked.Seen():
-                # `dots` identify log entries, and `clock` summarizes those that `state` includes.
+                # Say whether this catalogue includes certain log entries. `dots` identify those
+                # entries, and `clock` summarizes the entries that `state` includes.
                 return covers(state.clock, query.dots)
             case asked.Count():
+                # `cut_off` lists the peers that the sender can't reach.
                 return answers.health(state, statuses, peer, stale, frozenset(query.cut_off))

@@ -9,9 +9,9 @@ imported module is one of three kinds:
 - A module of the standard library needs nothing.
 - Any other module is called foreign, and a package must provide it (see `packages/`).
 
-An import may be allowed to fail, as in a `try` that catches ImportError or under
-`if TYPE_CHECKING`. Its module doesn't count as foreign, because a false error would block a valid
-script. Nor is the import path searched for it, unless the job depends on that path anyway.
+An import may be allowed to fail, as in a `try` that catches ImportError. Its module doesn't count
+as foreign, because a false error would block a valid script. Nor is the import path searched for
+it, unless the job depends on that path anyway.
 
 Libraries import some packages only inside a function or under an `if`, for a rare feature or for
 another platform. Such an import in any module but the script is called conditional, and so are all
@@ -109,8 +109,9 @@ def walk(
     """Return the imports of the collector's script and of its local modules.
 
     `tree` is the script's syntax tree, and `declared` lists the requirements that the user has
-    named. If the script is run with `-m`, it is `module`. `collector` receives every file path that
-    appears in the modules. Raises PackError for a syntax error or a local module named `grid`.
+    named. `module` describes the module that `-m` names or an installed tool, and is None for a
+    plain script. `collector` receives every file path that appears in the modules. Raises PackError
+    for a syntax error or a local module named `grid`.
     """
     search_folders = [collector.script.parent if module is None else collector.cwd]
     # An installed tool such as `.venv/bin/pylint` is an ordinary script in its own folder.
@@ -139,8 +140,9 @@ def walk(
         search_folders = imports.search
         # Suppose that src/lib was found through PYTHONPATH, and that setup.py adds src to sys.path.
         # The next walk finds lib in a search folder, and would leave src off the job's import path.
-        # But the job may never run setup.py. Such places are therefore remembered, unless code that
-        # does run adds their folder.
+        # But the job may never run setup.py, and then couldn't import lib. The next walk is
+        # therefore told about such places, unless code that surely runs adds their folder
+        # (`traversal.added`).
         import_path_places.update(
             place for _, place in imports.places if place.parent not in traversal.added
         )
@@ -246,6 +248,7 @@ class _Walk:
         # 4. Add the metadata of the user's projects, and the modules that their entry points name.
         if self._uses_import_path or self._reads_metadata:
             imports.metadata = self._metadata()
+            # `lacking` returns a warning if the project's code is sent, but it has no metadata.
             if self._reads_metadata and (
                 note := metadata.lacking(self._import_path, imports.files, imports.metadata)
             ):
@@ -265,9 +268,11 @@ class _Walk:
     @property
     def _uses_import_path(self) -> bool:
         """True if the job runs with `-m`, or has a local module from the import path."""
+        # `collector.module` is the name after `-m`, or "" for a plain script.
         return bool(self._found.places or self._collector.module)
 
     def _metadata(self) -> Texts:
+        """Return the metadata files of the user's projects whose code has been found so far."""
         folders = [*self._search_folders, *(place.parent for _, place in self._found.places)]
         return metadata.files(
             self._import_path, [self._collector.script, *self._found.files], folders
@@ -333,7 +338,7 @@ class _Walk:
                     self._queue.append((file, parse(file)[1], package))
 
     def _may_import(self, name: str, by_name: bool = False) -> None:
-        """Send a module if it is local, without requiring it or anything that it imports.
+        """Take a module if it is local, without requiring it or anything that it imports.
 
         `by_name` is true if the source may pass the name to a function such as `import_module`.
         """
@@ -426,7 +431,8 @@ class _Walk:
         self._found.files.update(files)
         self._optional_files += [file for file in files if file.suffix == ".py"][:FOLLOWED_MAX]
         # If the search folders won't lead the job to this module, record its place, so that
-        # `job_path.py` puts it on the job's import path.
+        # `job_path.py` puts it on the job's import path. `place.name` differs from `top` if a
+        # package is imported under another name than its folder's.
         if (
             place.parent not in self._search_folders
             or place.name != top
@@ -434,6 +440,7 @@ class _Walk:
         ):
             self._found.places[top, place] = None
             self._import_path_files.update(files)
+            # The collector may send the data files that the source names below `code_folders`.
             self._collector.code_folders[place.parent] = None
             # The project of a `src` folder has the data files that its code names.
             project_root = place.parent.parent
@@ -442,8 +449,11 @@ class _Walk:
 
     def _follow_strings(self, path: Path, tree: ast.Module, strict: bool) -> None:
         """Follow the paths, additions to `sys.path` and module names in a module's strings."""
+        # `read` passes the file paths to the collector. It returns the additions to `sys.path`
+        # (`search`), and the strings that may name modules (`modules`).
         literals = path_literals.read(tree, path, self._collector)
         for text in literals.search:
+            # A leading `ROOTED` only marks a path built from `__file__` or the working folder.
             folder = Path(os.path.normpath(self._collector.cwd / text.lstrip(path_literals.ROOTED)))
             if folder.is_dir() and folder not in self._found.search:
                 self._found.search.append(folder)

@@ -202,8 +202,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """
     lay_out: bool = False
     """True if a peer must download all input files before it runs its first task. Otherwise a peer
-    that only runs tasks downloads on demand. It fetches a file when a task receives the file as an
-    argument.
+    that only runs tasks fetches a file when a task receives it as an argument.
     """
     unsent: BlobRef | None = None
     """A JSON list of the files that stayed on the user's machine, in the form that
@@ -228,19 +227,25 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     in_place: InPlace | None = None
     """The folder in which the job works on every machine. See `grid.worker.in_place`."""
     after: Steps = ()
-    """The jobs for which this one waits. Each comes after those for which it has waited itself."""
+    """The jobs for which this one waits. Each is listed after its own dependencies."""
     kind: JobKind | None = None
     """The job's kind, which a signed spec may leave out. Read it only through `kind_of`."""
     reuses: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
-    """The id of the job that `reuse` describes."""
+    """The id of the job that `--reuse` named. If that job had no results, `reuse` may describe an
+    earlier one.
+    """
     stdin_path: str = ""
-    """The file of `--stdin` in a job with dependencies, which may write it. It is relative to
-    `cwd`.
+    """The file of `--stdin`, relative to `cwd`, in a job with dependencies. One of them may have
+    to write the file first.
     """
     placement: Placement | None = None
-    """See `grid.peer.queue.placement`. A leader that ignores this starts the script itself."""
+    """Set if the queue may choose the machine that leads the job (`grid.peer.queue.placement`). A
+    leader whose release doesn't know this field starts the script itself.
+    """
     arguments: str = ""
-    """The arguments, for display in job lists. The `argv` of a batch job has only its programs."""
+    """The arguments, for display in job lists. `argv` won't do for a batch job (one of shell
+    commands), where it lists the programs that a machine must have.
+    """
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:
@@ -280,6 +285,7 @@ def _implied_kind(spec: JobSpec) -> JobKind:
     """Return the kind of a spec that states none, as those of releases up to 0.10 never do."""
     if features.COMMANDS in spec.needs:
         return JobKind.COMMANDS
+    # `TABLES` marks a query of `grid sql`, which never sets `lay_out`.
     if features.TABLES in spec.needs and not spec.lay_out:
         return JobKind.QUERY
     return JobKind.SESSION if spec.script == SESSION_SCRIPT else JobKind.SCRIPT
@@ -346,9 +352,10 @@ def first_leader(spec: JobSpec) -> PeerId:
 
 
 # These two bits of a regular file's `OutputFile.mode` are flags, and not permissions. Both mean
-# that the job did not have the file, so its version may lack what the user's file holds (see
-# `cli.aside`). The leader clears the file's own setuid, setgid and sticky bits first. Every release
-# passes these bits on unchanged, and drops them when it writes the file.
+# that the file was not sent with the job, which may have meant to extend it. The job's version may
+# thus lack what the user's file of that name holds (see `cli.aside`). The leader clears the file's
+# own setuid, setgid and sticky bits first. Every release passes these bits on unchanged, and drops
+# them when it writes the file.
 APPENDED_UNSEEN: Final = stat.S_ISVTX
 """The job began the file by appending to it."""
 MAYBE_UNSEEN: Final = stat.S_ISGID
@@ -393,8 +400,9 @@ class Outcome(msgspec.Struct, array_like=True, frozen=True):
     code: str = ""
     """A stable code for `error` that programs can test."""
     alone_in: Branch | None = None
-    """The history in which the job failed, if that history lacked the majority. Such a *minority
-    failure* is withdrawn if the job proves to have gone on elsewhere.
+    """Set if the job failed while it was cut off from most replicas of its log. This is the branch,
+    the copy of the log with which it went on. Such a *minority failure* is withdrawn if the job
+    proves to have gone on elsewhere.
     """
     removed: bytes = b""
     """The submitted files and folders that the job has removed, for the jobs that come after it.

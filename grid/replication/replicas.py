@@ -201,6 +201,9 @@ class ReplicaManager:
         self.absences = Absences(self._clock, lambda: (*self._held, *self._dormant))
         """Tracks the jobs whose other replicas have been silent since this machine was last off."""
         self._started_s = self._clock()
+        """The time at which `run` finished loading. A loaded replica waits for a while after it
+        before it opens a branch (see `recovery.RESTART_S`).
+        """
         self._branches = BranchChoice(self.me, self._client, knowledge, self._clock)
         """The rules that decide between rival branches of a job."""
         self.name = name
@@ -328,8 +331,8 @@ class ReplicaManager:
         """Create a replica from an open journal (its log on disk), and start it in the background.
 
         `founding` is given if the replica founds a new group. `enlister` is the peer that asked for
-        the replica, and `loaded` is true if the replica existed before this process started. Raises
-        JournalDamaged if the journal is inconsistent, and OSError if the disk fails.
+        the replica, and `loaded` is true if the journal is not new, as after a restart or a waking.
+        Raises JournalDamaged if the journal is inconsistent, and OSError if the disk fails.
         """
         try:
             replica = Replica(
@@ -341,6 +344,8 @@ class ReplicaManager:
                 random.Random(self._environment.rng.getrandbits(64)),
                 # The replica calls this whenever it needs the voters' endorsements as leader.
                 collect=partial(self._supervisor.start_soon, self._begin_leading),
+                # It calls this once it has loaded a snapshot. If this peer then has rival branches
+                # of the job, `settle` stops the losers.
                 settled=lambda replica: self._branches.settle(
                     replica, self._replicas_of(replica.job)
                 ),
@@ -355,6 +360,7 @@ class ReplicaManager:
             raise JournalDamaged(f"this replica's journal is inconsistent: {error}") from error
         self._held.setdefault(replica.job, {})[replica.branch.name] = replica
         try:
+            # Despite its name, this hook hears of every replica, even a founded or loaded one.
             self._hooks.enlisted(replica)
         except BaseException:
             self._unregister(replica)
@@ -405,6 +411,8 @@ class ReplicaManager:
         If a branch has replaced the replica's group in the meantime, end the group instead.
         """
         recovery = self._recoveries.get(replica)
+        # After a restart, a suspension or a time without a leader, a branch may have been opened
+        # without our knowledge. `is_overtaken` asks the other members about that.
         if recovery is not None and recovery.may_be_superseded:
             if await self._branches.is_overtaken(replica):
                 self._client.end_group(replica, StopReason.SUPERSEDED)
@@ -448,6 +456,7 @@ class ReplicaManager:
             {*replica.members} - {peer for other in self.all() for peer in other.members}
         )
         if replica.stop_reason == StopReason.DORMANT:
+            # *Notes* are small keyed values in the job's log, such as its state in the queue.
             record = dormant.Dormant(
                 replica.info, replica.term, replica.leader, replica.members, replica.latest_notes()
             )
@@ -494,8 +503,8 @@ class ReplicaManager:
     def put_to_sleep(self, replica: Replica, feature: str) -> None:
         """Close the group that `replica` leads, unless it needs repair.
 
-        All its connected members must have the whole log, and must support the protocol feature
-        named `feature`.
+        Nothing happens unless all its connected members are voters, have the whole log, and support
+        the protocol feature named `feature`.
         """
         raft = replica.raft
         if self.needs_repair(replica.spec, replica.members):
@@ -519,6 +528,7 @@ class ReplicaManager:
         A replica of a branch that is not confirmed yet (`provisional`) must stay awake.
         """
         state = replica.job_state
+        # `next_stage` is above 0 once the script has submitted tasks.
         has_begun = state.next_stage or state.outcome is not None
         return (
             not has_begun
@@ -613,6 +623,8 @@ class ReplicaManager:
         if isinstance(group, dormant.Dormant):
             spec = codec.decode(group.info.signed.payload, JobSpec)
             return queueing.was_left_to_others(spec, group.notes, self.me)
+        # The job is about to be cancelled, or this log already shows that its script has submitted
+        # tasks.
         if group.is_ending or group.has_calls():
             return False
         return queueing.was_left_to_others(group.spec, group.latest_notes(), self.me)
@@ -670,6 +682,7 @@ class ReplicaManager:
         try:
             with trio.move_on_after(FOUND_S):
                 while not has_majority() and not replica.closed.is_set():
+                    # Applied entries wake this, as do a change of leader and the replica's end.
                     await replica.progress.park()
             if has_majority() and not replica.closed.is_set():
                 return True
@@ -694,8 +707,9 @@ class ReplicaManager:
         state: bytes = b"",
         payloads: tuple[bytes, ...] = (),
     ) -> Replica:
-        """Ask `candidates` to create empty replicas, and start the leader's replica here.
+        """Make one attempt to found a group, for `found` or `_open_branch`.
 
+        This asks `candidates` to create empty replicas, and starts the leader's replica here.
         Those that agree become the group's members. A branch begins with `state`, a snapshot of the
         old group's job state, and `payloads`, the log entries after it. A new job has neither.
         """
@@ -773,6 +787,7 @@ class ReplicaManager:
         replica = self._replica_of_branch(request.job, request.branch)
         if (
             replica is None
+            # An epoch is a Raft term.
             or replica.term != request.epoch
             or replica.leader != peer
             or self.me not in replica.voters
@@ -834,6 +849,8 @@ class ReplicaManager:
         elif replica.leads() and not is_member and membership.is_settled(replica.raft):
             # `is_settled` means that the list of members is committed, so the removal is final.
             self._client.dismiss(mail.job, mail.branch, sender)
+        # A replica that hears its leader ignores strangers. One without a leader listens to
+        # anybody, because its log may not list the newest members yet.
         elif self._branches.may_write(peer, replica):
             replica.loop.mail(sender, mail.data)
 
@@ -867,6 +884,8 @@ class ReplicaManager:
         replica = self._replica_of_branch(job, survey.branch)
         # A steady replica has had a leader throughout the recent past.
         steady = replica in self._recoveries and self._recoveries[replica].steady
+        # True if this peer has stored the job's outcome. A failure in a branch without the majority
+        # counts only if that branch includes the log position in the survey.
         is_final = self._knowledge.is_final(job, (survey.branch, survey.term, survey.index))
         return surveyed(self._replicas_of(job), survey, is_final, steady)
 
@@ -875,6 +894,7 @@ class ReplicaManager:
         job, spec = self._admission.check(enlist.spec)
         if job not in self._held and not self._client.runs(self.me, spec):
             raise RefusedError("this peer may not run the job")
+        # `own` lists the protocol features that this peer supports.
         if missing := self._needs.missing(spec, self._needs.own):
             raise RefusedError(f"this peer lacks {in_words(missing)}")
         if not self._admission.has_room():

@@ -134,6 +134,8 @@ class Mesh:
         )
         self.duplicates = DuplicatePeers(self.credentials)
         self._remotes = Remotes(self.id)
+        # `Dialler` opens one connection and runs its handshake, whereas `Connector` decides when to
+        # dial. `Service` passes incoming traffic to `handler`.
         self._dialler = Dialler(network, self.credentials, locate, self._remotes.addresses)
         self._service = Service(handler, self.counters)
         self._build_parts(rng or random.Random(), relay_bytes_per_s)
@@ -152,6 +154,8 @@ class Mesh:
         remotes = self._remotes
         dialler = self._dialler
         counters = self.counters
+        # `Reception` runs the handshake of an incoming connection. `acceptor` then decides whether
+        # to use it, given the time at which it arrived (`began`).
         self._reception = Reception(
             self.credentials,
             self._service,
@@ -160,6 +164,7 @@ class Mesh:
             counters,
             lambda host, protocol: self.on_incompatible_caller(host, protocol),
         )
+        # `Paths` reaches the peers that can't be dialled directly.
         self.paths = paths = Paths(
             self._network,
             self.credentials,
@@ -229,6 +234,7 @@ class Mesh:
     @property
     def running(self) -> Supervisor:
         """The nursery for this mesh's tasks. Raises PeerUnreachable unless `run` is running."""
+        # A nursery without tasks may have closed already.
         if self._nursery is None or not self._nursery.has_tasks:
             raise PeerUnreachable(self.id, "this peer's mesh is not running")
         return self._nursery
@@ -243,6 +249,7 @@ class Mesh:
     def _found_route(self, peer: PeerId, member: Member) -> None:
         """Handle a new route to `peer`: allow a dial at once, and call `on_route`."""
         if (remote := self._remotes.get(peer)) is not None:
+            # `retry_at` is the time before which a peer is not dialled again after a failure.
             remote.retry_at = 0.0
         if peer != self.id:
             self.on_route(*member)
@@ -265,6 +272,7 @@ class Mesh:
         if peer == self.id:
             return self._membership.owner
         hello = self.hello(peer)
+        # `chain` has the certificates that prove the peer's membership. The last is its own.
         return hello.chain[-1].owner if hello else None
 
     # ---- finding peers ----
@@ -312,9 +320,11 @@ class Mesh:
         sends the signed revocation as proof.
         """
         try:
+            # `KNOCK` tells the other side that the connection ends after the handshake.
             channel = await self._dialler.open(address, KNOCK)
             await channel.aclose()
         except (OSError, HandshakeError) as error:
+            # `first_attempt` takes the real reason out of trio's "all attempts failed".
             failed(first_attempt(error))
             return None
         return channel.hello
@@ -324,6 +334,8 @@ class Mesh:
 
         The result is recorded in `self.duplicates`.
         """
+        # Dial as for a control connection (`PEER`), but expect our own id. The callback gets the
+        # hello once the other side is authenticated, even if it then refuses the connection.
         hellos: list[Hello] = []
         with suppress(OSError, HandshakeError):
             await (await self._dialler.open(address, PEER, self.id, hellos.append)).aclose()
@@ -349,9 +361,11 @@ class Mesh:
         """
         check_size(message)
         link = self._remotes.link(peer)
+        # A `finishing` link is being closed.
         if link is None or link.finishing:
             return False
         offer = link.outbox.offer_urgent if urgent else link.outbox.offer
+        # A message needs no id, so that field of its frame marks it as urgent.
         return offer(Frame(MESSAGE, int(urgent), message))
 
     def tolerate(self, peer: PeerId, silence_s: float) -> None:

@@ -88,6 +88,7 @@ class Place(NamedTuple):
     """The source position of one frame in a traceback."""
 
     file: Any
+    """The path. The sender may put a `PortablePath` here, which loads as the receiver's path."""
     name: str
     qualified_name: str
     line: int
@@ -227,6 +228,7 @@ def reduce_exception(error: BaseException, dumps: Callable[[Any], bytes]) -> Any
             else error.__reduce_ex__(5)
         )
         if type(reduced) is tuple:
+            # A reduce tuple may end before its state, so pad it with None.
             make, arguments, own_state = (*reduced, None)[:3]
             return (
                 make,
@@ -236,6 +238,7 @@ def reduce_exception(error: BaseException, dumps: Callable[[Any], bytes]) -> Any
                 None,
                 _settle,
             )
+    # These go to `__new__`. An exception group can get its members in no other way.
     new_arguments = (
         (error.message, error.exceptions) if isinstance(error, BaseExceptionGroup) else ()
     )
@@ -259,9 +262,9 @@ def _has_own_pickling(kind: type[BaseException]) -> bool:
 def _members(error: BaseException, part: Callable[[Any], Any]) -> dict[tuple[int, str], Any]:
     """Return the attributes that an exception stores outside its `__dict__`, such as slots.
 
-    Each key holds the index of the defining class in the `__mro__`, and the attribute's name. The
-    `obj` of an AttributeError is never sent, because the error message needs only that object's
-    `repr` and `dir`.
+    Each key holds the index of the defining class in the `__mro__`, and the attribute's name.
+    `part` replaces a value that can't be sent (see `_part`). The `obj` of an AttributeError is
+    never sent, because the error message needs only that object's `repr` and `dir`.
     """
     members = {}
     for depth, base in enumerate(type(error).__mro__):
@@ -288,6 +291,7 @@ def _part(value: Any, dumps: Callable[[Any], bytes]) -> Any:
     try:
         data = dumps(value)
         if len(data) <= limit.part_bytes:
+            # Some values can be pickled but not loaded, which would lose the whole exception.
             pickle.loads(data)
             return value
     except Exception:
@@ -321,6 +325,7 @@ def _settle(error: BaseException, state: Any) -> None:
         for (depth, name), value in members.items():
             vars(type(error).__mro__[depth])[name].__set__(error, value)
     else:
+        # From here on, `state` is the one that the class's own method has returned.
         state, notes = contents
         if state is not None:
             error.__setstate__(state)
@@ -392,6 +397,8 @@ def tidy(error: BaseException | None) -> None:
             BaseException.__setattr__(
                 error, "__traceback__", without_own_frames(error.__traceback__)
             )
+            # A `TaskError` stands in for an exception that couldn't be sent, so the text is its
+            # only record of the task's frames.
             if isinstance(error.__cause__, RemoteTraceback) and not isinstance(error, TaskError):
                 BaseException.__setattr__(error, "__cause__", None)
             pending_errors += [error.__cause__, error.__context__]
@@ -420,11 +427,14 @@ def watch_uncaught() -> None:
 
         return excepthook
 
+    # Do nothing if our wrapper is the hook already. `replace` calls `tidying` with the current
+    # hook, and uses the result in its place.
     if sys.excepthook is not patches.installed().get("sys.excepthook"):
         patches.replace("sys.excepthook", tidying)
 
 
 _renames_files = False
+"""True once `show_relative_paths` has been called."""
 
 
 def show_relative_paths(folder: str) -> None:
@@ -437,6 +447,7 @@ def show_relative_paths(folder: str) -> None:
     _renames_files, workdir = True, os.getcwd()
 
     def rename(call: patches.Call, path: Any) -> None:
+        """Shorten `path` in `call.result`, the text that a formatting function has returned."""
         if (
             isinstance(call.result, str)
             and isinstance(path, str)

@@ -68,8 +68,8 @@ class Outcome:
     """The value or the error of a call. The subclasses unpickle theirs on first use."""
 
     kept: Outcome | None = None
-    """The smaller outcome that replaces this one in a future after loading, or None if there is
-    none.
+    """The outcome that a future keeps in place of this one once it has taken its value. Only
+    `Values` has one: its `PickledSegment`.
     """
 
     def __init__(self, value: Any = None, error: BaseException | None = None) -> None:
@@ -78,6 +78,7 @@ class Outcome:
         twice.
         """
         self.failed = error is not None
+        """True if the call itself failed. `load` may return an error even if it didn't."""
         self._value = value
         self._error = error
 
@@ -89,7 +90,7 @@ class Outcome:
         """Drop the reference to a task's value, after its future has taken the value."""
 
     def files(self, index: int) -> list[Any]:
-        """Return the file changes that have arrived with a task's value. Raises GridError."""
+        """Return the task's changes to files, which arrive with its value. Raises GridError."""
         return []
 
     def argument_segment(self, index: int, refs: Refs) -> bytes:
@@ -188,6 +189,7 @@ class PickledSegment(Outcome):
         return self._body if self.size < OUT_OF_BAND_BYTES else bytearray(self._body)
 
     def _view(self) -> wire.Buffer:
+        """Return the segment without copying it, for reading only. Raises GridError."""
         try:
             return self._body or serialize.map_file(self._path)
         except OSError as error:
@@ -209,6 +211,7 @@ class PickledSegment(Outcome):
         # For a large value, the segment is stored once as a blob, and the call gets its location.
         if self._blob_ref is None:
             self._blob_ref = Ref(self._store(), self.size)
+            # Under `grid.connect`, this deletes the blob once nothing refers to the Ref any more.
             self._session.dependents.discard_later(self._blob_ref)
         refs.append(self._blob_ref)
         location = placeholders.Stored(self._blob_ref.name, self.size, index + self.offset)
@@ -217,6 +220,8 @@ class PickledSegment(Outcome):
     def _store(self) -> str:
         """Store the segment as a blob, and return the blob's name."""
         requests = self._session.requests
+        # The peer can store its own file, without being sent the bytes. `is_result` has it leave
+        # the file in place, and the `text` of its reply is the name.
         if self._is_from_peer:
             return requests.ask(lambda number: wire.Put(number, self._path, is_result=True)).text
         return requests.put([self._view()], self.size)
@@ -299,6 +304,7 @@ class Values(Outcome):
                 self._values = list(
                     serialize.load_results(self._data, self._lo + offset, self._hi + offset)
                 )
+                # Free the bytes. None would make the next `load` open the segment again.
                 self._data = b""
                 self.kept.maybe_spill()
             # One of the values can't be unpickled. Load them one by one instead, so that only that
@@ -318,14 +324,19 @@ class Values(Outcome):
 
 
 def _exception_of(failure: wire.Failure, body: Body) -> BaseException:
+    """Return the exception that is pickled in `body`, or else one that describes `failure`."""
     error = serialize.load_exception(body)
     if error is not None:
+        # Add advice about `grid.setup`, if it applies to this error.
         add_hint(error)
     else:
+        # There is no exception that can be loaded here. The `kind` is "raised" if the task did
+        # raise one. Other kinds, such as "died" or "timeout", have their own classes.
         text = failure.message
         if failure.kind == "raised":
             text = f"{failure.type_name}: {text}" if text else failure.type_name
         error = BY_KIND.get(failure.kind, TaskError)(text)
+    # The traceback's last line may name the task, as in "grid: in task 0:3, load('a.csv')".
     traceback, note = task_notes.split(failure.traceback)
     if note:
         task_notes.add(error, note)

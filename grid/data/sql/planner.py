@@ -193,6 +193,7 @@ def result_schema(schema: Any, tables: Tables) -> bytes:
         )
         if name in columns:
             name = next(other for other in numbered_names if other not in columns)
+        # `plain` removes dictionary and view encodings, which some formats and libraries lack.
         columns[name] = plain(column.type)
     return bytes(pa.schema(columns).serialize())
 
@@ -232,13 +233,16 @@ def _stages(context: Any, physical: Any, subquery_plans: list[Any]) -> list[Stag
     """Divide the query's plan, `physical`, into stages. The stages of the subquery plans in
     `subquery_plans` come first in the result.
     """
+    # Wherever `Cutter` makes a part of the plan into a stage, it puts a `_reader` in its place.
     cutter = Cutter(functools.partial(_reader, context))
     for root in (*subquery_plans, physical):
         # `catalog.register` has named each file after its index among the query's files.
         cutter.add(
             plan.decode(root.to_bytes(), root, lambda path: int(Path(path).stem)),
+            # This marks the last stage of a subquery, which must not produce several rows.
             is_scalar=root is not physical,
         )
+    # Runtime filters drop rows that a later join would drop anyway, before they are shuffled.
     return runtime_filters.added(cutter.stages)
 
 
@@ -246,6 +250,7 @@ def _load(context: Any, node: Node) -> Any:
     """Convert our `Node` back into a plan of DataFusion, by way of protobuf."""
     from datafusion import ExecutionPlan
 
+    # A `split` is a scan's part of a file. Its `source`, the file's index, stands in for the path.
     return ExecutionPlan.from_bytes(context, plan.encode(node, lambda split: str(split.source)))
 
 
@@ -272,6 +277,7 @@ def _schema(context: Any, root: Node) -> Any:
     """
     # Field 1 of both leaf operators below is their schema, which we leave empty.
     no_columns = field(1, b"")
+    # This is `root` with an empty list of files for each partition of each scan.
     without_files = Node(
         Kind.COALESCE, inputs=(root.with_files(lambda scan: ((),) * scan.partitions),)
     )
@@ -293,12 +299,15 @@ def _describe(context: Any, number: int, stage: Stage) -> str:
     def lines(node: Node, loaded: Any, indent: str) -> Iterator[str]:
         """Yield the lines for `node` and its inputs, and compare each with its `loaded` copy."""
         text = loaded.display().strip()
+        # `node.text` is the operator's description in the original plan. It is empty for the
+        # operators that we added, so only their partitions are compared.
         if loaded.partition_count != node.partitions or (
             node.text and _INPUT_DEPENDENT.sub("", text) != _INPUT_DEPENDENT.sub("", node.text)
         ):
             raise Unsplittable(
                 f"the query's {text.partition(':')[0]} operator changes when it is sent to workers"
             )
+        # This is the top of a `_reader`. Show it and the scan below it as one line.
         if node.stage_read is not None:
             yield f"{indent}Output of stage {node.stage_read + 1}"
             return
@@ -330,6 +339,7 @@ def _has_more_projections(node: Node, loaded: Any) -> bool:
 
 def _tidied(text: str, tables: list[str]) -> str:
     """Replace the file lists in a plan's description with table names, and drop scan details."""
+    # `catalog.register` has put the files of table number N into a folder `tableN`.
     text = re.sub(
         r"file_groups=\{.*?/table(\d+)/.*?\]\}", lambda found: tables[int(found[1])], text
     )

@@ -132,6 +132,7 @@ def pack_command(
     The first two hold absolute paths, and the third holds paths from the working folder.
     """
     # Step 1. `collector` gathers the files that texts mention, and `specs` are those of `--file`.
+    # `code_files` are the program, if it is sent, and its local Python modules.
     _, collector, script_imports, code_files, specs, submission, has_conda, _ = prepare(
         command, options, staging, recipient
     )
@@ -141,6 +142,8 @@ def pack_command(
     notes = submission.notes
 
     # `template` fills an item's values into the placeholders. Without items, `{}` is ordinary text.
+    # An item is a row of values, and `headings` names its columns. `named` lists paths that the
+    # program may read, although its words don't mention them.
     has_items = command.items is not None
     template = Template(program.words, command.headings, command.named)
     has_placeholder = template.varies if has_items else lambda word: False
@@ -153,7 +156,8 @@ def pack_command(
         misplaced = [word for word in program.words if word in option_names]
         checks.check_misplaced(misplaced, code_files, notes)
 
-    # Step 2. `sent_labels` describes what is sent unasked, for a message to the user.
+    # Step 2. `sent_labels` describes what is sent unasked, for a message to the user. It begins
+    # with the inputs of a Slurm script (`command.sent`).
     sent_labels = [*command.sent]
     in_tarball, too_large = _split_by_size(
         collector, specs, code_files, sent_labels, notes, template.item_path_templates
@@ -210,6 +214,7 @@ def pack_command(
     outside_tarball = [*linked, *map(os.path.abspath, own_files.files), *database_copies.superseded]
     own_folders = map(os.path.abspath, own_files.folders)
     # The job carries the names of the files that stay here, so that it can tell when it misses one.
+    # `command.logs` matches a Slurm script's logs, which are not reported as missing.
     scan = unsent.Scan(snapshot, [cwd], outside_tarball, folders=own_folders, logs=command.logs)
     submission.unsent = scan.write(staging)
     # Tell the user what is sent. `item_lists` are the files from which the items were read.
@@ -239,6 +244,7 @@ def pack_command(
         patterns.manifest_name(f"../{snapshot.name(Path(path))}"): path for path in linked
     }
     submission.cwd = snapshot.name(cwd)
+    # `--file` may also give the URL of a model, for which no file is sent.
     submission.models = inputs.models(specs)
     # Each machine must put the linked files in place before its first command.
     submission.lay_out = True
@@ -267,6 +273,8 @@ def write_plan(
             files[plan.RECIPE] = str(staging / "recipe")
             (staging / "recipe").write_text(json.dumps(recipe))
             (staging / "commands.py").write_text(late.SCRIPT)
+            # `is_needed` means that the rebuilt plan may differ from this one. Only then must a
+            # peer support recipes.
             submission.needs += [features.LATE_INPUTS] if recipe.is_needed else []
     if stdin := options.pop("stdin", None):
         files[plan.STDIN] = str(stdin)
@@ -276,13 +284,15 @@ def write_plan(
     # `Pace` holds the values of `--jobs` and `--fail-fast`.
     pace = plan.Pace(command.limit, command.fails_fast) if has_items else plan.Pace()
     lines = [plan.first_line(settings, pace), *map(plan.line_of, calls)]
-    # The padding lets a machine that has a similar plan download only the parts that differ.
+    # Pad the plan, so that a machine that has a similar one downloads only the parts that differ.
+    # The places for padding are chosen by the rows' names, and each line serves as its own name.
     borders.write_aligned(staging / "plan", lines, lines)
     return files
 
 
 def add_script(snapshot: tarball.FolderSnapshot, staging: Path) -> None:
     """Add the script that runs the plan to the tarball."""
+    # `substitutes` maps a name in the tarball to the local file that is stored under it.
     snapshot.substitutes[SCRIPT] = staging / "commands.py"
 
 
@@ -362,6 +372,7 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     collector = FileCollector(cwd, script)
     script_imports = imports.Imports()
     if "as-is" in options:
+        # Secrets stay here, even if a mentioned folder or pattern includes them.
         collector.is_withheld = whole_project.is_secret
     text = ""
     header = script_header.Header(exists=False)
@@ -516,7 +527,7 @@ def _split_by_size(
         )
     sizes |= tarball.sizes_of(code_files)
     # Fill the tarball with the required files first, then with the mentioned ones, and then with
-    # the shared libraries that any of them need.
+    # the shared libraries that any of them need. `add_libraries` also extends both lists of groups.
     in_tarball, free_bytes = tarball.fit(sizes, tarball.BYTES_MAX)
     mentioned_files, sent_groups, omitted_groups = collector.choose(free_bytes, sizes)
     too_large = dict.fromkeys(sorted(sizes.keys() - in_tarball))
@@ -538,7 +549,8 @@ def _split_by_size(
                 f"add {file_option(group)}",
             )
         # Any other group gets a warning. The exception is one such as `in/*.fq` for the template
-        # `in/{}.fq`, whose files reach their commands as own files anyway.
+        # `in/{}.fq`, whose files reach their commands as own files anyway. `label` is a group's
+        # pattern, and `fallback` is a smaller group that was tried in its place.
         elif (group.fallback or group).label not in (
             each.replace("{}", "*") for each in item_path_templates
         ):
@@ -560,6 +572,7 @@ def _shared_folders(collector: FileCollector) -> set[Path]:
     These are the folders that the command names, and the empty folders in the working folder. A
     program may expect to write into those without being told.
     """
+    # The keys of `groups` are paths or patterns. `fixed_prefix` is the part before any wildcard.
     named = {Path(auto_files.fixed_prefix(path)) for path in collector.groups}
     empty = {
         path

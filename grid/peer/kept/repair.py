@@ -71,11 +71,14 @@ class Goal(NamedTuple):
 
     def machines(self, census: Census) -> list[PeerId]:
         """Return the machines whose copies count."""
+        # `is_borrowed` has an entry for each machine that has answered and is not leaving.
         machines = census.is_borrowed.items()
         return [peer for peer, is_borrowed in machines if self.counts_borrowed or not is_borrowed]
 
     def unmet(self, census: Census) -> list[Part]:
         """Return the parts that have too few copies."""
+        # `census.states` maps each part to the machines that have it, each with `KEPT` or `CACHED`.
+        # A cached copy may be evicted, so it doesn't count.
         counted = {*self.machines(census)}
         return [
             part
@@ -212,6 +215,8 @@ class Repair:
             parts = await self._own_parts(jobs[first : first + BATCH_JOBS])
             if not parts:
                 continue
+            # The census asks the connected machines. If their answers fail the test in the lambda,
+            # it connects to further machines, such as `_holders`, and asks again.
             census = await self.holdings.census(
                 parts, lambda found: not any(goal.unmet(found) for goal in goals), self._holders
             )
@@ -281,6 +286,7 @@ class Repair:
         me = self.jobs.me
         job = archived_job.job
         counted = goal.machines(census)
+        # `may_run` restricts the machines that may get new copies.
         plan = CopyPlan(me, may_run=targets.__contains__)
         # This machine is not in `counted` if it is leaving, or is borrowed and the goal excludes
         # such machines. As a departing peer, it is a source whose own copies don't count.
@@ -310,8 +316,10 @@ class Repair:
         self, archived_job: ArchivedJob, plan: CopyPlan, census: Census, order: Order
     ) -> None:
         """Ask one machine to keep some parts, and enter its answer in `plan` and `census`."""
+        # The plan calls every part a blob. The 0.0 below is the plan's time (see `_copy_job`).
         names = [name for name, _ in order.blobs]
         kept = names if order.peer == self.jobs.me else await self.adoption.ask(archived_job, order)
+        # None means that the machine has refused the whole request, or has not answered.
         if kept is None:
             plan.down(order.peer)
             return

@@ -92,7 +92,9 @@ class Starts:
     placer: Placer
     """Knows the machines' offers of resources, and which machines suit a job."""
     dormancy: Dormancy
-    """Wakes dormant jobs. It also leads to this peer's table of jobs, and to its nursery."""
+    """Wakes dormant jobs. Its attribute `hosted` is not one job, but manages all `HostedJob`s. It
+    has the nursery, and the tables `jobs.hosted` and `jobs.led` (the runs) by job id.
+    """
     on_change: Callable[[], None]
     """Tells the queue that a start has ended."""
     waiters: dict[JobId, Waiter] = field(default_factory=dict, init=False)
@@ -152,6 +154,7 @@ class Starts:
             if (waiter := await self._become_leader(hosted)) is None:
                 return
             run = waiter.run
+            # Record in the job's life cycle (`hosted.life`) that it has left the queue.
             run.advance(Event.ADMITTED)
             # Steps 2 and 3: have the machine prepare, and move the job there if it must be led
             # there. A job without a reservation skips both, and its user may get a warning.
@@ -160,6 +163,8 @@ class Starts:
                 # failed too, or is still being tried (`is_in_doubt`).
                 if kind_of(run.spec) is JobKind.SCRIPT and not run.readiness.is_in_doubt(run.job):
                     text = UNRESERVED.format(self.placer.services.name)
+                    # This is a log entry that adds the text to the job's stderr, or nothing if the
+                    # log has that warning already.
                     if notice := run.notice("unreserved", [text]):
                         await run.commit(notice)
             elif not await self._prepare(run, machine):
@@ -204,6 +209,7 @@ class Starts:
 
     def _is_led_and_reserved(self, run: ReplicatedRun, machine: PeerId) -> bool:
         """Return True while the job is led here, and the machine has its reservation."""
+        # A machine's offer lists, in `granted`, the jobs for which it holds reservations.
         offer = self.placer.offers.latest.get(machine)
         return offer is not None and run.job in offer.granted and not _is_over(run)
 
@@ -231,10 +237,12 @@ class Starts:
     async def _ask_if_ready(self, run: ReplicatedRun, machine: PeerId) -> Prepared | None:
         """Return `READY`, `PREPARING` or the machine's failure, or None if it doesn't answer."""
         if machine != self.placer.services.me:
+            # `run.key` decrypts the job's environment variables.
             request = Prepare(run.job, run.key)
             return await try_request(run.candidates.mesh, machine, request, ANSWER_S, Prepared)
         # This machine needs no trial, because the real start tests the same things. If the job has
         # already failed to start here (`is_in_doubt`), a trial must succeed first.
+        # `readiness.check` runs that trial here.
         is_in_doubt = run.readiness.is_in_doubt(run.job)
         return run.readiness.check(run.job, run.spec, run.key) if is_in_doubt else READY
 
@@ -292,6 +300,7 @@ class Starts:
             next_run = self.dormancy.hosted.jobs.led.get(run.job)
             if isinstance(next_run, ReplicatedRun) and run.script and next_run.script is run.script:
                 run = next_run
+            # `run.script` stands for the script's process, and is None until that is started.
             if is_script and (script := run.script) and script.is_independent:
                 # If another peer wins an election, this reservation makes it move the job back
                 # here, even if the script has exited. The reservation ends in three cases:
@@ -334,6 +343,7 @@ def _is_over(run: ReplicatedRun) -> bool:
 
 def _has_slot(run: ReplicatedRun) -> bool:
     """Return True while one of the job's tasks runs here, or another machine has taken one."""
+    # These are None until the run has opened its workspace (`place`) on this machine.
     if run.scheduler is None or run.place is None or run.helpers is None:
         return False
     # `claims` counts the tasks that each other machine (*helper*) holds. A helper gets tasks before

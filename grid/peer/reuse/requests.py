@@ -80,9 +80,11 @@ class _Answer(NamedTuple):
 class Kept(NamedTuple):
     """An ended job, as the machines in `holders` keep it.
 
-    This is a holder's decoded answer, whereas `keeping.Kept` is the holder's file. `earlier` is the
-    call index. The values of the job's `--env` variables are not kept, so they are compared by
-    `env_digest`, their hash under the key `env_key`.
+    This is a holder's decoded answer, whereas `keeping.Kept` is the holder's file. Neither has to
+    do with `Book.kept`, which lists the functions of `--keep-results-of`.
+
+    `earlier` is the call index. The values of the job's `--env` variables are not stored, so they
+    are compared by `env_digest`, their hash under the key `env_key`.
     """
 
     job: JobId
@@ -108,12 +110,14 @@ class ReuseRequests:
 
     async def answer(self, job: JobId, asker: PeerId) -> bytes:
         """Return the encoded answer for a machine of the job's owner. Raises ControlError."""
+        # `get` finds a job that is led, archived or replicated here, and `hosted` only the last.
         known_job = self.jobs.get(job)
         hosted_job = self.jobs.hosted.get(job)
         if known_job is None or self.queries.mesh.owner_of(asker) != known_job.spec.owner:
             raise _not_owner_error(job)
         hello = self.queries.mesh.hello(asker)
-        # Refuse if the job used `OUTPUTS` (large files stored as blobs) and the asker lacks it.
+        # Refuse if the job used the feature `OUTPUTS` (large files stored as blobs), and the
+        # asker's handshake (`hello`) doesn't list it.
         if hello and features.OUTPUTS in set(known_job.describe().needs) - set(hello.features):
             text = "reusing this job needs a later release of peergrid: update your machine"
             raise ControlError("refused", text)
@@ -125,6 +129,7 @@ class ReuseRequests:
             reuse_record = codec.decode(folders.read(folder / folders.REUSABLE), keeping.Kept)
             signed = codec.decode(folders.read(folder / "spec"), SignedSpec)
             env_key = keeping.env_key(reuse_record, job, self.membership.identity)
+            # The record may index only the recent calls. `whole` adds the older ones.
             encoded_stages = await keeping.whole(reuse_record, job, self.store)
             blob = BlobRef(bytes(await self.store.put(encoded_stages)), len(encoded_stages))
         except (OSError, ValueError, RefusedError, *BLOB_ERRORS):
@@ -150,6 +155,7 @@ class ReuseRequests:
         job, holders, old_spec, earlier, env_digest, env_key = await self.with_results(
             named_job, pins
         )
+        # A job with `--in-place` works directly in the user's folder, and can only be retried.
         if old_spec.in_place and not submission.get("retry"):
             text = f"job {short_id(job)} can't be reused, because it was submitted with --in-place"
             raise ControlError("not-reusable", text, f"type: grid retry {short_id(job)}")
@@ -176,6 +182,7 @@ class ReuseRequests:
         # - `grid submit` passes the values of `--keep-results-of`, which are only checked.
         # - `grid retry` passes ["*"] for `--keep-finished`, and otherwise nothing. If it has that
         #   option or the job is unchanged, the first branch works out the real list.
+        # A spec's `code` is the tarball with the script, and `inputs` lists the other files.
         is_unchanged_job = not global_change and (old_spec.code, old_spec.inputs) == (
             spec.code,
             spec.inputs,
@@ -206,6 +213,7 @@ class ReuseRequests:
         needs = {*spec.needs}
         if any(part.is_file for stage in earlier.stages for _, part in stage.blobs):
             needs.add(features.OUTPUTS)
+        # `reuse` is the book, and `reuses` is the job that the user named (see `with_results`).
         return replace(spec, reuse=ref, reuses=named_job.job, needs=tuple(sorted(needs))), ref
 
     async def find(self, job: JobId, pins: str) -> Kept:
@@ -218,6 +226,8 @@ class ReuseRequests:
         For example, B reuses A but fails at once with a typo. Reusing B then gives A's results.
         """
         for _ in range(STEPS_BACK_MAX):
+            # `earlier.reused` is the job whose results `found` took, as its log has recorded. If it
+            # ended before recording that, use the job that its user named, `spec.reuses`.
             reused = found.earlier.reused or found.spec.reuses
             if not reused or any(stage.results for stage in found.earlier.stages):
                 break
@@ -246,6 +256,8 @@ class ReuseRequests:
                 f"job {name} is still running, and only an ended job can be reused",
                 f"wait for it with: grid wait {name}. To stop it: grid cancel {name}",
             )
+        # The description lists the job's replicas. `queries.replicas` adds any others that this
+        # machine knows to keep the job's log, or to have kept it.
         replicas = [peer_from_hex(peer) for peer in description.replicas]
         here = [self.jobs.me] if self.jobs.get(job) is not None else []
         others = [peer for peer in (*replicas, *self.queries.replicas(job)) if peer != self.jobs.me]
@@ -324,6 +336,8 @@ class ReuseRequests:
             differences.in_tarballs, old_tarball, old, new_tarball, new
         )
         if old.inputs != new.inputs:
+            # A manifest lists the input files that are not in the tarball. In a job with
+            # dependencies (`after`), a new modification time counts as an edit too.
             in_manifests = partial(differences.in_manifests, with_times=bool(new.after))
             edits, adds = await compare(in_manifests, old.inputs, new.inputs)
             has_edited_files = has_edited_files or edits
@@ -334,6 +348,7 @@ class ReuseRequests:
             return replace(new_book, changed=new_book.changed or book.FILES)
         # One reason is enough for `Book.inputs`, so the first that applies is taken.
         input_change = ""
+        # A `lock` lists the exact versions of a job's packages.
         if old.lock != new.lock:
             # An added package can't affect a call that merely computes. But if one was removed or
             # has another version, which `in_locks` tests, every call is affected.

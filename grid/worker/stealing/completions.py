@@ -70,7 +70,8 @@ TRACED_BYTES_MIN: Final = 16 << 10
 class Result(NamedTuple):
     """The results of the tasks [lo, hi).
 
-    `function` and `segment` identify the function and the batch of arguments that produced them.
+    `body` holds them, pickled. `function` is the id of the function that produced them, and
+    `segment` is the name of the block of pickled arguments that it was given.
     """
 
     stage: int
@@ -115,6 +116,7 @@ class CompletionQueue:
         arrives or batches are sent again. A new batch resets it too, unless another batch awaits an
         acknowledgement.
         """
+        # The job's blobs on this peer. They are pinned under the name `data.owner`.
         self._data = data
         self._identity = identity
         self._results: deque[Result] = deque()
@@ -224,6 +226,7 @@ class CompletionQueue:
             lane = self._data.lane
             if batch.size >= TRACED_BYTES_MIN:
                 span = Span(UPLOAD, 0, batch.sent_us, lane.now_us(), count=1, size=batch.size)
+                # In an upload, `wait_us` is the time for which the batch was under way.
                 span.wait_us = span.end_us - span.start_us
                 lane.add(span)
             for blob in batch.blobs:
@@ -235,8 +238,9 @@ class CompletionQueue:
     def renew(self, epoch: int, after: int = 0) -> None:
         """Begin a new session, in which all unacknowledged results but no failures are sent.
 
-        The session's number is above `after`, so that it differs from those of the job's other
-        workspaces on this machine.
+        A job may have several workspaces (folders with processes) on this machine, each with its
+        own queue. The leader sees them as one helper, so their sessions must differ. The new
+        session's number is therefore above `after`, the highest of the others' numbers.
         """
         self._to_resend.extendleft(reversed(self._sent.values()))
         self._sent.clear()
@@ -327,6 +331,7 @@ class CompletionQueue:
                 blobs.append(blob)
                 if discards_at_start != self._discard_count:
                     return self._sign([], [], blobs)
+            # The second `lo` is the task with whose result the body begins.
             results.append(
                 ResultRange(
                     stage,
@@ -400,6 +405,8 @@ class CompletionQueue:
             tuple(failures),
             self.session,
         )
+        # `exposure` has flags for the outside data, such as `grid://`, that the job's tasks could
+        # read here. A later `--reuse` needs them.
         message = Completed(
             sign(completion, COMPLETION_DOMAIN, self._identity), self._data.exposure
         )
@@ -411,7 +418,9 @@ class CompletionQueue:
         return batch
 
     async def _store(self, body: Payload) -> bytes:
-        """Store `body` as a blob and return its id. A whole, owned file is moved, not read."""
+        """Store `body` as a blob and return its id."""
+        # A body may be a slice of a file. If it is the whole file, and we would delete that file
+        # after use anyway (`owned`), move it into the store instead of reading it.
         if isinstance(body, FileSlice) and body.whole and body.file.owned:
             return await self._data.put(body.file.path, b"")
         return await self._data.put("", payloads.read(body))
