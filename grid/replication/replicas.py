@@ -657,7 +657,7 @@ class ReplicaManager:
         await self._loaded.wait()
         job = job_id(signed.payload)
         if job in self._held:
-            raise RefusedError("this peer holds a replica of the job already")
+            raise RefusedError("this peer holds a replica of the job already: submit it again")
         others = [peer for peer in candidates if peer != self.me]
         wrapped_key = env_encryption.wrap(key, job, self._identity)
         # Try twice with the other peers, and then alone.
