@@ -75,7 +75,9 @@ CALL_WIDTH_MAX: Final = 80
 _OUT_OF_MEMORY: Final = re.compile(rf"^[\w.]*MemoryError\b|{kinds.OUT_OF_MEMORY}", re.MULTILINE)
 _Spans = Iterable[PlacedSpan]
 _Transfers = list[PlacedSpan]
-"""A `PlacedSpan` is a pair (lane, span)."""
+"""A `PlacedSpan` is a pair (lane, span). The lane is a `PlacedLane`, which wraps the machine's raw
+record (`lane.lane`). `lane.period(span)` gives a span's start and end in seconds of the job.
+"""
 _Charges = Iterator[tuple[float, Advice]]
 """Causes of waiting, each with the seconds for which the job waited for it."""
 
@@ -103,7 +105,8 @@ def notable_tasks(trace: JobTrace) -> NotableTasks:
     rows = [row for row in trace.tasks() if not row.function.startswith(ACTOR_PREFIX)]
     rows.sort(key=lambda row: -row.seconds)
     # The longest finished run of each function. Very short tasks have no row, so each function that
-    # has finished any task starts at 0. The rows then overwrite that, the longest last.
+    # has finished any task (`f.tasks` counts them) starts at 0. The rows then overwrite that, the
+    # longest last.
     longest_s = {f.name: 0.0 for lane in trace.lanes for f in lane.lane.functions if f.tasks}
     longest_s |= {row.function: row.seconds for row in reversed(rows) if row.state == kinds.DONE}
     running = [row for row in rows if row.state == kinds.RUNNING]
@@ -113,7 +116,7 @@ def notable_tasks(trace: JobTrace) -> NotableTasks:
         for row in running
         if row.seconds > max(WAIT_MIN_S, OUTLIER_RATIO * longest_s.get(row.function, math.inf))
     }
-    # A machine that has gone silent may still be running its copy.
+    # A `LOST` task was running when its machine last answered, so that copy may still be running.
     places = {(row.key, row.peer) for row in rows if row.state in (kinds.RUNNING, LOST)}
     machine_counts = Counter(key for key, _ in places)
     copied = {row.key: None for row in running if machine_counts[row.key] > 1}
@@ -140,7 +143,9 @@ class _Job:
         self.name = trace.name
         self._slice_s = max(self.seconds, 1e-3) / SLICES
         self.working = self.profile(trace.spans(*kinds.ROW_KINDS))
-        """The profile of running tasks, over all machines."""
+        """The profile of running tasks, over all machines. `ROW_KINDS` are the kinds of spans in
+        which a worker runs tasks, whether or not those tasks have rows.
+        """
         # The job has no leader between two LEAD spans, during a takeover. The time before the first
         # such span counts as led, because an earlier leader's lane may be missing.
         leads = [*trace.spans(kinds.LEAD)]
@@ -201,7 +206,8 @@ def _charge_script(job: _Job) -> _Charges:
     """Charge the script with the time in which it ran alone and was not downloading anything."""
     seconds_by_leader: dict[str, float] = defaultdict(float)
     for lane in job.trace.lanes:
-        # Keep the spans whose average step is longer than the ordinary cost of making a call.
+        # In a SCRIPT span, the script ran while none of its calls was unfinished. Keep the spans
+        # whose average step is longer than the ordinary cost of making a call.
         script_spans = [
             (lane, span)
             for _, span in lane.spans(kinds.SCRIPT)
@@ -247,6 +253,8 @@ def _charge_slow_task(job: _Job) -> _Charges:
     periods = [
         (row.start_s, row.start_s + row.seconds, 1.0) for row in job.tasks if row.key == task
     ]
+    # A STOPPED span is a run whose worker was ended, and (`stage`, `first`) names its task. If that
+    # counted as a failure, the run also has a row, and is in `periods` already.
     periods += [
         (*lane.period(span), 1.0)
         for lane, span in job.trace.spans(kinds.STOPPED)
@@ -312,7 +320,8 @@ def _charge_transfers(job: _Job) -> _Charges:
         peers = [peer for peer, wait_s in waits.items() if job.matters(wait_s)]
         if not peers:
             # No single machine waited long, but they may have taken turns on one slow link. Judge
-            # their transfers together. "" names no machine, so `_idle_s` looks at the whole job.
+            # their transfers together. No lane belongs to the peer "", so `_idle_s` counts the time
+            # in which no task ran anywhere.
             peers = [*by_peer]
             waits = {"": _idle_s(job, "", [*chain(*by_peer.values())])}
         if job.matters(wait_s := max(waits.values())):
@@ -338,7 +347,8 @@ def _long_series(transfers: _Spans, least_s: float) -> Iterator[_Transfers]:
     """Yield the series of transfers that go on for `least_s` without a pause.
 
     A transfer continues a series if it is between the same machines, and starts exactly when the
-    previous one ends. A transfer's `track` identifies the machine at the other end.
+    previous one ends. A span's `track` identifies the machine at the other end if the span is a
+    transfer, and the worker if it is a span of tasks.
     """
     all_series: list[_Transfers] = []
     previous_end = None
@@ -362,7 +372,8 @@ def _sender(lane: PlacedLane, span: Span) -> str:
     """Return the id of the machine that sent a transfer, or "" if that is not known."""
     if span.kind == kinds.UPLOAD:
         return lane.peer
-    # A transfer's `track` is an index into the lane's peers. The slice is empty if it is unknown.
+    # `track` is an index into the lane's list of peer ids. An unknown peer has an empty id there,
+    # and the slice is empty if the index is out of range.
     return b"".join(lane.lane.peers[span.track : span.track + 1]).hex()
 
 
@@ -380,7 +391,7 @@ def _idle_s(job: _Job, peer: str, transfers: _Transfers) -> float:
     task_spans = [each for lane in lanes for each in lane.spans(*kinds.ROW_KINDS)]
     # The `track` of a task's span identifies the worker that ran it.
     worker_count = len({span.track for _, span in task_spans}) or 1
-    # A backlog is a long, unbroken series of several transfers of results. The link is then the
+    # Results queue up during a long, unbroken series of several transfers. The link is then the
     # bottleneck, and workers whose results only join that queue are as good as idle.
     queue_profile = job.profile(
         (lane, span)
@@ -389,8 +400,8 @@ def _idle_s(job: _Job, peer: str, transfers: _Transfers) -> float:
         for lane, span in series
         if span.kind != kinds.DOWNLOAD
     )
-    # In each slice, `level / worker_count` of the workers were busy. Their work counts only for the
-    # part of the slice without a backlog, which is `1 - share`.
+    # In each slice, `busy` workers ran tasks. Their work counts only for the part of the slice in
+    # which no results were queuing, which is `1 - queued`.
     levels = zip(job.profile(task_spans), queue_profile, strict=True)
     return job.total(
         transfer_profile, unless=(busy / worker_count * (1 - queued) for busy, queued in levels)

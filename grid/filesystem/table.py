@@ -45,8 +45,9 @@ PATH_BYTES_MAX: Final = 1024
 FILE_BYTES: Final = 200
 """The estimated size of one file's records in a snapshot of the catalogue, without its path."""
 BLOCK_FILES_MAX: Final = 200
-"""The number of files in a full block. Larger blocks compress better, but one operation may have to
-open and close a block for each of its 400 paths, during which the peer sends no heartbeat.
+"""The number of files in a full block. Larger blocks compress better, but take longer to open and
+close. One operation may do that for each of hundreds of paths, and the peer sends no heartbeat
+meanwhile.
 """
 DECODED_MAX: Final = 32
 """The number of blocks that are kept decoded, because lookups tend to hit the same block."""
@@ -62,7 +63,9 @@ _Columns: TypeAlias = tuple[list[str], list[int], list[int], list[Offset]]
 
 
 class File(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The record for one path. Only an SQL view has a `signature` (see `views.py`)."""
+    """The record for one path. `signature` is empty unless the file defines an SQL view, which
+    `is_view` tells from its path (see `views.py`).
+    """
 
     blob: BlobId
     modified_s: codec.Time
@@ -74,6 +77,7 @@ class PackedFile(File, frozen=True):
     """The record for a file that is a `part` of the pack `blob`. It is encoded only in a block."""
 
     part: Part = (0, 0)
+    """The file's offset and size in the pack."""
 
 
 class Block(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -194,7 +198,10 @@ class Table:
     # ---- changing ----
 
     def link(self, key: str, entry: Entry) -> None:
-        """Add a file in place of any other at its path, or add a block whose range is unused."""
+        """Add a file in place of any other at its path, or add a block whose range is unused.
+
+        `link` and `unlink` add and remove names, as in a Unix file system.
+        """
         self._open(key)
         if key in self._files:
             self._count(key, self._files[key], -1)
@@ -241,7 +248,9 @@ class Table:
         return new_entries
 
     def close(self) -> None:
-        """Compress the packed files that are single entries into blocks."""
+        """Compress the packed files that are single entries into blocks. This undoes `_open`, and
+        the table remains usable.
+        """
         paths = sorted(self._opened)
         self._opened = set()
         # A block must not span another entry, so find the runs of paths that are adjacent in
@@ -267,7 +276,8 @@ class Table:
             self._open(path)
             index = bisect_left(self._keys, path)
             return index, index + 1
-        # These two keys are the bounds of the folder (see `_span`).
+        # `path` is a folder. Only a block that spans one of its two bounds (see `_span`) can hold
+        # files from both inside and outside it.
         self._open(path + "/")
         self._open(path + "0")
         return self._span(path)

@@ -64,9 +64,10 @@ PROGRESS = struct.Struct("<qqqq")
 4. The last task that ended.
 """
 RECALL = struct.Struct("<qq")
-"""The peer recalls a worker's unstarted tasks by writing two bundle numbers behind `PROGRESS`:
+"""The peer *recalls* (takes back) a worker's unstarted tasks by writing two bundle numbers into
+the same shared memory, after `PROGRESS`:
 
-1. The bundle whose first task must run all the same.
+1. The first bundle that is recalled. It keeps its first task, so that the worker makes progress.
 2. The last bundle that is recalled.
 
 `grid.worker.recall` has the protocol. A peer before 0.10 shares no memory for this.
@@ -77,7 +78,7 @@ CALLS = 2
 """The value of `Stage.kind` for a stage whose calls are submitted one by one."""
 
 ACTOR_CALLS = -2
-"""The number that a process's calls to actors have where a stage would have its own number."""
+"""A pseudo stage number, which stands for all of a process's calls to actors."""
 ACTOR_PREFIX = "actor "
 """The name of a stage whose one task is an actor starts with this."""
 ACTOR_FRAME_BYTES = 32 << 10
@@ -118,8 +119,11 @@ Read = tuple[int, str, int, bool, tuple[str, ...]]
 AS_IS = "GRID_AS_IS"
 """This variable is in `Setup.env` if the job was submitted with `--as-is`."""
 FEWER_TASKS_FD, STOPPED_TASKS_FD, WAITING_TASKS_FD = 3, 4, 5
-"""These values of `Print.fd` mark a machine's notices about limits. A leader with a log adds each
-to the script's stderr once. Any other leader shows it like a task's stderr.
+"""These values of `Print.fd` are not file descriptors. They mark a machine's notices that it runs
+fewer tasks for lack of memory, has stopped tasks for that reason, or has too many waiting tasks.
+
+A leader with a log adds each notice to the script's stderr once. Any other leader shows it like a
+task's stderr.
 """
 RESERVED_BYTES = 1 << 44
 """The amount that is added to a task's memory limit when the kernel enforces the limit.
@@ -202,7 +206,7 @@ class Parcel(Message, frozen=True, omit_defaults=True):
     blobs: tuple[tuple[bytes, int], ...] = ()
     """The hash and the size of each blob that the value needs."""
     error: tuple[str, ...] = ()
-    """If the value is an exception, the four texts of a `Failure`."""
+    """For an exception, the `kind`, `type_name`, `message` and `traceback`, as in `Failure`."""
     printed: bytes = b""
     """In an answer, the method's text on stdout, or `STORED_PARCEL` if the last blob has it."""
 
@@ -348,7 +352,7 @@ class Setup(ToChild, tag=1, frozen=True):
     stdin_path: str = ""
     """The file in the working folder that the script, or each command, reads as its stdin."""
     slots: int = 1
-    """The number of this machine's slots, and at least 1."""
+    """The number of this machine's slots, and at least 1. A slot normally runs one task."""
     watchers_max: int = 64
     """The number of the job's workers here that may have an inotify instance."""
     foreign_ports: set[tuple[int, int]] | None = None
@@ -568,8 +572,9 @@ class ActorAnswers(ToChild, tag=90, frozen=True):
 class ActorAhead(ToChild, tag=89, frozen=True):
     """Gives a replayed script the digests and recorded answers of its calls from `first` on.
 
-    The script answers those calls itself as it makes them, in order, and reports them afterwards
-    with `ANSWERED_AHEAD` in place of their arguments.
+    A call's *digest* is a short hash of its actor, method and arguments, by which a repeated call
+    is recognized. The script answers the calls itself as it makes them, in order, and reports them
+    afterwards with `ANSWERED_AHEAD` in place of their arguments.
     """
 
     first: int
@@ -904,7 +909,9 @@ class CommandCounts(FromChild, tag=130, frozen=True):
     total: int
     failed: int
     done_max: int
-    """Results that arrive after a failure has stopped the job are ignored, and don't count."""
+    """The most commands to show as successful. The leader's own count may be higher, because the
+    script ignores results that arrive after a failure has stopped the job.
+    """
 
 
 class Preview(FromChild, tag=120, frozen=True):
@@ -1005,7 +1012,7 @@ class SaveTask(FromChild, tag=81, frozen=True):
 
 
 class Returned(FromChild, tag=35, frozen=True):
-    """Gives back the unstarted tasks of a bundle, because it was revoked or recalled.
+    """Gives back the unstarted tasks of a bundle, after a `Revoke` or a recall (see `RECALL`).
 
     If the worker has already reported all earlier tasks of the bundle, this message ends the
     bundle.
@@ -1089,7 +1096,7 @@ class ActorCalls(FromChild, tag=95, frozen=True):
     first: int
     calls: tuple[tuple[bytes, Parcel], ...]
     spare: tuple[int, int] = (0, 0)
-    """The positions whose answers the peer may drop if it must. The caller has read them, and they
+    """The positions [lo, hi) whose answers the peer may drop. The caller has read them, and they
     lie after its last `grid.resume`, so a rerun from a checkpoint doesn't need the older ones.
     """
 

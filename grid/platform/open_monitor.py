@@ -75,7 +75,8 @@ class OpenMonitor:
     """Handles the paused calls of the fork server's children, whose ids are in `children`.
 
     `ask(number, path, keeps_inode)` asks the peer to fill the stub at `path`. When the peer has
-    answered, the fork server calls `filled(number)`.
+    answered, the fork server calls `filled(number)`. `keeps_inode` forbids the peer to replace the
+    stub with another file (see `COPYING_PROGRAMS`).
     """
 
     def __init__(
@@ -153,6 +154,7 @@ class OpenMonitor:
             self._answer_or_ask_peer(call, process, 0)
             return
         # A call that was withdrawn while it waited for the peer leaves no gap, so check those too.
+        # `check` raises OSError for a withdrawn call.
         for waiting_call, owner, _ in self._waiting.values():
             with owner.noting_interruption():
                 waiting_call.check()
@@ -161,11 +163,16 @@ class OpenMonitor:
     def _on_message(self, kind: str, watched: Watched, descriptor: int) -> None:
         """Handle a child's message, which comes with one descriptor.
 
-        With `NARROW` or `WIDE`, the descriptor is the listener of a new filter. With `AT_START` or
-        `LATER`, the child asks whether it may install the wide filter, and the descriptor is a
-        socket for the answer. To agree, we close the narrow filter's listener and send a byte. To
-        refuse, we just close the socket. We refuse while a program that the child has started may
-        be running, because that program would not get the new filter.
+        `watched` describes the child: its process id, its folders and its limits.
+
+        With `NARROW` or `WIDE`, the descriptor is the listener of a new filter. Otherwise the child
+        asks whether it may install the wide filter, and the descriptor is a socket for the answer.
+        To agree, we close the narrow filter's listener and send a byte. To refuse, we just close
+        the socket.
+
+        - `AT_START` means that none of the user's code has run in the child, so we always agree.
+        - With `LATER`, we refuse while a program that the child has started may be running, because
+          that program would not get the new filter.
         """
         if kind not in (open_filter.AT_START, open_filter.LATER):
             self._listeners[descriptor] = _Process(watched, kind == WIDE)
@@ -230,7 +237,10 @@ class _Process:
         self.next_id: int | None = None
         """The number that the next call will have unless one is interrupted."""
         self.was_interrupted = False
-        """True if a call was interrupted, or has gone wrong because of the overlay."""
+        """True if the task's result can't be trusted, so that it must run again. Either a signal
+        has withdrawn a call, or the overlay has cost the task its working folder or has left it
+        with an outdated memory map. The process hears of all three as an interruption.
+        """
 
     @contextlib.contextmanager
     def noting_interruption(self) -> Iterator[None]:
@@ -247,6 +257,7 @@ class _Process:
     def answer(self, call: PausedCall) -> str:
         """Answer a call and return "", or leave it paused and return the path of a stub to fill."""
         is_overlay_move = self.watched.is_overlay and call.purpose in (LINK, RENAME)
+        # `USE` is a call that reaches a file's content without `open`, such as execve or truncate.
         needs_content = self._table is not None and call.purpose in (OPEN, USE)
         try:
             if is_overlay_move:
@@ -279,7 +290,8 @@ class _Process:
         """Answer a rename or a link in a worker whose folder is an overlay mount.
 
         A source in the lower layer is first copied up. The kernel refuses calls that cross the
-        mount's boundary, so those within the workspace are carried out here for the caller.
+        mount's boundary. If the other path is also below `overlays.work`, the parent of all
+        processes' folders, we carry the call out for the caller (`cross`).
         """
         assert self._overlays is not None
         root = self.watched.root
@@ -291,12 +303,14 @@ class _Process:
         if is_link and source in overlay_paths:
             open_log.ask_for_scan(root)
         if source in overlay_paths and self._overlays.is_lower(source):
-            # `prepare` replaces a lower folder with a new one, so a process inside it loses its
-            # working folder. Reporting an interruption makes the task run again in a plain copy.
+            # `prepare` adopts a file. The kernel can't rename a lower folder, so `prepare` replaces
+            # that with a new one, and a process inside it loses its working folder. Reporting an
+            # interruption makes the task run again in a plain copy.
             for pid in (call.pid, self.watched.pid):
                 folder = os.readlink(f"/proc/{pid}/cwd")
                 self.was_interrupted |= f"{folder}/".startswith(f"{source}/")
             self._overlays.prepare(source)
+        # `options` has the flags of renameat2 or linkat. An exchange moves the target too.
         if target in overlay_paths and call.options & _RENAME_EXCHANGE:
             self._overlays.prepare(target)
         crosses_mount = len(overlay_paths) == 1 and all(
@@ -314,7 +328,7 @@ class _Process:
         """Log how a call uses a file in the process's folder, and adopt a lower file for a write.
 
         `file` is a descriptor of `path`. If the call's file doesn't exist, they belong to the
-        deepest folder that does, and `missing` is the rest of the path.
+        deepest folder that does, and `missing_suffix` is the rest of the path.
         """
         name = os.path.normpath(os.path.join(self._name(path), missing_suffix))
         size = open_log.ABSENT if missing_suffix else os.fstat(file).st_size
@@ -387,8 +401,9 @@ class _Process:
                 # path. The caller therefore gets the very file that we checked.
                 _answer_with_file(call, fd_path)
             else:
-                # A write to a stub passes through this method twice. The first pass may have set
-                # `outdates` (below) to a shared file that the process is still reading.
+                # A write to a stub passes through this method twice, and this may be the second
+                # time. `call.outdates` is then the shared file that earlier readers got in place of
+                # the stub, if any (see case 4 below). Those readers would miss the write.
                 if call.outdates:
                     self._redirect_readers(call, path)
                 call.resume()
@@ -412,7 +427,8 @@ class _Process:
         if shared_path in self._shared_inputs and not _only_reads(call):
             # Earlier readers got the shared copy, and must be redirected once the stub is filled.
             call.outdates = shared_path
-        # In an overlay, the stub may still be the lower one, which all workers share.
+        # In an overlay, the stub may still be the lower one, which all workers share and which must
+        # not be filled. This is `overlays.adopt` for a descriptor, and does nothing elsewhere.
         self._table.adopt(file)
         if call.flags & os.O_TRUNC and not call.flags & O_PATH:
             # The old content is not needed.
@@ -433,6 +449,7 @@ class _Process:
           is by itself more than twice as large as the limit.
         """
         watched = self.watched
+        # `share_bytes` is the ordinary limit, and never exceeds `copy_bytes_max`.
         bytes_max = watched.copy_bytes_max if call.flags & os.O_NOFOLLOW else watched.share_bytes
         if not _only_reads(call) or self._read_bytes <= bytes_max:
             return False
@@ -441,15 +458,17 @@ class _Process:
         return os.fstat(file).st_size > 2 * bytes_max and call.program not in COPYING_PROGRAMS
 
     def _answer_with_shared(self, call: PausedCall, stub_path: str, shared_path: str) -> str:
-        """Answer a call with the file `shared`, or return that path if it must be filled first.
+        """Answer a call with the file at `shared_path`, or return that path if it is still a stub.
 
-        `own` is the path of the process's own stub, which the call was about to open.
+        `stub_path` leads to the stub that the call was about to open.
         """
         assert self._table is not None
         with open(shared_path, "rb", buffering=0) as file:
             if self._table.content_of(file.fileno()) is not None:
                 return shared_path
-            # The worker must hear from inotify that its file was read, in case it is written later.
+            # If a task reads a file and then writes it, the write is merged as an edit, and not as
+            # a replacement. The worker learns of reads from inotify, which doesn't watch the shared
+            # file, so we cause a read event on the stub.
             with open(stub_path, "rb", buffering=0) as stub:
                 stub.read(1)
             self._shared_inputs.add(shared_path)

@@ -44,7 +44,8 @@ this size are allowed to have holes, because some file systems store runs of zer
 class SpoolFile:
     """A file with a reference count, `owners`.
 
-    The file is deleted when the last reference is released, unless `owned` is false.
+    The file is deleted when the last reference is released. If `owned` is false, the file is only
+    borrowed, and is never deleted here.
     """
 
     __slots__ = ("owned", "owners", "path")
@@ -61,7 +62,7 @@ class SpoolFile:
             Path(self.path).unlink(missing_ok=True)
 
     def only_slice(self, offset: int, length: int) -> FileSlice:
-        """Return a slice that is this file's only owner."""
+        """Return a slice that holds the only reference to this file."""
         self.owners = 1
         return FileSlice(self, offset, length)
 
@@ -92,6 +93,7 @@ class SharedFile(SpoolFile):
         self._released = released
         self.readers = 0
         self.clean = True
+        """False once any worker has finished with the block without unmapping it."""
 
     def release(self) -> None:
         self.owners -= 1
@@ -209,8 +211,8 @@ class Spool:
     is written.
 
     The job's processes may read the files in `folder`. They write their own files to the folder
-    `theirs`, from which `take` moves them (see `Exchange`). `hostile` is true if the processes run
-    in a sandbox.
+    `theirs`, from which `take` moves them (see `Exchange`). Without `theirs`, `folder` serves for
+    both. `hostile` is true if the processes run in a sandbox, so that their files are not trusted.
     """
 
     def __init__(self, folder: Path, theirs: Path | None = None, *, hostile: bool = False) -> None:

@@ -105,7 +105,7 @@ variables, and those of the random generators to reseed.
 """
 DOUBTFUL: Final = "watched for a warning"
 """The key of another pair: the watched names whose change is only a warning, and the marks that
-identify objects with hidden state (see `hidden_state.py`).
+identify objects with hidden state, such as a tensor's gradient (see `hidden_state.py`).
 
 This entry and the next three don't affect which results `--reuse` takes from an earlier job.
 Workers of earlier releases ignore this entry and `PATHS`.
@@ -141,7 +141,9 @@ _CONSTANT: Final[tuple[type, ...]] = (
     partial,
     *DEFINED,
 )
-"""The types whose values are never watched for changes in place."""
+"""The types whose values are never watched for changes in place. `DEFINED` stands for classes,
+modules, functions and methods.
+"""
 
 _Reads: TypeAlias = dict[str, list[Path]]
 """The access paths by which the script reads each variable, or each sort of argument."""
@@ -175,6 +177,8 @@ def watched(
 
 
 def _generator_names(uses: Uses) -> tuple[str, ...]:
+    # `uses.variables` has a getter for each global, closure variable and attribute that tasks can
+    # reach. An attribute's key begins with a dot.
     return tuple(
         sorted(name for name, get in uses.variables.items() if is_random_generator(type(get())))
     )
@@ -190,7 +194,8 @@ def _plan_checks(
     3. Plan the checks that only warn: those of hidden state and of library objects.
     4. Find the plain data that the script may read later, and the reads that are sure.
     """
-    # Step 1. `uses.values` maps each name to a function that returns its present value.
+    # Step 1. `uses.values` has the getters of `uses.variables`, and also getters for the other
+    # objects that a call gets: the user's instances, defaults, and the arguments of a partial.
     values = {
         name: value
         for name, get in uses.values.items()
@@ -204,7 +209,7 @@ def _plan_checks(
     }
     may_import = LazyImport and _may_import(uses)
     # `uses.bound` has the names that tasks assign: `done += 1` is lost although a number is
-    # immutable. `uses.scalars` has the entries of `values` that are only scalar arguments.
+    # immutable. `uses.scalars` names the defaults and partial arguments that hold only scalars.
     has_variables = may_import or uses.bound or not uses.scalars.issuperset(values)
     if not has_variables and container_ids.issuperset(map(id, argument_parts)):
         return {}
@@ -226,7 +231,7 @@ def _plan_checks(
     reseeded_ids = {id(uses.variables[name]()) for name in reseeded_names}
     # Step 3. Marks identify objects with hidden state to the worker: tensors with gradients, arrays
     # that write through to a file, and generators that are not reseeded. The lambda supplies the
-    # function's own name and all names in its code.
+    # function's own name and all names in `uses.codes`, the user's code that tasks may run.
     marks = hidden_state.marks(
         values.values(),
         given,
@@ -248,6 +253,7 @@ def _plan_checks(
         _sure_reads(uses, variable_reads, later_reads()) if variable_reads and may_refuse else {}
     )
     if watched_names:
+        # `names` says, for each name, how the script uses it. `ATTRIBUTE` means a read of `x.name`.
         read_attributes = [name for name, ways in later_reads().names.items() if ATTRIBUTE in ways]
         entries[PATHS] = (
             variable_reads,
@@ -284,7 +290,8 @@ def _may_import(uses: Uses) -> bool:
 
 def _lazy_reads(later: Later) -> tuple[tuple[str, Path], ...]:
     """Return the entry `LAZY_READS`, as (name, path) pairs."""
-    # A name with a leading dot is an attribute, which might belong to a module not yet loaded.
+    # `later.paths` has the reads by name, and `later.roots` has them by present value. A name with
+    # a leading dot is an attribute, which might belong to a module not yet loaded.
     reads = {
         (name, path) for name, paths in later.paths.items() if name[0] == "." for path in paths
     }
@@ -336,7 +343,8 @@ def _paths_read_later(
     argument_reads = _Reads()
     for name, value in sorted(values.items()):
         # The two analyses spell names differently. `Uses` calls a second variable of the same name
-        # "x'", and `Later` calls a function's local "x@". A task reaches a local by a closure.
+        # "x'", and `Later` calls a function's local "x@". Reads of a local count only if the task's
+        # code has a closure variable of that name, by which it could change the local.
         paths = paths_by_name.get(name.rstrip("'"), set()) | paths_by_id.get(id(value), set())
         paths |= paths_by_name.get(f"{name}@", set()) if name in closure_names else set()
         # Two kinds of value count only if they are read as a whole. One is a cache, where a lookup
@@ -348,7 +356,8 @@ def _paths_read_later(
             watched_paths = distinct(value, paths)
         else:
             # An iterator is watched even if the script never reads it, because tasks would repeat
-            # each other's items. But one from `grid.setup` is meant to be separate in each process.
+            # each other's items. But one that `grid.setup` has created (`own_variables` has those
+            # values) is meant to be separate in each process.
             watched_paths = (
                 [] if id(value) in map(id, own_variables.values.values()) else [(VALUE,)]
             )
@@ -378,7 +387,8 @@ def _follow_path(value: Any, path: Path, paths_by_id: dict[int, set[Path]], dept
     parts = parts_at(value, path[0]) if len(path) > 1 else None
     rest = path[1:]
     # The path ends here or can't be followed, so any item may be read, as in `print(data)`.
-    # Replacing or counting the value reads no item. Only these guessed steps use up `depth`.
+    # `ANY` is the step to all items. Replacing the value (`STORED`) or counting it (`LENGTH`) reads
+    # no item. Only these guessed steps use up `depth`.
     if parts is None and depth and path[-1] != STORED and path[0] != LENGTH:
         parts = parts_at(value, ANY)
         rest = (VALUE,) if rest else path
@@ -391,7 +401,7 @@ def _follow_path(value: Any, path: Path, paths_by_id: dict[int, set[Path]], dept
 def distinct(value: Any, paths: set[Path]) -> list[Path]:
     """Return the paths that read something of `value`, sorted and without duplicates.
 
-    Paths that only replace something, or that call `value`, read nothing and are left out.
+    Paths that only replace something (`STORED`), or that call `value` (`CALLS`), are left out.
 
     A path whose first step can't be followed becomes `(VALUE,)`, a read of the value itself.
     """
@@ -413,6 +423,7 @@ def _sure_reads(uses: Uses, variables: Iterable[str], later: Later) -> _Reads:
     for name, value, paths in later.sure:
         # The script's variable must hold the very object that the task reaches under this name.
         if name in variables and uses.values[name]() is value and not is_cache(name, value):
+            # `WHOLE` is a read with all attributes, as in `vars(x)`, and `ITEMS` is an iteration.
             if paths & {(TEXT,), (WHOLE,)} and not is_iterator(value):
                 sure_paths[name] = [(TEXT,)]
             elif any(

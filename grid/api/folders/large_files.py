@@ -51,7 +51,9 @@ from grid.platform.stubs import Content, Table
 COPY_BYTES_MAX: Final = 128 << 20
 """A worker has its own copies of at most this much input, if the disk has room."""
 share_bytes = COPY_BYTES_MAX
-"""This worker's part of `COPY_BYTES_MAX`. With stubs, a machine's workers divide that limit."""
+"""This worker's portion of `COPY_BYTES_MAX`, which a machine with stubs divides among its workers.
+A task that has read more than this may get shared files instead of copies.
+"""
 SCRIPT_COPY_BYTES_MAX: Final = 512 << 20
 """The script's process copies at most this much before the script starts, if the disk has room."""
 SHARED: Final = ".shared"
@@ -101,12 +103,15 @@ _shared: dict[int, _Shared] = {}
 
 
 def may_defer() -> bool:
-    """Return True if this process can use stubs. Install the seccomp filter for them if needed."""
+    """Return True if this process can use stubs, and so put off fetching a file until it is opened.
+
+    `widen` installs the seccomp filter that pauses reads, and returns False if that is impossible.
+    """
     return table is not None and open_filter.widen()
 
 
 def content_of(path: str) -> Content | None:
-    """Return the content for which the file at `path` stands, or None if it is no stub."""
+    """Return the blob and the offset of a stub's real bytes, or None if `path` is no stub."""
     return None if table is None else table.content_of(path)
 
 
@@ -118,7 +123,7 @@ def is_unguarded_stub(path: str) -> bool:
 def readable(path: str) -> str:
     """Return a path at which this process can read the machine's input file `path`.
 
-    The peer may turn an input into a stub at any time, so a process without a filter gets a copy.
+    The peer may turn an input back into a stub at any time, so an unpaused worker gets a copy.
     Raises GridError or OSError.
     """
     if not is_unpaused:
@@ -177,7 +182,10 @@ def are_equal(path: str, other: str) -> bool:
 
 
 def upper_names(folder: str) -> set[str]:
-    """Return the names in a folder of this worker's overlay that may differ from the snapshot."""
+    """Return the names in a folder of this worker's overlay that may differ from the snapshot.
+
+    Those are the names in the overlay's *upper* layer, where the kernel keeps the worker's changes.
+    """
     assert overlays is not None
     upper = overlays.upper(os.path.realpath(folder))
     return {*os.listdir(upper)} if exists(upper) else set()
@@ -191,7 +199,7 @@ def copy_submitted(source: str, root: str, name: str, shares: bool) -> None:
     """
     path = os.path.join(root, name)
     if table is not None and content_of(source) is not None and not can_fetch:
-        # A stub stays a stub. A worker without a filter replaces it later, once it `can_fetch`.
+        # A stub stays a stub. An unpaused worker replaces it later, once it `can_fetch`.
         table.copy(source, path)
     elif shares and os.path.islink(source):
         # The symbolic link points to the machine's single copy of the input.
@@ -232,7 +240,7 @@ def share_blob(source: str, root: str, name: str, mode: int, time_ns: int) -> No
     """Create `name` below `root` as a shared file with the content of the file at `source`.
 
     The first process to ask copies `source` into the folder `SHARED`, and all link to that copy.
-    With a `time_ns` of 0, the file has the time at which this machine got the blob. Raises OSError.
+    `time_ns` is the file's mtime, or 0 for that of `source`. Raises OSError.
     """
     time_ns = time_ns or os.stat(source).st_mtime_ns
     # Hard links have one mode and one mtime, so files that differ in those can't share a copy.
@@ -259,7 +267,7 @@ def drop_unused(root: str) -> None:
 
 @contextlib.contextmanager
 def locked(sibling: str) -> Iterator[str]:
-    """Lock the folder `SHARED` beside `root` against other processes, and yield its path."""
+    """Lock the folder `SHARED` beside `sibling` against other processes, and yield its path."""
     os.makedirs(folder := os.path.join(os.path.dirname(sibling), SHARED), exist_ok=True)
     descriptor = os.open(folder, os.O_RDONLY)
     try:
@@ -357,7 +365,7 @@ def is_damaged(inode: int, is_written: bool) -> bool:
     """Return True if this is a shared file that has been changed in place, by whichever process.
 
     The evidence is an mtime other than the recorded one, because every process can see that.
-    `is_written` means that inotify has reported a write to this process. The writer may have
+    `is_written` means that this process's inotify has seen a write to the file. The writer may have
     restored the mtime, so the mtime is then set to now. A changed mode is no damage, and is undone.
     """
     if not is_shared(inode):

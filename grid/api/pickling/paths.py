@@ -33,6 +33,7 @@ from grid.api.call_types import Reduced
 from grid.platform.proxies import without_password
 
 _SCRIPT, _WORK, _PATH = "{script}", "{work}", "{path}"
+"""The tokens for the script's folder, the working folder, and any entry of `sys.path`."""
 _roots: list[tuple[str, str]] = []
 """Pairs of a folder and its token, longest folder first. Each folder is also listed with its
 symbolic links resolved.
@@ -101,6 +102,7 @@ def portable_file(path: Any) -> Any:
 
 @functools.lru_cache(maxsize=1024)
 def _portable_file(path: str, sys_path: tuple[str, ...]) -> Any:
+    # `sys_path` is a parameter so that it is part of the cache's key.
     portable_path = portable(path)
     if portable_path is not path:
         return portable_path
@@ -132,7 +134,9 @@ def resolve(text: str) -> str:
 # ---- paths in arguments and results ----
 
 _code = ""
-"""The folder that contains the job's files on this machine, or "" if `set_code` was not called."""
+"""The *job's folder*, which is the root of this process's copy of all the job's files. It is "" if
+`set_code` was not called.
+"""
 _code_bytes = b""
 _models = ""
 """The folder with the job's models on this machine, or "" if the job has none."""
@@ -263,8 +267,9 @@ def _string_opcodes(text: str) -> bytes:
     """Return pickle opcodes that build `text`. The opcodes contain neither the job's folder nor a
     secret.
 
-    If the text contains either, the opcodes call `joined` or `unsealed` with the surrounding
-    pieces.
+    The text is split at each such value, and the opcodes join the pieces with the loading process's
+    own value. With the job's folder /j, "see /j/a.txt" becomes `joined("see ", "/a.txt")`. The
+    pieces are encoded recursively, because they may contain other such values.
     """
     # In the opcodes, "c" imports a name, "(" and "t" enclose a tuple, "R" calls a function with
     # that tuple, "I" is an integer, and "X" is a string with its length.
@@ -284,6 +289,7 @@ def _string_opcodes(text: str) -> bytes:
             )
     for name, value in _proxies:
         if value in text:
+            # The pieces are joined with `os.getenv(name, the address without its password)`.
             arguments = _string_opcodes(name) + _string_opcodes(without_password(value))
             return _join_opcodes(b"cos\ngetenv\n(%btR" % arguments, text.split(value))
     if _packages and _packages in text:
@@ -295,7 +301,8 @@ def _string_opcodes(text: str) -> bytes:
 def _join_opcodes(separator: bytes, pieces: list[str]) -> bytes:
     """Return opcodes that join `pieces` with the string that the opcodes `separator` build.
 
-    They name no function of ours, so that every release can load them.
+    They evaluate `getattr(separator, "join")(pieces)`. That names no function of ours, so every
+    release can load them.
     """
     return b"cbuiltins\ngetattr\n(%b%btR((%bttR" % (
         separator,

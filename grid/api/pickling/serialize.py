@@ -104,11 +104,12 @@ class SegmentWriter:
     """
 
     flags = 0
-    """Additional flags for the segment's header. See `grid.ipc.verification`."""
+    """Bits that the writer's user adds to the header's flags, as for `grid.ipc.verification`."""
 
     def __init__(self, kind: int = ONE, table: ClassTable | None = None) -> None:
         self.kind = kind
         self.count = 0
+        """The number of items added so far."""
         self.size = 0
         """The approximate number of bytes collected so far. Numbers that `add` has put aside to be
         pickled together are counted only after `flush`.
@@ -131,9 +132,11 @@ class SegmentWriter:
         self._buffers: list[memoryview] = []
         """The out-of-band buffers of all chunks, in order."""
         self._refs: dict[str, None] = {}
+        """The hex hashes of the blobs to fetch before the tasks run, as an ordered set."""
         self._classes: dict[bytes, None] = {}
-        """The hashes of the classes that the items use. Like `_refs`, this is an ordered set."""
+        """The hashes of the script's classes that the items use, as an ordered set."""
         self._files: list[tuple[int, list[Any]]] = []
+        """The tasks' file changes, each with the position of the task's item."""
 
     def attach(self, position: int, files: list[Any]) -> None:
         """Attach a task's file changes to the item at `position`."""
@@ -187,7 +190,10 @@ class SegmentWriter:
         self.count += len(values)
 
     def add_pickled(self, item: bytes | Pickled) -> None:
-        """Add an item that `pickle_value` or `pickle_call` has pickled with this writer's table."""
+        """Add an item that `pickle_value` or `pickle_call` has pickled with this writer's table.
+
+        The item is plain bytes if it is small and needs no buffers, blobs or classes of the script.
+        """
         if self._pending_scalars:
             self.flush()
         self.count += 1
@@ -199,6 +205,7 @@ class SegmentWriter:
         assert isinstance(item, Pickled)
         if item.classes:
             self._classes.update(dict.fromkeys(item.classes))
+        # `item.length` is the size of the pickle alone, and `item.size` includes its buffers.
         self._rows.append(CHUNK.pack(item.length, 0, len(item.buffers)))
         self._parts += item.parts
         self._buffers += item.buffers
@@ -411,7 +418,7 @@ def _load_chunks(
     """Return the items [lo, hi), unpickling only the chunks that hold any of them.
 
     The first chunk begins at the byte offset `start`. In the loop, a chunk holds the items [index,
-    end_index). Its `count` is its number of scalars, or 0 if it holds a single item.
+    end_index). Its `scalar_count` is 0 if it holds a single item instead of a list of scalars.
     """
     loads = pickle.loads
     items: list[Any] = []
@@ -545,7 +552,7 @@ def files_in(data: Buffer | mmap.mmap) -> dict[int, list[Any]]:
     view = memoryview(data)
     if not has_files(view[: HEAD.size]):
         return {}
-    # The file changes are the last of the chunks.
+    # Item 2 of `chunks_of` is the list of chunks, of which the file changes are the last.
     chunk, _, buffers = chunks_of(view)[2][-1]
     return dict(pickle.loads(chunk, buffers=buffers))
 

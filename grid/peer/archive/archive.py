@@ -77,7 +77,9 @@ same word as its error code.
 log = logging.getLogger(__name__)
 
 IndexRecord = tuple[Entry, object]
-"""A job's entry in an index, and the details that are stored beside it."""
+"""A job's entry in an index, and its details. Entries stay in memory. Details stay on disk, and are
+`{"row": its row of grid jobs}` for a kept job, or a `Tombstone` for a removed one.
+"""
 
 
 class Tombstone(msgspec.Struct):
@@ -173,6 +175,8 @@ class Archive(Mapping[JobId, ArchivedJob]):
         for name in names:
             path = f"{self._folder}/{name}"
             entry = unmatched_entries.get(name)
+            # A folder is half deleted, unchanged, or in need of reading. Its `stamp` is 0 if it
+            # lacks the spec or the outcome.
             if name.endswith(DELETING_SUFFIX):
                 shutil.rmtree(path, ignore_errors=True)
             elif (stamp := folders.stamp(path)) and _is_current(entry, stamp):
@@ -221,6 +225,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
     def refresh(self, job: JobId) -> None:
         """Update the index after a job's folder has changed, if the job is archived."""
         if (ended := self.get(job)) is not None:
+            # `shown` is the leader's final `Description` of the job.
             self._index.put([self._record(job, ended.spec, ended.outcome, ended.shown)])
             self._pin_files(job)
             self._index.compact()
@@ -240,7 +245,10 @@ class Archive(Mapping[JobId, ArchivedJob]):
         return self._since_s(job, ended_s) + self.keep_s
 
     def _since_s(self, job: JobId, ended_s: float) -> float:
-        """Return the Unix time from which a job's retention period counts."""
+        """Return the Unix time from which a job's retention period counts.
+
+        For a job that has no entry yet, that is now, or its end if that is recent (`JUST_ENDED_S`).
+        """
         if (entry := self.entries.get(job)) is not None:
             return entry.since_s
         now_s = time.time()
@@ -251,11 +259,13 @@ class Archive(Mapping[JobId, ArchivedJob]):
     ) -> IndexRecord:
         """Build a job's index entry and its row of `grid jobs`. This reads the job's folder."""
         path = self._path(job)
+        # `kept_since` returns the time that the folder has recorded, or else records the given one.
         since_s = folders.kept_since(path, self._since_s(job, outcome.ended_s))
         row = summary(describe(job, spec, outcome.state, outcome, description))
         # `blobs` maps ids to sizes, and its order matters. The first `output_blobs` hold output
         # files: those that the outcome names, and this machine's part of those that are spread over
-        # the grid (`held_sizes`). The rest are kept only for `--reuse`.
+        # the grid (`held_sizes`). The rest are kept only for `--reuse` (`reusable_sizes`). Each of
+        # those two is None if the folder has no such list.
         blobs = {file.blob.id: max(0, file.blob.size) for file in outcome.files}
         reusable_sizes = folders.reusable_blobs(path)
         held_sizes = folders.sizes_in(f"{path}/{folders.HELD}")
@@ -276,6 +286,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
             is_reusable=reusable_sizes is not None,
             is_spread=held_sizes is not None,
             output_blobs=output_blobs,
+            # True if the folder has the script's whole output, and proves that we keep the job.
             has_record=folders.has_record(path, spec, outcome, self._me),
             inputs=inputs_of(spec),
         )
@@ -294,8 +305,9 @@ class Archive(Mapping[JobId, ArchivedJob]):
         self._loaded[ended.job] = ended
         self._loaded.move_to_end(ended.job)
         if len(self._loaded) > LOADED_MAX:
-            # A job stays loaded while its missing output is being fetched from other peers.
-            # Otherwise it could be loaded a second time, and two objects would write to its files.
+            # `output.filling` is set while a job's missing output is fetched from other peers.
+            # Such a job stays loaded. Otherwise it could be loaded a second time, and two objects
+            # would write to its files.
             idle = (
                 job
                 for job, each in self._loaded.items()
@@ -314,7 +326,8 @@ class Archive(Mapping[JobId, ArchivedJob]):
 
         `why` is the reason that users are shown, and `order` is the owner's order to forget the
         job, if there is one. A job is kept if its folder can't be read or renamed. None of the jobs
-        may have a replica that is running. A journal that a failing disk has left behind goes too.
+        may have a Raft replica running here. If a failing disk has left a replica's journal in the
+        folder, that is deleted too.
         """
         now_s = time.time()
         records = list[IndexRecord]()
@@ -340,7 +353,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
         """Return the result of `end_of` as a notice."""
         if (end := self.end_of(job)) is None:
             return None
-        # The peers that need the notice have the spec, which may be large and private.
+        # Blank the spec, which may be large and private. The peers that need the notice have it.
         return Notice(job, end=replace(end, spec=SignedSpec(b"", b"", ())))
 
     def bury_running(
@@ -364,7 +377,8 @@ class Archive(Mapping[JobId, ArchivedJob]):
             os.unlink(f"{self._path(job)}/{folders.REUSABLE}")
         self.refresh(job)
         if job in self:
-            # If the file can't be deleted, the next sweep must evict the whole job.
+            # Clear the flag even if the file could not be deleted. The next search for disk space
+            # then evicts the whole job, instead of trying this again.
             self.entries[job].is_reusable = False
             trim(pins_of(job), frozenset(self.entries[job].blobs))
 
@@ -476,7 +490,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
 
 def _is_current(entry: Entry | None, stamp: int) -> bool:
     """Return True if the entry matches its folder's fingerprint, and needs no rebuilding."""
-    # An entry of an earlier release has -1 in `output_blobs`.
+    # An entry of an earlier release lacks `output_blobs`, which then defaults to -1.
     return entry is not None and entry.stamp == stamp and entry.output_blobs >= 0
 
 

@@ -98,6 +98,7 @@ async def enrol(
         addresses = _newest(*addresses, *via)
         write_file(home.roster, roster.dump())
     else:
+        # Found a new grid. Its roster begins with one admission, which records the founder's name.
         root_key = Identity.generate()
         now_s = time.time()
         membership = Membership.found(identity, root_key, now_s)
@@ -162,6 +163,8 @@ def take_new_identity(home: Home, *, invited: bool) -> None:
     else:
         home.membership.unlink(missing_ok=True)
     write_file(home.identity, new_identity.seed)
+    # A job's folder holds a replica if it has a Raft journal. An empty `reason` says that the data
+    # is intact and merely unused, so it is not reported as a problem.
     for job_folder in sorted({journal.parent for journal in home.jobs.glob("*/raft-*")}):
         aside.set_aside(job_folder, reason="")
 
@@ -195,7 +198,7 @@ def read(home: Home, identity: Identity) -> tuple[Membership, list[Address]] | N
             "join -d - <<<INVITE"
         )
         raise ConfigError("home-damaged", f"{home.membership} is damaged: {error}", hint) from None
-    load_roster(home, membership)
+    load_roster(home, membership)  # This fills `membership.amendments`.
     return membership, list(addresses)
 
 
@@ -221,8 +224,10 @@ def load_roster(home: Home, membership: Membership) -> Roster:
 def check_still_member(home: Home, membership: Membership) -> None:
     """Raise ConfigError if this machine has lost its membership.
 
-    The reason is also saved in the home, so that later `grid` commands can show it.
+    The reason is also saved in the file `home.out`, so that later `grid` commands can show it.
     """
+    # `revoked` has the revoked keys, and `void` the signatures of certificates that should not have
+    # been issued. `is_revoked` is true if either kind breaks the chain, as opposed to an expiry.
     amendments = membership.amendments
     try:
         membership.check(membership.chain, time.time())
@@ -262,7 +267,7 @@ def forget_grid(home: Home) -> None:
         home.admitted,
         home.owners,
         home.out,
-        home.path / "root",
+        home.path / "root",  # Earlier releases kept the grid's root key here.
     ):
         path.unlink(missing_ok=True)
     shutil.rmtree(home.files, ignore_errors=True)
@@ -294,8 +299,11 @@ def role_despite(home: Home, invite_text: str) -> str:
     invite = _parse_invite(invite_text)
     identity = identity_of(home)
     saved = load(home, identity)
+    # `saved[0]` is the membership.
     if saved is None or saved[0].grid != invite.grid:
         return ""
+    # `uses` returns the admission of each machine that has joined with this invite, and `claim.key`
+    # is that machine's public key.
     if any(
         admission.claim.key == identity.public
         for admission in load_roster(home, saved[0]).uses(invite.key.public, invite.terms)
@@ -305,7 +313,7 @@ def role_despite(home: Home, invite_text: str) -> str:
 
 
 def save(home: Home, membership: Membership, addresses: list[Address]) -> None:
-    """Durably write the membership and other members' addresses (`known`). Raises OSError."""
+    """Durably write the membership and other members' addresses. Raises OSError."""
     write_file(home.membership, codec.encode((membership.grid, membership.chain, tuple(addresses))))
 
 

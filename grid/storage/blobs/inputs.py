@@ -55,7 +55,7 @@ class BlobPaths(Protocol):
     """A source of packs. In a running job, this is the job's `JobData`."""
 
     owner: str
-    """The name under which `path` pins a blob."""
+    """The name under which `path` *pins* a blob, which keeps the blob store from evicting it."""
 
     def path(self, blob: bytes, size: int, /) -> Awaitable[Path]:
         """Return the path of a verified file with the blob, and fetch the blob if necessary. The
@@ -85,6 +85,7 @@ class InputTree:
         self.placed: dict[str, InputFile] = {}
         """The files that `lay_out` has put into the base snapshot, by their paths there."""
         self._stubs: stubs.Table | None = None
+        """The record of which files are stubs. It is None unless `defer` was called."""
         self._used_bytes = 0
         """The size of the files that are extracted or being extracted."""
         self._store = store
@@ -153,8 +154,9 @@ class InputTree:
                     self._stubs.copy(str(self.folder / file.name), str(path))
                 else:
                     path.symlink_to(self.folder / file.name)
-                    # A process may change the extracted file through a hard link. The symbolic
-                    # link keeps the true time, by which the other processes notice that.
+                    # Processes may get hard links to the extracted file, so an edit by one would
+                    # reach all. The symbolic link records the file's original mtime, and a process
+                    # detects such an edit by comparing the two times.
                     os.utime(path, ns=(time_of(file),) * 2, follow_symlinks=False)
 
         def move() -> None:
@@ -179,7 +181,7 @@ class InputTree:
             await self._ensure_extracted(pack, pack.files[0], may_link)
 
     async def defer(self, table: stubs.Table) -> None:
-        """Create a stub for each input file. Raises OSError."""
+        """Put off the downloads: create a stub for each file that needs one. Raises OSError."""
         self._stubs = table
         await self._store.disk.run(self._stub_or_remove, self._directly_opened_files())
 
@@ -191,7 +193,8 @@ class InputTree:
     def _directly_opened_files(self) -> Iterator[InputFile]:
         """Yield the input files that a process may simply open, and that therefore need stubs.
 
-        Models have a cache of their own, and a batch job's commands request their files by name.
+        That leaves out Hugging Face models, which have a cache of their own, and the files of a
+        batch job's commands, which are requested by name.
         """
         for name in self.manifest.files:
             if not name.startswith(patterns.MODELS) and not self._is_command_file(name):
@@ -217,7 +220,10 @@ class InputTree:
         )
 
     async def _ensure_extracted(self, pack: Pack, file: InputFile, may_link: bool = True) -> None:
-        """Extract a pack, unless it was already extracted and its file `file` is still in place."""
+        """Extract a pack, unless it was already extracted and its file `file` is still in place.
+
+        If `may_link` is false, the files are copied even where `links` would allow a hard link.
+        """
         async with self._locks.setdefault(pack.blob, trio.Lock()):
             if pack.blob in self._extracted and self._is_in_place(file):
                 return
@@ -264,9 +270,10 @@ class InputTree:
 
     def _needs_eviction(self, size: int) -> bool:
         """Return True if files should be evicted before this many more bytes are extracted."""
-        # Three limits apply, in this order: the job's room, its share of the blob store, and the
-        # free disk space. The disk may have to hold both the pack and the files that are extracted
-        # from it, hence twice the size.
+        # Three limits apply, in this order: the job's room, the bytes that it may still pin in the
+        # blob store, and the free disk space. `leave_free` returns that space after evicting
+        # unpinned blobs as needed. The disk may have to hold both the pack and the files that are
+        # extracted from it, hence twice the size.
         store = self._store
         wanted_free_bytes = 2 * size + limits.FREE_BYTES_MIN
         return (
@@ -295,7 +302,7 @@ class InputTree:
                     extractor.defer(file, self.manifest.packs[file.pack].size, self._stubs)
 
     def _link(self, pack_path: Path, pack: Pack, file: InputFile) -> bool:
-        """Link a file if it is the whole pack at `path`, and return False if it needs a copy.
+        """Hard-link a large file that is a whole pack. Return False if it needs a copy instead.
 
         Hard links share their mode and time, so the blob is first given those of the input file
         (`restamp`). That fails if an existing link needs other values. Both steps run on the event
@@ -313,6 +320,7 @@ class InputTree:
         with closing(Extractor(self.folder)) as extractor:
             for file in files:
                 if self._stubs is not None and not self._is_command_file(file.name):
+                    # The file exists as a stub, and gets its content in place.
                     fill(self.folder / file.name, pack_path, self._stubs)
                 else:
                     extractor.extract(pack_path, file)

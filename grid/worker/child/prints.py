@@ -60,8 +60,9 @@ Tag = tuple[int, int, int]
 class Prints:
     """The captured output of one worker.
 
-    `send` sends a message to the peer, and `running` returns the current task. `wrote` is called
-    when a task may have written to stdout, and `touched` when it closes one of the streams.
+    `send` sends a message to the peer, and `running` returns the current task. The other two
+    callbacks ask the worker to clean up after that task. `wrote` (`_on_write`) is called when the
+    task may have written to stdout, and `touched` (`_on_close`) when it closes one of the streams.
     """
 
     def __init__(
@@ -85,11 +86,12 @@ class Prints:
         self._pending = bytearray()
         """The stderr output that has not been sent yet."""
         self._allowance = TASK_PRINT_BYTES_MAX
+        """The number of bytes, of both streams together, that may still be copied to the peer."""
         self._out: io.TextIOWrapper | None = None
         self._err: io.TextIOWrapper | None = None
         self.noted = False
-        """True if `wrote` has been called since the last `take`, so that the worker will collect
-        the text when the running task ends. C code writes without setting this flag.
+        """True if `_on_write` has been called since the last `take`, so that the worker will
+        collect the text when the running task ends. C code writes without setting this flag.
         """
         self._held = b""
         """The output that was moved from the stdout file to memory before a subprocess started."""
@@ -173,7 +175,12 @@ class Prints:
         return not (self.noted or self._held) and os.lseek(self._file, 0, os.SEEK_END) == self._base
 
     def mark(self) -> int:
-        """Return the present position in the running task's stdout, for `since`."""
+        """Return the present position in the running task's stdout, for `since`.
+
+        `mark`, `since` and `repeat` serve a task's checkpoints. A checkpoint saves the text since
+        the mark, and an attempt that resumes from it repeats that text, so that its result has all
+        of the task's stdout.
+        """
         self._note_write()
         return self.size
 
@@ -213,9 +220,10 @@ class Prints:
             return data
 
     def _cut(self, size: int) -> bytes:
-        """Return the first `size` untaken bytes, and drop the file's part of them.
+        """Return the first `size` untaken bytes, and count those from the file as taken.
 
-        The file is emptied unless a subprocess may write to it. The caller must replace `_held`.
+        The file is emptied, or `_base` advances if a subprocess may still write to it. The result
+        begins with `_held`, so the caller must replace or clear `_held`.
         """
         data = self._read(0, size)
         if self._shared and processes.may_have_children():

@@ -144,7 +144,8 @@ class RemoteScheduler:
     ) -> None:
         """`lacks` returns True if a peer's release is too old for a protocol feature.
 
-        `family` returns the objects of all of the job's workspaces on this machine.
+        `family` returns the `RemoteScheduler` of each of the job's workspaces on this machine.
+        `data` is the job's access to blobs. See `follow` for `epoch` and `branch`.
         """
         self._all_workspaces = family
         # With `--verify`, only the leader assigns tasks, so helpers don't steal from each other.
@@ -159,6 +160,7 @@ class RemoteScheduler:
         self._lacks = lacks
         self._is_connected = is_connected
         self._data = data
+        # `data` calls this hook for each blob that a task stores.
         data.stored = self._stored
         self._identity = identity
         self._me = me
@@ -187,6 +189,8 @@ class RemoteScheduler:
         self.intake = intake = GrantIntake(
             self.job, self._me, runner, self._data, self.leader, self.epoch, self._verified
         )
+        # A declaration is the leader's signed description of a stage. The granter passes it on to
+        # thieves, with the chain of signed grants that brought the tasks here (`chains.behind`).
         declared = intake.declarations.__contains__
         self.granter = Granter(
             runner,
@@ -197,6 +201,7 @@ class RemoteScheduler:
             declared,
             chain=intake.chains.behind,
         )
+        # `runner.room` holds tasks back while the job is short of disk space.
         runner.room.data = self._data
         runner.checkpoints.connect(self._data, self._send_checkpoint_request)
 
@@ -213,8 +218,9 @@ class RemoteScheduler:
         task_ranges = tuple(
             (stage, *part) for stage, tasks in tasks_by_stage.items() for part in tasks
         )
-        # A helper's result names its arguments by `held.blob` (see `_segment_name`). A leader may
-        # not have set that hash for tasks that it ran itself.
+        # A helper's result names its task's block of arguments by that block's hash, `blob` (see
+        # `_segment_name`). A leader may not have set `blob` for tasks that it ran itself. `digest`
+        # is the same hash, if it was computed already.
         for stage, lo, hi in task_ranges:
             if held_stage := self.runner.store.stages.get(stage):
                 for held_segment in (
@@ -283,6 +289,7 @@ class RemoteScheduler:
         A request or its answer may have been lost. A worker ignores a second answer.
         """
         for worker in self.runner.workers:
+            # `only_asked` has the task's requests, unless the worker has made real nested calls.
             for request in worker.only_asked:
                 self.relay(worker, request, b"")
 
@@ -297,7 +304,7 @@ class RemoteScheduler:
             self.completions.discard()
             for worker in self.runner.workers:
                 if worker.has_nested_calls:
-                    worker.disown()
+                    worker.disown()  # Kill it, and ignore even the results that it has sent.
             self.runner.checkpoints.discard()
 
     def stored(self) -> list[Have]:
@@ -344,6 +351,7 @@ class RemoteScheduler:
         so messages about those calls may have been lost.
         """
         for worker in list(self.runner.workers):
+            # A worker that has only requested features survives, as those requests are repeated.
             if worker.depends_on_leader:
                 worker.end("dropped")
 
@@ -368,6 +376,7 @@ class RemoteScheduler:
         # grant, or its timeout would queue them a second time.
         self.granter.forget(task_ranges)
         # A new leader may grant tasks that this peer already holds. They must not be queued twice.
+        # `offered` yields the finished tasks of which this leader may not know yet.
         held_tasks = by_stage(self.completions.offered(), self._with_siblings(self._unfinished()))
         nothing = RangeSet()
         new_ranges = [
@@ -378,7 +387,7 @@ class RemoteScheduler:
             )
         ]
         self.runner.push(new_ranges)
-        # The grant has brought arguments for the duplicates too, which may be needless.
+        # The grant has brought arguments for the duplicates too. Free those that no task needs.
         if new_ranges != task_ranges:
             self._release_segments(task_ranges)
         if granter != self.leader:
@@ -402,6 +411,7 @@ class RemoteScheduler:
         request for tasks lists the known stages, and its answer relies on that list.
         """
         old_stages = sorted(self.runner.store.stages)[: -limits.HELPER_STAGES_KEPT]
+        # `accepting` counts the grants that are still being taken in, which may need an old stage.
         if old_stages and not self.intake.accepting:
             held_tasks = self.held()
             self.intake.remove([stage for stage in old_stages if stage not in held_tasks])
@@ -409,7 +419,7 @@ class RemoteScheduler:
     # ---- reports from the runner ----
 
     def began(self) -> None:
-        """Send a heartbeat early, unless the leader has asked for fewer of them."""
+        """Report a task's start with an early heartbeat, unless the leader has asked for fewer."""
         if not self.is_crowded:
             self._claim()
 
@@ -450,6 +460,8 @@ class RemoteScheduler:
 
         A segment is a block of pickled arguments. Return b"" if this peer doesn't have the segment.
         """
+        # The runner's store has two views of a stage's segments. `segments` finds one by any of its
+        # tasks, and `held` maps its first task to its bytes (`body`) and their hash (`blob`).
         held_stage = self.runner.store.stages[stage]
         segment = held_stage.segments.at(index)
         return (
@@ -467,7 +479,7 @@ class RemoteScheduler:
             return
         self._print_bytes += len(data)
         self._prints.append((message.stage, message.index, message.fd, data))
-        self.completions.filled.unpark_all()
+        self.completions.filled.unpark_all()  # Wake `_send_completions`, which sends output too.
 
     def relay(self, worker: WorkerHandle, message: wire.Message, body: Payload) -> None:
         """Forward a worker's message about its nested calls to the leader."""
@@ -476,6 +488,8 @@ class RemoteScheduler:
             error = f"the machine that leads the job lacks {feature}: update peergrid there"
             worker.post(wire.Reply(message.id, error))
             return
+        # `task` is (stage, index), or None if the message starts no work. The relay names that
+        # task's arguments, and its worker by `token`, which the leader's answers repeat.
         task = wire.calling_task(message)
         segment = self._segment_name(*task) if task and task[0] in self.runner.store.stages else b""
         relay = self._data.relay(worker.token, message, body, epoch=self.epoch, segment=segment)
@@ -523,6 +537,8 @@ class RemoteScheduler:
             if steal.epoch == self.epoch and not self._verified
             else None
         )
+        # `handover` is (the message with the grant, its tasks). `fence` tells the thief our epoch,
+        # from which it can see that the job has a new leader.
         return handover[0] if handover is not None else Nothing((self.leader,), fence=self.epoch)
 
     def handle(self, peer: PeerId, message: Message) -> None:
@@ -557,6 +573,7 @@ class RemoteScheduler:
                     if lo < hi
                 ]
                 for task_range in task_ranges:
+                    # `lets_load` spares a worker that is importing a repeatable task's modules.
                     self.runner.drop(*task_range, lets_load=True)
                 self.granter.forget(task_ranges)
                 self._release_segments(task_ranges)
@@ -580,8 +597,10 @@ class RemoteScheduler:
                 raise RefusedError(f"a helper does not accept {type(message).__name__} messages")
 
     def _on_script_checkpoint(self, message: Release) -> None:
-        """Free the stages and blobs that the script's checkpoint has made obsolete. A checkpoint is
-        a saved state from which the script can resume.
+        """Free the stages and blobs that the script's checkpoint has made obsolete.
+
+        A checkpoint is a saved state from which the script can resume. The stages below
+        `message.next_stage` are over, and `message.needed` has the blobs that the job still needs.
         """
         store = self.runner.store
         granted_stages = {task_range.stage for task_range in self.granter.held()}
@@ -678,7 +697,7 @@ class RemoteScheduler:
         """
         self._claimed_s = trio.current_time()
         own_tasks = self.held()
-        self.intake.chains.keep(own_tasks)
+        self.intake.chains.keep(own_tasks)  # Drop the grants whose tasks are all gone.
         whole_stages = [TaskRange(stage, 0, limits.TASKS_MAX) for stage in self.runner.store.stages]
         self._release_unused_segments(own_tasks, whole_stages)
         claimed_ranges = tuple(
@@ -687,6 +706,7 @@ class RemoteScheduler:
         new_blobs = self._data.fetched[: limits.HAVE_MAX]
         self._data.fetched = self._data.fetched[limits.HAVE_MAX :]
         runner = self.runner
+        # The load is (this job's tasks that can run here at once, the slots that all jobs use).
         load = runner.width, runner.slots.busy
         self._post(
             Claims(
@@ -764,6 +784,7 @@ class RemoteScheduler:
             self._collecting.unpark()
 
     def _may_collect(self) -> bool:
+        # `slots.working` is 0 while this machine rests, so queued tasks then bring no results.
         has_work = self.runner.queue and self.runner.slots.working
         return bool(has_work) and not self.completions.is_full
 
@@ -774,7 +795,7 @@ class RemoteScheduler:
         return by_stage(self.completions.ranges(), self._unfinished())
 
     def _with_siblings(self, tasks_by_stage: StageTasks) -> StageTasks:
-        """Add the tasks of the job's other workspaces to `table`, and return it."""
+        """Add the tasks of the job's other workspaces to `tasks_by_stage`, and return it."""
         for sibling in self._siblings:
             for stage, tasks in sibling.held().items():
                 tasks_by_stage.setdefault(stage, RangeSet()).update(tasks)
