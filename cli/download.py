@@ -211,8 +211,10 @@ def fetch(
     files = FileList(client, job, entries)
     folder = os.path.abspath(into)
     names = names_inside(files.names, prefix)
-    starts = [os.curdir, *([str(script.resolve().parent)] if script else [])]
-    _fetch(client, job, files, names, folder, lambda name: folder, starts, is_early=is_early)
+    project_folders = [os.curdir, *([str(script.resolve().parent)] if script else [])]
+    _fetch(
+        client, job, files, names, folder, lambda name: folder, project_folders, is_early=is_early
+    )
 
 
 def _fetch(
@@ -222,7 +224,7 @@ def _fetch(
     names: list[str],
     into: str,
     bounds: Bounds,
-    starts: Sequence[str],
+    project_folders: Sequence[str],
     is_early: bool = False,
 ) -> None:
     """Download `files` under `names`, which are relative to the folder `into`.
@@ -232,8 +234,8 @@ def _fetch(
     run or read as settings are refused. If files are refused, Failure is raised after the others
     have been written.
 
-    `starts` has the working folder and the script's folder, from which a later submission would
-    look for project files.
+    `project_folders` has the working folder and the script's folder, from which a later submission
+    would look for project files.
     """
     is_working_folder = into == os.getcwd()
     staging = Staging(job, Path(os.curdir if is_working_folder else into), is_early=is_early)
@@ -243,7 +245,7 @@ def _fetch(
     download = _Download(client, job, staging, early_files, local_names)
     try:
         names = local_names.choose(names)
-        download.run(files, names, into, bounds, starts)
+        download.run(files, names, into, bounds, project_folders)
     except KeyboardInterrupt:
         message, hint = "the download was interrupted", f"to continue it: {staging.resume}"
         raise Failure("interrupted", message, hint, status=DETACHED) from None
@@ -340,7 +342,7 @@ class _Download:
         names: list[str],
         into: str,
         bounds: Bounds,
-        starts: Sequence[str],
+        project_folders: Sequence[str],
     ) -> None:
         """Write all files that are allowed and available. The arguments are those of `_fetch`.
 
@@ -349,14 +351,14 @@ class _Download:
         """
         destination = Destination(into, bounds)
         is_new_folder = not os.path.exists(into)
-        projects = ProjectFiles(into, () if is_new_folder else names, starts)
+        project_rules = ProjectFiles(into, () if is_new_folder else names, project_folders)
         # 1. Fetch the large blobs.
         lost_blobs = self._stage(zip(names, files, strict=True), into, files.size)
         aside = Aside(self._job, into, self._packs.bodies, self._place)
 
         def is_project_file(path: str) -> bool:
             return not is_new_folder and any(
-                map(projects.includes, {path, destination.real_path(path)})
+                map(project_rules.includes, {path, destination.real_path(path)})
             )
 
         # 2. Save the user's versions of files that the job may have written without having them.
@@ -365,7 +367,7 @@ class _Download:
         aside.keep_previous({path: file for path, file in replacing if not is_project_file(path)})
         # 3. Decide on each file. These two dicts collect, by path, the files that go aside.
         project_files: dict[str, File] = {}
-        appended: dict[str, File] = {}
+        appended_unseen: dict[str, File] = {}
         for file_number, (name, file) in enumerate(zip(names, files, strict=True), 1):
             path = destination.path_of(name, _mode(file))
             if path is None:
@@ -389,7 +391,7 @@ class _Download:
             # The job appended to a file that was not sent, so its version lacks the user's rows. A
             # copy from `grid result --now` has none of the user's rows, and may be replaced.
             elif not self._early.version(name) and aside.would_lose_rows(path, file):
-                appended[path] = file
+                appended_unseen[path] = file
             elif self._place(destination, path, file):
                 self.written.append(name)
                 self.size += file.size
@@ -403,8 +405,8 @@ class _Download:
             self._redirect_links(destination, into)
         if project_files:
             self.refused += aside.write_project_files(project_files)
-        if appended:
-            self.refused += aside.write_appended(appended)
+        if appended_unseen:
+            self.refused += aside.write_appended(appended_unseen)
         self._dead_paths.warn()
         # 5. The peer counts a job as fetched once it has sent all blobs through the control socket.
         # Large blobs bypass the socket, so we must tell it that the download is complete.
@@ -436,7 +438,7 @@ class _Download:
                 return
 
     def _maybe_unseen(
-        self, files: Iterable[tuple[str, File]], destination: Destination, unavailable: set[str]
+        self, files: Iterable[tuple[str, File]], destination: Destination, lost_blobs: set[str]
     ) -> Iterator[tuple[str, File]]:
         """Yield the path and entry of each `MAYBE_UNSEEN` file that will replace a file.
 
@@ -450,7 +452,7 @@ class _Download:
             ):
                 continue
             path = destination.path_of(name, _mode(file))
-            is_lost = file.size and file.blob in unavailable
+            is_lost = file.size and file.blob in lost_blobs
             if path is None or is_lost or not os.path.isfile(path):
                 continue
             if not destination.is_run_automatically(path):
@@ -462,7 +464,7 @@ class _Download:
         `files` pairs each local name with its entry, and `size` is their total size. The `whole` of
         an entry is the size of its blob.
         """
-        blobs: dict[str, int] = {}
+        blob_sizes: dict[str, int] = {}
         large = ((name, file) for name, file in files if _is_staged(file))
         for _, grouped in groupby(large, _group_key):
             group = dict(grouped)
@@ -471,9 +473,9 @@ class _Download:
                 self._already_placed.update(group)
                 size -= sum(each.size for each in group.values())
             else:
-                blobs[file.blob] = file.whole
+                blob_sizes[file.blob] = file.whole
                 self._blob_users[file.blob] += len(group)
-        return self._staging.complete(self._client, blobs, size)
+        return self._staging.complete(self._client, blob_sizes, size)
 
     def _place(self, destination: Destination, path: str, file: File) -> bool:
         """Write one file. The last file that needs a staged blob takes it over or deletes it."""

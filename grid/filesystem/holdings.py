@@ -179,7 +179,7 @@ class Holdings:
         The work is a pipeline, so that downloads continue while the disk flushes:
 
         1. Several `fetch` calls reserve quota, and download blobs into the store.
-        2. One `secure` task flushes the downloaded files, and links them into `held/`.
+        2. `flush_downloads` flushes the downloaded files, and links them into `held/`.
         3. Finally `held/` itself is flushed, which makes all the new links durable.
         """
         failures: list[Exception] = []
@@ -192,7 +192,7 @@ class Holdings:
         send_channel, receive_channel = trio.open_memory_channel[_Fetched](SYNCS_MAX)
 
         async def fetch(content: Content) -> None:
-            """Download one blob and queue it for `secure`, unless a good copy is here already."""
+            """Download one blob and queue it for `flush_downloads`, unless a good copy is here."""
             blob = content.blob
             if (copy := self.copies.get(blob)) is not None:
                 # Renew the lease before the first await, during which `release` could run.
@@ -224,7 +224,7 @@ class Holdings:
                 self._reserved_bytes -= reservations.pop(blob)
                 failures.append(error)
 
-        async def secure() -> None:
+        async def flush_downloads() -> None:
             """Flush the downloaded files to the disk in batches, and record them as copies."""
             async for first in receive_channel:
                 batch = [
@@ -245,7 +245,7 @@ class Holdings:
 
         try:
             async with trio.open_nursery() as nursery, send_channel:
-                nursery.start_soon(secure)
+                nursery.start_soon(flush_downloads)
                 await each(contents, fetch, FETCHES_AT_ONCE)
         finally:
             # The remaining reservations are for blobs whose flush failed or was cancelled.
@@ -263,7 +263,7 @@ class Holdings:
         each success. This runs in a thread.
         """
         disk = self.store.disk
-        secured = []
+        linked = []
         for _, path, size, _ in batch:
             # `uncache` starts writing a file without waiting, so the small files are written in
             # parallel before the first flush blocks. `uncache` also drops pages from the page
@@ -281,12 +281,12 @@ class Holdings:
                 if cold:
                     uncache(path)
                 self._link(blob, path, temp)
-                secured.append((blob, path.stat()))
+                linked.append((blob, path.stat()))
             except OSError as error:
                 log.debug(
                     "this machine could not store a copy of blob %s: %s", short_hash(blob), error
                 )
-        return secured
+        return linked
 
     def _link(self, blob: BlobId, path: Path, temp: Path) -> None:
         try:

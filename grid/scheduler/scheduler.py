@@ -133,9 +133,9 @@ class Scheduler(Dispatcher):
         # that `record_to` has restored include those tasks. The replay counts them again when it
         # reaches them, so subtract them here.
         compacted = replayer.record.compacted_counts
-        (first, done, failed) = self.ledger.dropped
-        first = first if self.ledger.has_retired else -1
-        self.ledger.dropped = first, done - compacted.done, failed - compacted.failed
+        (first_removed, done, failed) = self.ledger.dropped
+        first_removed = first_removed if self.ledger.has_retired else -1
+        self.ledger.dropped = first_removed, done - compacted.done, failed - compacted.failed
         for peer, count in compacted.tallies:
             self.tallies[PeerId(peer)].done -= count
 

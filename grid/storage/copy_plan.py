@@ -228,8 +228,10 @@ class _Blob:
     def missing(self) -> int:
         """The number of copies that are neither confirmed nor requested. It may be negative."""
         # The copies of `uncounted` peers are subtracted with all others, and so are added back.
-        uncounted = sum(peer in self.holders or peer in self.asked for peer in self.uncounted)
-        return self.copies - len(self.holders) - len(self.asked) + uncounted
+        uncounted_copies = sum(
+            peer in self.holders or peer in self.asked for peer in self.uncounted
+        )
+        return self.copies - len(self.holders) - len(self.asked) + uncounted_copies
 
     @property
     def complete(self) -> bool:

@@ -401,14 +401,14 @@ class Folder:
         blob = self.store_file(path, size) if may_store else None
         return change._replace(data=blob or changes.read(path), time_ns=time_ns)
 
-    def _evict_filled(self, events: Events) -> bool:
+    def _evict_filled(self, accessed_names: Events) -> bool:
         """Turn the least recently read downloaded files back into stubs, to limit the disk usage.
 
-        Return True if any file was evicted. The files in `events` stay, because the next task may
-        well read the same ones.
+        Return True if any file was evicted. The files in `accessed_names` stay, because the next
+        task may well read the same ones.
         """
         # Inserting a name again moves it to the end, as the most recently read.
-        for name in filter(self._is_filled, events):
+        for name in filter(self._is_filled, accessed_names):
             self._filled_sizes.pop(name, None)
             self._filled_sizes[name] = self._start_states[name].size
         kept_bytes_max = min(EAGER_BYTES_MAX, large_files.share_bytes)
@@ -417,7 +417,7 @@ class Folder:
         for name in (
             list(self._filled_sizes) if excess_bytes > 0 and large_files.may_defer() else ()
         ):
-            if excess_bytes > 0 and name not in events:
+            if excess_bytes > 0 and name not in accessed_names:
                 excess_bytes -= self._filled_sizes.pop(name)
                 evicted_names.append(name)
         self._restore(filter(self._is_filled, evicted_names))
@@ -581,28 +581,28 @@ class Folder:
         open_paths = writers(f"{self.copy.root}/") if self._left_open else {}
         # 2. Undo the layers after the common prefix. To go from (A, B, C) to (A, D), we undo B and
         # C, and apply D. `[:2]` is a layer's blob, without the fingerprint.
-        common_count = 0
+        kept_count = 0
         while (
-            common_count < min(len(layers), len(self._layers))
-            and layers[common_count][:2] == self._layers[common_count][:2]
+            kept_count < min(len(layers), len(self._layers))
+            and layers[kept_count][:2] == self._layers[kept_count][:2]
         ):
-            common_count += 1
+            kept_count += 1
         undone_changes = {
             name: self._layer_versions[name][-1]
-            for layer_names in self._layer_names[common_count:]
+            for layer_names in self._layer_names[kept_count:]
             for name in layer_names
         }
-        self._undo_layers(common_count)
+        self._undo_layers(kept_count)
         # 3. Apply the new layers. `_layers` grows with each, so it stays true if one fails.
-        new_layers = [Ref[list[Change]](*layer[:2]).get() for layer in layers[common_count:]]
+        new_layers = [Ref[list[Change]](*layer[:2]).get() for layer in layers[kept_count:]]
         for layer, layer_changes, outdated in zip(
-            layers[common_count:], new_layers, _outdated(new_layers), strict=True
+            layers[kept_count:], new_layers, _outdated(new_layers), strict=True
         ):
             self._apply_layer(layer_changes, outdated)
             self._layers = *self._layers, layer
         self._layers = layers
         # 4. Update what depends on the replaced files.
-        touches.current.note_changed(self._changed_since(undone_changes, common_count))
+        touches.current.note_changed(self._changed_since(undone_changes, kept_count))
         large_files.drop_unused(self.copy.root)
         for fd, path in open_paths.items():
             self._reopen(fd, os.path.relpath(path, self.copy.root))
@@ -614,16 +614,17 @@ class Folder:
         touches.current.refresh_finders()
         self._settle()
 
-    def _changed_since(self, replaced: dict[str, Change], kept_count: int) -> Iterator[str]:
-        """Yield the names that `enter` has changed. `replaced` has the changes that it has undone.
+    def _changed_since(self, undone_changes: dict[str, Change], kept_count: int) -> Iterator[str]:
+        """Yield the names that `enter` has changed.
 
-        Merged layers repeat earlier changes, which don't count.
+        A caller may merge several layers into one, which then repeats some of `undone_changes`.
+        Such repetitions don't count.
         """
         added = (name for layer in self._layer_names[kept_count:] for name in layer)
-        for name in dict.fromkeys((*replaced, *added)):
-            if name not in self._layer_versions or self._layer_versions[name][-1] != replaced.get(
-                name
-            ):
+        for name in dict.fromkeys((*undone_changes, *added)):
+            if name not in self._layer_versions or self._layer_versions[name][
+                -1
+            ] != undone_changes.get(name):
                 yield name
 
     def _reopen(self, fd: int, name: str) -> None:

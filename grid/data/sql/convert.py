@@ -95,8 +95,10 @@ def to_table(
     # that the error for a misspelt column can suggest the right name.
     if sum(map(_cost, whole_files)) > TASK_BYTES:
         needed_columns = text.columns(query)
-        rows = text.rows(query)
-        whole_files = [chunk._replace(columns=needed_columns, rows=rows) for chunk in whole_files]
+        row_limit = text.rows(query)
+        whole_files = [
+            chunk._replace(columns=needed_columns, rows=row_limit) for chunk in whole_files
+        ]
     try:
         return _converted(
             name, [chunk for whole_file in whole_files for chunk in _cut(whole_file)], union_by_name
@@ -182,9 +184,10 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
     # Each part is (its chunks, their readings, the share's first result, the whole share).
     parts = [
         ([chunk for chunk, _ in part], wanted_readings, result, whole_share)
-        for whole_share, files, result in zip(shares, file_evidence, results, strict=True)
+        for whole_share, per_chunk, result in zip(shares, file_evidence, results, strict=True)
         for wanted_readings, part in itertools.groupby(
-            zip(whole_share, files, strict=True), lambda pair: columns.for_file(readings, pair[1])
+            zip(whole_share, per_chunk, strict=True),
+            lambda pair: columns.for_file(readings, pair[1]),
         )
     ]
     # From here on, each part is a share of its own.
@@ -221,11 +224,11 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
     return Table(files, why_text=why_text, remarks=(*remarks, *findings.warnings(late_notes)))
 
 
-def _combined(shares: list[Share]) -> TableEvidence:
+def _combined(results: list[Share]) -> TableEvidence:
     """Add up the evidence of all shares, for each column."""
     evidence: TableEvidence = {}
-    for share in shares:
-        for name, column_evidence in _respelled(share, evidence):
+    for result in results:
+        for name, column_evidence in _respelled(result, evidence):
             evidence[name] = evidence.get(name, Evidence()) + column_evidence
     return evidence
 
@@ -266,9 +269,9 @@ def _by_file(
     return by_share
 
 
-def _respelled(share: Share, names: Collection[str]) -> Iterator[tuple[str, Evidence]]:
-    """Pair the evidence of each column of `share` with its spelling among the table's `names`."""
-    return zip(schemas.respelled([*share.evidence], names), share.evidence.values(), strict=True)
+def _respelled(result: Share, names: Collection[str]) -> Iterator[tuple[str, Evidence]]:
+    """Pair the evidence of each column of `result` with its spelling among the table's `names`."""
+    return zip(schemas.respelled([*result.evidence], names), result.evidence.values(), strict=True)
 
 
 def _check_named_columns(name: str, options: dict[str, Any], column_names: Collection[str]) -> None:
@@ -324,8 +327,8 @@ def _cut(chunk: Chunk) -> Iterator[Chunk]:
 
 def _cost(chunk: Chunk) -> int:
     """Estimate the work of parsing `chunk`, as a number of uncompressed bytes."""
-    is_packed = formats.codec_of(chunk.file) or chunk.kind == "xlsx"
-    return max(FILE_BYTES_MIN, chunk.file.size * (COMPRESSION_RATIO if is_packed else 1))
+    is_compressed = formats.codec_of(chunk.file) or chunk.kind == "xlsx"
+    return max(FILE_BYTES_MIN, chunk.file.size * (COMPRESSION_RATIO if is_compressed else 1))
 
 
 def _shares(chunks: list[Chunk]) -> Iterator[list[Chunk]]:
@@ -351,9 +354,9 @@ def read_files(chunks: list[Chunk], schema: Any = None) -> Converted:
     if schema is not None:
         readings = {field.name: Reading(field.type) for field in schema}
         return Converted(schema, read_share(chunks, readings, schema).file)
-    share = read_share(chunks)
-    kinds = {
+    result = read_share(chunks)
+    column_types = {
         name: evidence.reading(columns.rules_of(name, OPTIONS_0_1_0)).kind
-        for name, evidence in share.evidence.items()
+        for name, evidence in result.evidence.items()
     }
-    return Converted(pa.schema(kinds), share.file)
+    return Converted(pa.schema(column_types), result.file)

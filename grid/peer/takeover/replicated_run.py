@@ -179,7 +179,7 @@ class ReplicatedRun(JobRun):
     def __init__(
         self,
         replica: Replica,
-        term: int,
+        epoch: int,
         output: JobOutput,
         services: Services,
         connect: Callable[[JobRun, Workspace, trio.Nursery], Helpers],
@@ -190,13 +190,13 @@ class ReplicatedRun(JobRun):
         kept: KeptScripts,
     ) -> None:
         """`await_turn` waits for the job's dependencies and its queue, and may pass the job on."""
-        super().__init__(replica.job, replica.spec, services, connect, term, replica, output)
+        super().__init__(replica.job, replica.spec, services, connect, epoch, replica, output)
         self.readiness = readiness
         self.candidates = candidates
         self._await_turn = await_turn
         self._helper = helper
         self._kept = kept
-        self.term = Term(services.me, replica.branch.name, term)
+        self.term = Term(services.me, replica.branch.name, epoch)
 
     def advance(self, event: Event) -> None:
         """Apply an event to the job's life cycle, and announce the state if that changes."""
@@ -592,11 +592,10 @@ class ReplicatedRun(JobRun):
         mesh = self.candidates.mesh
         with trio.move_on_after(REJOIN_S):
             while not replica.is_cancelled:
-                # `awaited` holds the members of the groups that this branch has left behind.
-                awaited = {
+                left_behind = {
                     peer for group in minority.unmet(replica, replica.voters) for peer in group
                 }
-                if awaited.difference(replica.voters).isdisjoint(mesh.connected()):
+                if left_behind.difference(replica.voters).isdisjoint(mesh.connected()):
                     return
                 # Nothing wakes this loop when a connection ends.
                 with trio.move_on_after(HEARTBEAT_S):

@@ -92,12 +92,12 @@ class _Sources(NamedTuple):
     has_ended: bool
 
     @classmethod
-    def of(cls, shown: Description) -> _Sources:
+    def of(cls, description: Description) -> _Sources:
         """Return the sources that a job's description names."""
-        leader = peer_from_hex(shown.leader) if shown.leader else None
-        replicas = [peer_from_hex(peer) for peer in shown.replicas]
-        peers = [peer_from_hex(peer) for peer in shown.peers]
-        return cls(leader, replicas, peers, shown.state in FINAL)
+        leader = peer_from_hex(description.leader) if description.leader else None
+        replicas = [peer_from_hex(peer) for peer in description.replicas]
+        helpers = [peer_from_hex(peer) for peer in description.peers]
+        return cls(leader, replicas, helpers, description.state in FINAL)
 
 
 @dataclass
@@ -237,8 +237,8 @@ class Traces:
             )
 
         # A machine that has sent a lane before is asked even if the job doesn't name it any more.
-        writers = (PeerId(peer) for peer, _ in loaded.trace.lanes)
-        machines = sorted({*sources.replicas, *sources.helpers, *writers})
+        earlier_sources = (PeerId(peer) for peer, _ in loaded.trace.lanes)
+        machines = sorted({*sources.replicas, *sources.helpers, *earlier_sources})
         await for_each(pull, filter(self._can_ask, machines))
         return sources.has_ended and None not in answers
 
@@ -332,9 +332,11 @@ class Traces:
         if job not in self._jobs.led or not wanted.of_all:
             self._add_own_lane(job, trace)
         lanes = trace.newer_than(dict(wanted.known))
-        room = PACKED_BYTES_MAX
-        part = [lane for lane in lanes if (room := room - len(lane.data)) >= 0]
-        return TracePart(self._wall_s(), part, len(part) < len(lanes), trace.is_final)
+        room_bytes = PACKED_BYTES_MAX
+        fitting_lanes = [lane for lane in lanes if (room_bytes := room_bytes - len(lane.data)) >= 0]
+        return TracePart(
+            self._wall_s(), fitting_lanes, len(fitting_lanes) < len(lanes), trace.is_final
+        )
 
     async def command(self, call: Call) -> Traced:
         """Send the lanes of a job that are newer than the client's "known", each as an event.

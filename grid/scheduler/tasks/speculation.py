@@ -188,10 +188,10 @@ class Speculator:
                 if index not in stages:
                     continue
                 are_all_running = ranges.count <= self._slots_of(peer)
-                timed = (
+                timed_ranges = (
                     [(task, task + 1) for task in ranges.indexes()] if are_all_running else ranges
                 )
-                for lo, hi in timed:
+                for lo, hi in timed_ranges:
                     key = (peer, index, lo) if are_all_running else (peer, ALL, ALL)
                     since_s[key] = self._since_s.get(key, now_s)
                     if index in late_after_s and now_s - since_s[key] > late_after_s[index]:
@@ -207,7 +207,7 @@ class Speculator:
         )
         # A task is uncopyable if it has a copy already, waits for its own calls, or has finished
         # and its result is on the way.
-        uncopyable = self._not_to_copy([table for _, table in holdings]) if late else {}
+        uncopyable = self._not_to_copy([held for _, held in holdings]) if late else {}
         for index, lo, hi in (each.work for each in arrivals if late):
             uncopyable[index].add(lo, hi)
         # Cut each late range down to its copyable tasks that have arguments and no outcome yet.
@@ -230,14 +230,17 @@ class Speculator:
 
     def _running_last(self, late: Iterable[Late]) -> list[Late]:
         """Split off the tasks that workers are running, and move them to the end one by one."""
-        others: list[Late] = []
+        waiting: list[Late] = []
         begun: list[Late] = []
         for since_s, peer, (index, lo, hi) in late:
-            tasks = self._running_by_stage.get(index, RangeSet())
-            others += [Late(since_s, peer, TaskRange(index, *part)) for part in tasks.gaps(lo, hi)]
-            running = RangeSet(tasks.intersect(lo, hi)).indexes()
+            running_in_stage = self._running_by_stage.get(index, RangeSet())
+            waiting += [
+                Late(since_s, peer, TaskRange(index, *part))
+                for part in running_in_stage.gaps(lo, hi)
+            ]
+            running = RangeSet(running_in_stage.intersect(lo, hi)).indexes()
             begun += [Late(since_s, peer, TaskRange(index, task, task + 1)) for task in running]
-        return others + begun
+        return waiting + begun
 
     @property
     def late(self) -> bool:
@@ -292,20 +295,21 @@ class Speculator:
                 for rest in excluded[index].add(*part):
                     yield Late(since, peer, TaskRange(index, *rest))
 
-    def _not_to_copy(self, tables: Iterable[Mapping[int, RangeSet]]) -> defaultdict[int, RangeSet]:
+    def _not_to_copy(
+        self, held_per_peer: Iterable[Mapping[int, RangeSet]]
+    ) -> defaultdict[int, RangeSet]:
         """Return the tasks that must not be copied, by stage.
 
-        Each of `tables` lists the tasks that one peer holds. A task must not be copied if it
-        appears in two tables. The same applies to a task that is waiting for other tasks that it
-        has started.
+        `held_per_peer` has each peer's tasks, by stage. A task must not be copied if two peers
+        hold it, or if it is waiting for other tasks that it has started.
         """
         uncopyable: defaultdict[int, RangeSet] = defaultdict(RangeSet)
         seen: defaultdict[int, RangeSet] = defaultdict(RangeSet)
         for stage in self._ledger.live:
             if stage.parent is not None:
                 uncopyable[stage.parent[0]].add(stage.parent[1], stage.parent[1] + 1)
-        for table in tables:
-            for index, ranges in table.items():
+        for held in held_per_peer:
+            for index, ranges in held.items():
                 for part in ranges:
                     uncopyable[index].update(seen[index].intersect(*part))
                     seen[index].add(*part)

@@ -294,8 +294,8 @@ class Helper:
         slots = self._services.slots
         greet = bool(entry.spec.options.verify and slots.total and not slots.draining)
         epoch = entry.announcement.epoch
-        work = entry.announcement.work
-        self._policy.job_known(job, entry.leader, epoch, work, trio.current_time(), greet)
+        has_work = entry.announcement.work
+        self._policy.job_known(job, entry.leader, epoch, has_work, trio.current_time(), greet)
         if job not in self._bids:
             bid = Bid(Party.of(job, entry.spec), lambda: self._would_ask(job))
             self._bids[job] = slots.bids[bid.party] = bid
@@ -593,8 +593,8 @@ class Helper:
         if isinstance(answer, Nothing):
             # Normally only the leader may declare the job finished. If the leader has gone silent,
             # we instead accept that declaration from any peer that holds a copy of the job's log.
-            silent = trio.current_time() - entry.heard_s > 2 * limits.ANNOUNCE_S
-            authorities = entry.holders if silent else (entry.leader,)
+            is_leader_silent = trio.current_time() - entry.heard_s > 2 * limits.ANNOUNCE_S
+            authorities = entry.holders if is_leader_silent else (entry.leader,)
             if answer.state == "final" and ask.victim in authorities and not self._leads(ask.job):
                 self._board.close(ask.job)
                 self.over(ask.job)
@@ -737,9 +737,9 @@ class Helper:
 
     def _report_unfit(self, job: JobId, entry: Entry) -> None:
         """Tell the job's leader why the job can't run here, unless this leader knows already."""
-        leadership = Term.of(entry)
-        if self.unfit[job].reported_to != leadership:
-            self.unfit[job] = self.unfit[job]._replace(reported_to=leadership)
+        term = Term.of(entry)
+        if self.unfit[job].reported_to != term:
+            self.unfit[job] = self.unfit[job]._replace(reported_to=term)
             self._refuse(job, entry, self.unfit[job].reason)
 
     def _refuse(self, job: JobId, entry: Entry, reason: str) -> None:
