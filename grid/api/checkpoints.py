@@ -199,12 +199,12 @@ class Loop:
         self._finish_calls()
         if not self._may_save(state):
             return
-        # 1. Pickle the checkpoint, and list its blobs. `chunks` are those of the working folder.
-        files, chunks = self._files.save() if self._files is not None else (None, [])
-        calls = session.caller.calls
-        parts, size, state_blobs = self._pickle(state, files, calls)
+        # 1. Pickle the checkpoint, and list its blobs.
+        files_snapshot, folder_blobs = self._files.save() if self._files is not None else (None, [])
+        actor_call_count = session.caller.calls
+        parts, size, state_blobs = self._pickle(state, files_snapshot, actor_call_count)
         needed_blobs, live_blobs = self._blobs(state_blobs)
-        needed_blobs += chunks
+        needed_blobs += folder_blobs
         # 2. Choose the message's body: nothing, the name of a blob with the data, or the data.
         if not self._peer_keeps_data:
             parts = []
@@ -224,17 +224,23 @@ class Loop:
         # replay has fetched ahead from the log.
         spent.forget()
         session.stages.previews.clear()
-        call_range = self._first_actor_call, calls
+        call_range = self._first_actor_call, actor_call_count
         session.requests.ask(
             lambda number: wire.Checkpoint(number, *hash_lists, call_range), *parts
         )
 
     def _pickle(
-        self, state: object, files: Any, calls: int
+        self, state: object, files_snapshot: Any, actor_call_count: int
     ) -> tuple[Sequence[wire.Buffer], int, list[str]]:
         """Return the buffers that `_restore` loads, their size, and the blobs that they name."""
-        stages = self._session.stages.count
-        items = state, files, generator_states(TASK_GENERATORS), stages, calls
+        stage_count = self._session.stages.count
+        items = (
+            state,
+            files_snapshot,
+            generator_states(TASK_GENERATORS),
+            stage_count,
+            actor_call_count,
+        )
         # The table collects the script's own classes that the state uses, which are saved with it.
         table = ClassTable(DEFINITIONS.capture())
         pickled = values.pickle_value(items, table)
@@ -242,22 +248,22 @@ class Loop:
         writer.add_pickled(pickled)
         return *writer.finish(), _blobs_of(pickled)
 
-    def _blobs(self, in_state: list[str]) -> tuple[list[str], list[str]]:
+    def _blobs(self, state_blobs: list[str]) -> tuple[list[str], list[str]]:
         """Return the blobs that a resumed script needs, and those that this one can still reach.
 
-        `in_state` lists the blobs that the checkpoint names. Their objects may name further ones.
+        `state_blobs` are those that the checkpoint names. Their objects may name further ones.
         """
         # Cached objects that the script has dropped may hold Refs, which would seem to be in use.
         unload_unused()
         live_refs = self._reachable(_alive())
         # Evict the cache entries of blobs that are out of reach.
         self._inner_refs = {
-            name: inner_refs for name, inner_refs in self._inner_refs.items() if name in live_refs
+            blob: inner_refs for blob, inner_refs in self._inner_refs.items() if blob in live_refs
         }
-        nested_refs = self._reachable(live_refs[name] for name in in_state if name in live_refs)
+        nested_refs = self._reachable(live_refs[blob] for blob in state_blobs if blob in live_refs)
         # The running script's next calls also need the blobs that carry its files to workers.
         layers = folder.current.layer_builder.blobs() if folder.current is not None else []
-        return [*in_state, *nested_refs], [*live_refs, *layers]
+        return [*state_blobs, *nested_refs], [*live_refs, *layers]
 
     def _restore(self, path: str) -> None:
         """Load a checkpoint from the file `path`.
@@ -271,11 +277,13 @@ class Loop:
         # script's own classes, so unpickling uses them instead of the copies.
         DEFINITIONS.capture()
         # The checkpoints of earlier releases may lack the number of calls to actors.
-        self.state, files, random_states, stage_count, *calls = serialize.load_results(data)[0]
-        self._session.caller.calls = max([self._session.caller.calls, *calls])
+        self.state, files_snapshot, random_states, stage_count, *actor_call_counts = (
+            serialize.load_results(data)[0]
+        )
+        self._session.caller.calls = max([self._session.caller.calls, *actor_call_counts])
         self._session.stages.count = max(stage_count, self._session.stages.count)
         if self._files is not None:
-            self._files.restore(files)
+            self._files.restore(files_snapshot)
         restore_generators(random_states)
 
     def _finish_calls(self) -> None:
@@ -329,20 +337,20 @@ class Loop:
                 )
         return self._files.obstacle() if self._files is not None else ""
 
-    def _reachable(self, holders: Iterable[Any]) -> dict[str, Any]:
-        """Return the Refs and Files in `holders`, keyed by blob hash.
+    def _reachable(self, handles: Iterable[Any]) -> dict[str, Any]:
+        """Return the Refs and Files in `handles`, keyed by blob hash.
 
         The object behind a Ref can contain further Refs and Files. Those are included too, at any
         depth.
         """
         by_hash: dict[str, Any] = {}
-        stack = list(holders)
+        stack = list(handles)
         while stack:
-            holder = stack.pop()
-            for name in _blob_hashes_of([holder]):
-                if name not in by_hash:
-                    by_hash[name] = holder
-                    stack += self._refs_inside(holder) if isinstance(holder, Ref) else ()
+            handle = stack.pop()
+            for blob in _blob_hashes_of([handle]):
+                if blob not in by_hash:
+                    by_hash[blob] = handle
+                    stack += self._refs_inside(handle) if isinstance(handle, Ref) else ()
         return by_hash
 
     def _refs_inside(self, ref: Ref[Any]) -> tuple[Any, ...]:
@@ -435,9 +443,9 @@ def _alive() -> list[Any]:
     return list(values.holders.values())
 
 
-def _blob_hashes_of(holders: list[Any]) -> list[str]:
+def _blob_hashes_of(handles: list[Any]) -> list[str]:
     """Return the hashes of the blobs that these Refs and Files refer to."""
-    return _blobs_of(values.pickle_value(holders, ClassTable()))
+    return _blobs_of(values.pickle_value(handles, ClassTable()))
 
 
 def _blobs_of(pickled: bytes | values.Pickled) -> list[str]:

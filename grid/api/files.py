@@ -420,8 +420,8 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
     # not work there, so each `File` also records its absolute path.
     if session is not None and unsent_messages.is_session(session.setup):
         files_by_path = {
-            text: File(text, file.size, "", os.path.abspath(file))
-            for text, file in files_by_path.items()
+            path: File(path, file.size, "", os.path.abspath(file))
+            for path, file in files_by_path.items()
         }
     if not files_by_path:
         raise FileNotFoundError(

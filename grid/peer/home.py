@@ -412,13 +412,13 @@ class Home:
         recorded = read_json(self._machine)
         if not recorded:
             return
-        host = _host()
-        cards = set(recorded.get("cards", ()))
+        this_host = _host()
+        recorded_cards = set(recorded.get("cards", ()))
         cloned = bool(
-            cards
-            and host["cards"]
-            and cards.isdisjoint(host["cards"])
-            and recorded.get("host") != host["host"]
+            recorded_cards
+            and this_host["cards"]
+            and recorded_cards.isdisjoint(this_host["cards"])
+            and recorded.get("host") != this_host["host"]
         )
         if recorded.get("machine") != machine_id() or cloned:
             hint = "set GRID_HOME to a folder on this machine's own disk"

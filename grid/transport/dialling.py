@@ -307,9 +307,9 @@ class Dialler:
         # own interfaces count. The others are where members claim to see us, and a member could
         # hide any peer from us by claiming to see us at that peer's address.
         own_hosts = self._network.own_hosts()
-        offered = map(parse_address, self._credentials.describe().addresses)
-        tried: set[object] = {each for each in offered if each and each[0] in own_hosts}
-        began_s = relayed_s = trio.current_time()
+        own_addresses = map(parse_address, self._credentials.describe().addresses)
+        tried: set[object] = {each for each in own_addresses if each and each[0] in own_hosts}
+        began_s = head_start_began_s = trio.current_time()
         may_look_up = not ticket
 
         async def look_up(scope: trio.CancelScope) -> None:
@@ -317,17 +317,19 @@ class Dialler:
 
         def next_attempt() -> tuple[str, Connect] | None:
             """Return the label and the opener of the next attempt, or None if none is due."""
-            nonlocal relayed_s
+            nonlocal head_start_began_s
             for address in (*candidates, *self._book.get(peer)):
                 if address not in tried:
                     tried.add(address)
                     return format_address(address), partial(connect_to, self._network, address)
             head_start_s = RELAY_AFTER_BUSY_S if race.handshakes else RELAY_AFTER_S
-            if relays and (not race.running or trio.current_time() >= relayed_s + head_start_s):
+            if relays and (
+                not race.running or trio.current_time() >= head_start_began_s + head_start_s
+            ):
                 for relay in relays.relays_to(peer):
                     if relay not in tried:
                         tried.add(relay)
-                        relayed_s = trio.current_time()
+                        head_start_began_s = trio.current_time()
                         label = f"through {short_id(relay)}"
                         return label, partial(relays.open_through, relay, peer)
             return None
@@ -368,14 +370,14 @@ class Dialler:
 
 def _failure(peer: PeerId, errors: dict[str, Exception]) -> TransportError:
     """Return the exception for a race that nothing won."""
-    protocol = None
+    their_protocol = None
     for error in errors.values():
         if isinstance(error, Refused):
             return error
         if isinstance(error, VersionMismatch):
-            protocol = error.theirs
+            their_protocol = error.theirs
     why = "; ".join(f"{label}: {brief(error)}" for label, error in errors.items())
-    return PeerUnreachable(peer, why or "no address is known for it", protocol)
+    return PeerUnreachable(peer, why or "no address is known for it", their_protocol)
 
 
 def first_attempt(error: BaseException) -> BaseException:

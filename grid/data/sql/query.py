@@ -99,16 +99,16 @@ def sql(text: str, /, **tables: Any) -> Result:
     return result
 
 
-def _with_shared_queries(text: str, found: Tables) -> tuple[str, Tables]:
+def _with_shared_queries(text: str, original_tables: Tables) -> tuple[str, Tables]:
     """Compute the WITH queries that must run only once, also those of views.
 
     Return the query and the tables that then remain.
     """
-    if not any("with" in tokens(each) for each in queries_of(text, found)):
-        return text, found
-    tables = dict(found)
+    if not any("with" in tokens(each) for each in queries_of(text, original_tables)):
+        return text, original_tables
+    tables = dict(original_tables)
     try:
-        for name, table in found.items():
+        for name, table in original_tables.items():
             if table.view:
                 query, scope = table.view
                 query, new_names = _share(query, tables, scope)
@@ -117,9 +117,9 @@ def _with_shared_queries(text: str, found: Tables) -> tuple[str, Tables]:
     except _NotShared as error:
         # The WITH query may have failed because of a mistake. Planning the original text then
         # raises an error that points into what the user wrote. The plan itself is not needed.
-        refit.retried(lambda: _plan(text, found), found)
+        refit.retried(lambda: _plan(text, original_tables), original_tables)
         tell(f"warning: {error}")
-        return text, found
+        return text, original_tables
 
 
 class _NotShared(Exception):

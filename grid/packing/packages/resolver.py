@@ -133,10 +133,10 @@ class Resolver:
     def resolve(self, request: Request) -> Packages:
         """Return the packages that satisfy a request. Raises PackError."""
         may_cache = request.caches_files or settings.are_self_contained(request.files)
-        path = self._cache_file(request) if may_cache else None
+        cache_file = self._cache_file(request) if may_cache else None
         with contextlib.suppress(OSError, ValueError):
-            if path and is_fresh(path):
-                return pinned.read(path.read_text("utf-8"), self.cache)
+            if cache_file and is_fresh(cache_file):
+                return pinned.read(cache_file.read_text("utf-8"), self.cache)
         self.logins += settings.logins_in(request.files)
         local_paths = [
             unquote(url) for text in request.requirements for url in _LOCAL.findall(text)
@@ -146,8 +146,8 @@ class Resolver:
         ):
             packages = self._resolve_with_pips_indexes(request)
         _check_hashes(packages, request.files)
-        if path and all(map(self.is_default, packages)):
-            self.remember(pinned.write(packages, self.temporary).read_bytes(), path)
+        if cache_file and all(map(self.is_default, packages)):
+            self.remember(pinned.write(packages, self.temporary).read_bytes(), cache_file)
         return packages
 
     def export(self, folder: Path, *options: str) -> Packages:
@@ -287,8 +287,8 @@ class Resolver:
             public = self._compile(pins, self.index_variables)
         except PackError:
             return False
-        hashes = set().union(*(package.hashes for package in public))
-        return all(package.hashes & hashes for package in packages)
+        public_hashes = set().union(*(package.hashes for package in public))
+        return all(package.hashes & public_hashes for package in packages)
 
     def _compile(self, request: Request, variables: Variables) -> Packages:
         """Choose versions for all platforms, or only for this one if another has a conflict."""

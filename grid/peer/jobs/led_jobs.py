@@ -250,10 +250,10 @@ class LedJobs:
         here, except `MODULE_OBJECTS`.
         """
         feature = request.feature
-        needs = self.jobs.board.needs
+        needs_table = self.jobs.board.needs
         error = ""
-        # `needs.own` has the features of this peer's release.
-        if feature not in needs.own:
+        # `needs_table.own` has the features of this peer's release.
+        if feature not in needs_table.own:
             leader = self.jobs.names([self.jobs.me])
             error = f"{leader} leads the job and lacks {in_words([feature])}: update peergrid there"
         elif feature == features.OUTPUTS and run.replica is None:
@@ -266,9 +266,9 @@ class LedJobs:
         elif feature in RECORDED and feature not in run.needs and run.scheduler is not None:
             # Tell the job's log, this peer's table, and the helpers that hold tasks of the job.
             run.record_need(feature)
-            needs.add(run.spec, [feature])
+            needs_table.add(run.spec, [feature])
             for peer in self.access.runners(run.scheduler.claims.peers(), run.spec):
-                self.outgoing.post(peer, Needs(run.job, needs.of_helpers(run.spec)))
+                self.outgoing.post(peer, Needs(run.job, needs_table.of_helpers(run.spec)))
         post(wire.Reply(request.id, error), b"")
 
     # ---- announcements ----

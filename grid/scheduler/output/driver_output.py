@@ -84,7 +84,7 @@ def _script_length(job_state: JobState, fd: int) -> int:
 
 
 class DriverOutput(Extension):
-    """The output of one run of a script. `shown` holds the output of earlier runs.
+    """The output of one run of a script. `earlier_output` is that of earlier runs.
 
     `start`, `prepare` and `open` are called first, and `copy` then runs for each stream.
     `script_ended` and `conclude` are called at the end (see `Extension`). Checkpoints use `drain`,
@@ -106,12 +106,12 @@ class DriverOutput(Extension):
         self,
         recorder: EventRecorder,
         job_state: JobState,
-        shown: JobOutput,
+        earlier_output: JobOutput,
         disk_failed: Callable[[OSError], None],
     ) -> None:
         self._recorder = recorder
         self._job_state = job_state
-        self._earlier_output = shown
+        self._earlier_output = earlier_output
         self._disk_failed = disk_failed
         self._pipes: dict[int, trio.lowlevel.FdStream] = {}
         self._filters: dict[int, ReplayedOutput] = {}
@@ -143,13 +143,13 @@ class DriverOutput(Extension):
 
         `filling` is that download. The wait ends if it makes no progress for `FETCH_STALLED_S`.
         """
-        shown = self._earlier_output
+        earlier_output = self._earlier_output
         least_missing = math.inf
         with trio.move_on_after(FETCH_STALLED_S) as timeout:
-            while shown.filling is not None and (missing := self._missing_bytes()):
+            while earlier_output.filling is not None and (missing := self._missing_bytes()):
                 if missing < least_missing:
                     least_missing, timeout.deadline = missing, trio.current_time() + FETCH_STALLED_S
-                await shown.updated.park()
+                await earlier_output.updated.park()
 
     def open(self, pipes: list[int], earlier: DriverOutput | None = None) -> None:
         """Take the reading ends of the script's stdout and stderr. Call this before `copy`.

@@ -210,12 +210,12 @@ def blobs_by_name(place: Workspace, root: Path) -> dict[str, bytes]:
     return {name: blobs.get(name, b"") for name, *_ in files}
 
 
-def _stub_contents(place: Workspace, top: int, found: list[Found]) -> dict[str, Content]:
+def _stub_contents(place: Workspace, top: int, changed_files: list[Found]) -> dict[str, Content]:
     """Return the content for which each stub among the files stands, by name."""
     contents: dict[str, Content] = {}
     if place.stubs is None:
         return contents
-    for parent, files in groupby(found, folder_of):
+    for parent, files in groupby(changed_files, folder_of):
         with trees.opened(top, parent) as folder:
             for name, mode, size, _ in files:
                 if not (stat.S_ISREG(mode) and size):

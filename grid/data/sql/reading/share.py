@@ -61,15 +61,17 @@ class Share(NamedTuple):
     notes: list[Note]
 
 
-def read_share(chunks: list[Chunk], decided: Readings | None = None, given: Any = None) -> Share:
+def read_share(
+    chunks: list[Chunk], decided: Readings | None = None, input_schema: Any = None
+) -> Share:
     """Store the rows of `chunks` as one Parquet file.
 
-    In the second pass, `decided` has the type and notation of each column, and `given` is the
-    matching Arrow schema for `blocks.read`. Without `decided`, the types are guessed from the first
-    block. Raises SqlError if a file can't be read.
+    In the second pass, `decided` has the type and notation of each column, and `input_schema` is
+    the matching Arrow schema for `blocks.read`. Without `decided`, the types are guessed from the
+    first block. Raises SqlError if a file can't be read.
     """
     with local.scratch() as folder:
-        reader = _Reader(chunks, decided, given)
+        reader = _Reader(chunks, decided, input_schema)
         tables = reader.tables()
         # The writer needs its schema up front, and reading the first block sets `reader.readings`.
         head = [*itertools.islice(tables, 1)]
@@ -136,7 +138,7 @@ class _Reader:
     `_spellings` don't affect the file. They are only reported to the script, by `outcome`.
     """
 
-    def __init__(self, chunks: list[Chunk], decided: Readings | None, given: Any) -> None:
+    def __init__(self, chunks: list[Chunk], decided: Readings | None, input_schema: Any) -> None:
         self.readings = decided
         """The types in which the file is written. Once set, they stay, even if overturned."""
         self.evidence: TableEvidence = {}
@@ -152,7 +154,7 @@ class _Reader:
         self.file = first.file.name
         """The name of the file that is being parsed, for error messages."""
         self._chunks = chunks
-        self._input_schema = given
+        self._input_schema = input_schema
         self._is_second_pass = decided is not None
         options = OPTIONS_0_1_0 if first.options is None else first.options
         # Release 0.1.0 keeps the keys `id` and `ID` of JSON apart.
@@ -206,7 +208,7 @@ class _Reader:
         - `_chunk_evidence`: which notations does each file allow by itself? One file may have
           decimal commas and another decimal points.
         """
-        rows = pa.concat_tables(block.rows for block in group)
+        rows = pa.concat_tables(block_rows.rows for block_rows in group)
         # These are the numbers of distinct cells to collect. Integers have few spellings, so we
         # keep only a small sample, in case later rows turn the column into floats.
         limits = {pa.int64(): columns.RETURNED_CELLS_MAX, pa.float64(): columns.CELLS_MAX}
@@ -222,28 +224,30 @@ class _Reader:
                     [cells, *rows.column(index).chunks]
                 ).unique()
             # A chunk needs its own evidence only if the column's spelling may vary by country.
-            for block, file, row, chunk in group if share_evidence.is_regional else ():
+            for block_rows, file, first_row, chunk_index in (
+                group if share_evidence.is_regional else ()
+            ):
                 # Take the chunk's evidence so far. If the group ends in chunk 0, no other chunk
                 # has been read yet, so that is the share's evidence.
                 chunk_evidence = (
-                    self._chunk_evidence.get((name, chunk), Evidence())
+                    self._chunk_evidence.get((name, chunk_index), Evidence())
                     if group[-1].chunk
                     else share_evidence
                 )
-                self._chunk_evidence[name, chunk] = columns.examined_alone(
+                self._chunk_evidence[name, chunk_index] = columns.examined_alone(
                     chunk_evidence,
                     share_evidence,
-                    block.column(index),
+                    block_rows.column(index),
                     field,
                     self._rules(name),
                     file,
-                    row,
+                    first_row,
                 )
 
-    def _names(self, block: Any) -> list[str]:
+    def _names(self, rows: Any) -> list[str]:
         """Return the block's column names as earlier blocks spell them, such as `id` for `ID`."""
         known = (self.evidence or self.readings or ()) if self._matches_names else ()
-        return schemas.respelled(block.schema.names, known)
+        return schemas.respelled(rows.schema.names, known)
 
     def _blocks(self) -> Iterator[_Block]:
         """Yield the blocks of all chunks, and then add notes about columns that some files lack."""
@@ -264,16 +268,16 @@ class _Reader:
             (n.kind, n.file): n for n in drift.notes(self._chunks[0].kind, files_and_columns)
         }
 
-    def _examine_and_parse(self, source: _Block) -> Any:
+    def _examine_and_parse(self, block: _Block) -> Any:
         """Add a block to the evidence, and return its rows parsed by `readings`.
 
         If `is_whole` is false afterwards, the rows are returned unparsed and must not be written.
         """
-        block, self.file, row, _ = source
-        names = self._names(block)
+        rows, self.file, row, _ = block
+        names = self._names(rows)
         # Examining a column parses it. Keep the results, so that it needn't be parsed again below.
         parsed_values: dict[str, Any] = {}
-        fields = [*zip(names, block.schema, block.columns, strict=True)]
+        fields = [*zip(names, rows.schema, rows.columns, strict=True)]
         if not self._is_second_pass:
             for name, field, values in fields:
                 earlier_evidence = self.evidence.get(name) or Evidence()
@@ -294,7 +298,7 @@ class _Reader:
         # A column that first appears in a later block is not in the file's schema.
         self.is_whole = self.is_whole and self.readings.keys() >= {*names}
         if not self.is_whole or not names:
-            return block
+            return rows
         # A "guessed" field is text that awaits parsing. The reader has already typed the others.
         return pa.table(
             {
