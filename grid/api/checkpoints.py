@@ -99,6 +99,8 @@ def resume(state: T) -> T:
     """
     attempt = _attempt()
     loop = Loop(state) if attempt is None else _LoopInTask(attempt, sys._getframe(1), state)
+    # Watch the variables around the caller's loop, so that `checkpoint` can tell if the loop
+    # changes one that is not in the state. `loop.state` is the saved state, if there is one.
     loop.variables = LoopState(sys._getframe(1), state, loop.state)
     state = loop.state
     # The session keeps the loop, which must not keep the first state and its blobs alive.
@@ -168,10 +170,12 @@ class Loop:
         # Blobs from before the loop are never deleted, and neither are the blobs that they refer
         # to. We therefore record them as containing nothing, which avoids loading them.
         self._inner_refs: dict[str, tuple[Any, ...]] = dict.fromkeys(_blob_hashes_of(_alive()), ())
+        # `folder.current` is this process's private copy of the job's folder, if it has one.
         if folder.current is not None:
             self._files = SavedFiles(folder.current)
         reply = session.requests.ask(wire.Resume)
-        # If the peer doesn't keep checkpoints, they are sent without their data.
+        # The peer keeps checkpoints only if the job has a log. Otherwise they are sent without
+        # their data. `reply.path` names a file with this loop's last checkpoint, if there is one.
         self._peer_keeps_data = reply.text == wire.SAVES
         if reply.path:
             self._restore(reply.path)
@@ -303,6 +307,7 @@ class Loop:
 
         # Finishing a call may run callbacks that submit more, so repeat until none is left.
         session.until_quiet(finish_some)
+        # Forget the closed stages, so that the next `grid.submit` opens a new one.
         session.open_functions = None
         task_output.show_all()
         for stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__):
@@ -323,6 +328,7 @@ class Loop:
 
     def _obstacle(self) -> str:
         """Return why nothing can be saved at the moment, whatever the state is, or ""."""
+        # `restarts` is the line of a `for` loop that would begin at its first item again, or 0.
         if self.variables is not None and (line := self.variables.restarts):
             return f"the loop in line {line} would start over; {_EXAMPLE}"
         if SETUPS.keys() != self._setups:
@@ -360,6 +366,7 @@ class Loop:
         unpickle the object and see which entries appear there. We remove those entries again,
         because our copies must not count as objects that the script can reach.
         """
+        # A Ref's `name` is the hash of its blob.
         if ref.name not in self._inner_refs:
             self._inner_refs[ref.name] = ()
             # A lost blob is an error only for code that uses it.
@@ -439,7 +446,7 @@ def _script_session() -> Session:
 
 
 def _alive() -> list[Any]:
-    """Return all Refs and stored Files that exist in this process."""
+    """Return all Refs and stored Files in this process, from the weak table `values.holders`."""
     return list(values.holders.values())
 
 
@@ -449,6 +456,7 @@ def _blob_hashes_of(handles: list[Any]) -> list[str]:
 
 
 def _blobs_of(pickled: bytes | values.Pickled) -> list[str]:
+    # A value that needs blobs is always pickled as a `Pickled`, whose `refs` are their hashes.
     return [] if isinstance(pickled, bytes) else [str(name) for name in pickled.refs]
 
 

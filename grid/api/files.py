@@ -137,6 +137,7 @@ class File(pathlib.PosixPath):
         """
         return StoredFile(
             posixpath.basename(name),
+            # Each extent is (source, size of the source, offset, length, peers that hold it).
             *((blob, size, 0, size, tuple(peers)) for blob, size, peers in blobs),
         )
 
@@ -223,12 +224,15 @@ class File(pathlib.PosixPath):
         # An input that this process's folder lacks is taken from the machine's folder of inputs. If
         # it isn't there either, the peer fetches it.
         if self._blob and not os.path.exists(text):
+            # The manifest encodes paths as relative names, such as "@/data/a" for "/data/a".
             name = self._name or manifest_name(text)
             local_path = os.path.join(current().setup.inputs, name)
             if not os.path.exists(local_path):
                 local_path = (
                     current().requests.ask(lambda number: wire.OpenInput(number, name)).path
                 )
+            # The input may be a placeholder that is filled when opened. If that doesn't work in
+            # this process, `readable` returns the path of a full copy.
             return large_files.readable(local_path)
         # Replace the prefix "{stdlib}" with this machine's folder of the standard library.
         return (
@@ -305,7 +309,7 @@ class StoredFile(_ByContent, File):
 
     def __reduce__(self) -> Reduced:
         # Record which blobs the task will read and who has them, so that it can run near its data.
-        # A source that is a string is a blob's hash.
+        # A source that is a string is a blob's hash, and `length == size` means all of that blob.
         for source, size, _, length, holders in self._extents:
             if isinstance(source, str):
                 note_read(
@@ -395,6 +399,7 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
         return _grid_url_matches(text)
     session = attached()
     folder = script_folder()
+    # `setup.inputs` is the machine's folder for the job's inputs, or "" if it has no manifest.
     is_submitted = session is not None and bool(session.setup.inputs)
     # The standard library may differ between machines. A submitted job therefore ignores this
     # machine's library files, and lists only those that were sent with the job.
@@ -416,8 +421,8 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
                 or _is_copy(session, file)
             ):
                 files_by_path[str(file)] = file
-    # After `grid.connect`, tasks don't run in this process's working folder. A relative path would
-    # not work there, so each `File` also records its absolute path.
+    # `is_session` is true after `grid.connect`. Tasks then don't run in this process's working
+    # folder, where a relative path would lead, so each `File` also records its absolute path.
     if session is not None and unsent_messages.is_session(session.setup):
         files_by_path = {
             path: File(path, file.size, "", os.path.abspath(file))
@@ -463,6 +468,7 @@ def _is_copy(session: Session, file: File) -> bool:
     # one, a process would compare the file with itself.
     if not os.path.isabs(session.setup.base_snapshot):
         return False
+    # `setup.code` is this process's folder.
     name = os.path.relpath(str(file), session.setup.code or ".")
     try:
         local_stat = os.stat(str(file))
@@ -489,6 +495,7 @@ def _local(folder: str, pattern: str) -> Iterator[File]:
         return
     matches = matcher(pattern)
     prefix = "" if start in ("", ".") else start.rstrip("/") + "/"
+    # `walk` skips dotfiles except Zarr's metadata, which no pattern should match either.
     for relative, entry in walk(root, without=ZARR_METADATA):
         if matches(prefix + relative):
             yield File(_from_working_folder(prefix + relative, folder), entry.stat().st_size)

@@ -192,6 +192,8 @@ class Group:
     def mail(self, peer: PeerId, mail: Mail) -> None:
         """Pass a Raft message to the local replica, if that is its addressee. Raises CodecError."""
         replica = self.replica
+        # `mail.branch` is the name of a history. `mail.to` and `mail.sender` are incarnations, the
+        # random numbers that tell the successive replicas on one peer apart.
         if replica is not None and (mail.branch, mail.to) == (
             replica.history,
             replica.raft.node.incarnation,
@@ -260,6 +262,7 @@ class Group:
                 return
             # The log has opened, so withdraw any earlier report to the user that it could not.
             aside.withdraw(self.home, log_folder)
+            # Use the first log that has entries and was written under this peer's present id.
             if (
                 self.replica is None
                 and journal.durable.last_index
@@ -279,6 +282,7 @@ class Group:
         """
         async with self.lock:
             statuses = await self._peers.survey(founding=True)
+            # `knows_files` is true if the peer remembers a catalogue or expects another founder.
             exists = any(
                 status.standing or (status.knows_files and not anyway)
                 for status in statuses.values()
@@ -427,6 +431,7 @@ class Group:
         A leader then adds or removes members, and confirms a provisional branch once enough of the
         old voters answer. If it can't reach some running member (`cut_off`), it may resign.
         """
+        # A leader sends its standing with the survey, from which the others learn who leads.
         statuses = await self._peers.survey(replica.standing if replica.leads() else None)
         our_standing = replica.standing
         standings = leader_claims.believed(statuses, self._peers.may_submit)
@@ -597,7 +602,8 @@ async def _repair_members(replica: CatalogueReplica, peers: Peers, statuses: Sta
     config = replica.raft.log.config
     if not (membership.is_settled(raft) and replica.leads()):
         return False
-    # Once small files share blobs (packs), only releases that can read those may join.
+    # Rank the peers that may join, by the description of themselves in their handshake (`hello`).
+    # Once small files share blobs (packs), only releases that can read those may.
     ranks = {
         peer: placement.rank(hello.info, float("inf"))
         for peer, status in statuses.items()
@@ -640,6 +646,7 @@ def _member_to_remove(
     """
     config = replica.raft.log.config
     can_spare_any = has_spare or len(config.voters) > 3
+    # `progress` is the leader's record of a member, and `contact_s` the time of their last contact.
     for node, progress in replica.raft.progress.items():
         status = statuses.get(PeerId(node.peer))
         if status is not None and status.leaving:

@@ -104,6 +104,9 @@ def parse_remote(text: str) -> Address:
 
     The port is optional. An IPv6 address needs brackets only if a port follows.
     """
+    # Two parsers are used here and below. `parse_address_option` is lenient and fills in defaults.
+    # `parse_offered_address` is the strict one that peers apply to each other's addresses, so the
+    # result must pass it too. `UNSPECIFIED` has the wildcard hosts.
     bare = text.strip()
     with contextlib.suppress(ValueError):
         bare = f"[{ipaddress.IPv6Address(bare)}]"
@@ -274,6 +277,7 @@ class Home:
         self.admitted = path / "admitted"
         # This file exists if the machine has lost its membership, and gives the reason.
         self.out = path / OUT
+        # This file holds the peers that the DHT knows, so that a restarted peer finds them again.
         self.contacts = path / "contacts"
         self.settings = path / "settings.json"
         # This file exists from `grid pause` until `grid resume`, and gives the pause's end.
@@ -291,7 +295,9 @@ class Home:
         # This folder holds the working folders of running jobs. It is emptied when a peer starts.
         # A running peer moves it if the home is on another machine, or has a space in its path.
         self.workspaces = path / "workspaces"
+        # This folder holds the environments in which jobs' packages are installed.
         self.envs = path / "envs"
+        # Commands and the peer pass files to each other through this folder.
         self.staging = path / "staging"
         self.log = path / "peer.log"
         # Commands reach the running peer through this socket.
@@ -311,6 +317,7 @@ class Home:
         disk. The caller must then give it a new identity.
         """
         home = cls(home_folder(path))
+        # The file machine.json marks a folder as a home.
         if os.path.exists(home._machine):
             home._check_owner()
             home.read_format()
@@ -440,6 +447,8 @@ class Home:
 
         If `save` is true, the options that were given are also saved for later starts.
         """
+        # `file_content` is None if the file is missing or damaged, and `existed` tells which.
+        # Saving would overwrite a damaged file, so `aside.read` moves it out of the way.
         existed = self.settings.exists()
         if save:
             from grid.replication import aside

@@ -101,7 +101,7 @@ async def open_stream(
 
 
 async def connect_to(network: Network, address: Address) -> tuple[HalfCloseableStream, Path]:
-    """Open a plain TCP connection, and return it with its path. Raises OSError."""
+    """Open a plain TCP connection, and return it with its route (a `Path`). Raises OSError."""
     stream = await open_stream(network, address)
     return stream, Path(Way.DIALLED, address, local_address(stream)[0])
 
@@ -164,7 +164,11 @@ def likely_address(channel: SecureChannel) -> Address | None:
 
 
 class Race:
-    """Concurrent attempts to connect to one peer, of which at most one completes its handshake."""
+    """Concurrent attempts to connect to one peer, of which at most one completes its handshake.
+
+    `authenticated` is the caller's hook. It gets the peer's hello once the peer has proven its
+    identity, and may raise to abort that attempt.
+    """
 
     def __init__(self, nursery: trio.Nursery, authenticated: OnHello) -> None:
         self.channel: SecureChannel | None = None
@@ -175,6 +179,7 @@ class Race:
         self.handshakes = 0
         """The number of attempts that have a stream, and are running the handshake on it."""
         self.running: list[trio.CancelScope] = []
+        """The scopes of the unfinished attempts, and of an unfinished lookup in the DHT."""
         self._nursery = nursery
         self._authenticated = authenticated
         self._ended = trio.Event()
@@ -202,6 +207,8 @@ class Race:
     ) -> None:
         """Open a stream with `connect`, run `handshake` on it, and record the outcome."""
 
+        # The handshake calls this after the peer has proven its identity, and before we reveal
+        # ours.
         def win(hello: Hello) -> None:
             if self.decided:
                 raise HandshakeError("another connection to the peer was faster")
@@ -293,8 +300,10 @@ class Dialler:
         3. One lookup in the DHT, after `LOCATE_AFTER_S` or when all else has failed. The addresses
            that it finds go to step 1.
 
-        `ticket` is a token from the peer, by which it recognises a connection that it expects. The
-        peer has then just told us its addresses, so no lookup is made.
+        `purpose` tells the peer what the connection is for, such as "peer" or "blobs". For
+        `authenticated`, see `Race`. `ticket` is a token from the peer, by which it recognises a
+        connection that it expects. The peer has then just told us its addresses, so no lookup is
+        made.
 
         Raises Refused if the peer declines, and PeerUnreachable if no attempt works.
         """
@@ -303,9 +312,9 @@ class Dialler:
         )
         candidates = list(addresses)
         # `tried` holds addresses and the ids of relays. It starts with our own addresses, which
-        # lead back to us even if the peer has them too, as with Docker's bridge. Only those on our
-        # own interfaces count. The others are where members claim to see us, and a member could
-        # hide any peer from us by claiming to see us at that peer's address.
+        # lead back to us even if the peer has them too, as with Docker's bridge. Of the addresses
+        # in our hello, only those on our own interfaces count. The others are where members claim
+        # to see us, and a member could hide any peer from us by claiming to see us at its address.
         own_hosts = self._network.own_hosts()
         own_addresses = map(parse_address, self._credentials.describe().addresses)
         tried: set[object] = {each for each in own_addresses if each and each[0] in own_hosts}

@@ -111,7 +111,11 @@ class ActorCalls(open_stages.Stage):
         return not self._futures or (self._session.worker and not self._is_stalled)
 
     def call(self, actor: bytes, digest: bytes, arguments: wire.Parcel) -> ActorFuture:
-        """Send or buffer a call, and return its future. Raises GridError if the session failed."""
+        """Send or buffer a call, and return its future. Raises GridError if the session failed.
+
+        Arguments and answers are *parcels*: a pickle (`data`) with the `blobs` that it needs. An
+        answer may also have an `error`, and the text that the method has `printed`.
+        """
         session = self._session
         future = ActorFuture(self._session, self)
         # 1. Apply flow control. If the unanswered calls exceed `UNANSWERED_BYTES_MAX`, wait until
@@ -122,6 +126,7 @@ class ActorCalls(open_stages.Stage):
             self.flush()
             session.wait(self._changed, self._has_room, keeps_slot=True)
         with self._lock:
+            # Enter the session's table of stages, at the first call or after `finish` has left it.
             if self.number not in session.stages.by_number:
                 session.enlist(self)
             # 2. Number the call. `session.caller.calls` is the next position. A batch has
@@ -141,8 +146,9 @@ class ActorCalls(open_stages.Stage):
                 # 3. In a replay, the answer may be here already.
                 self._futures[future.index] = future
                 was_ahead = bool(self._recorded_answers) and self._answer_ahead(future.index)
-            # A call that was answered ahead is reported without its arguments. Arguments in blobs
-            # are the exception, because the leader must see them to delete those blobs.
+            # A call that was answered ahead is reported with the empty parcel `ANSWERED_AHEAD` as
+            # its arguments. Arguments in blobs are the exception, because the leader must see them
+            # to delete those blobs.
             if was_ahead and not arguments.blobs:
                 arguments = wire.ANSWERED_AHEAD
             self._batch.append((digest, arguments))
@@ -179,6 +185,7 @@ class ActorCalls(open_stages.Stage):
         """
         if not self._recorded_answers or actor != self._batch_actor:
             return None
+        # This is b"", which matches no recorded digest, unless all arguments are scalars.
         digest = parcels.scalar_digest(actor, args)
         session = self._session
         with self._lock:
@@ -228,6 +235,7 @@ class ActorCalls(open_stages.Stage):
             # If sending fails, the session sets the error on the futures.
             with contextlib.suppress(GridError):
                 if batch:
+                    # `caller` tells the leader which script, task or actor's method is calling.
                     caller = self._session.begin_call()
                     droppable_range = self._droppable_range(first)
                     self._session.send(
@@ -287,6 +295,7 @@ class ActorCalls(open_stages.Stage):
         if (future := self._futures.get(position)) is None:
             return
         if answer.printed:
+            # The text is kept under the key (call, task within the call), as a task's text is.
             task_output.arrive(TaskEffects(printed=[_text_of(answer)]), (future.call, 0))
         outcome = _Error(answer) if answer.error else _Answer(answer)
         # The peer must keep these blobs while the answer may be read (see `_droppable_range`).
@@ -372,6 +381,7 @@ class _Error(_Answer):
 
 def _text_of(answer: wire.Parcel) -> bytes | tuple[str, int]:
     """Return the text that a call has printed, or the name and size of the blob that holds it."""
+    # The marker `STORED` means that the text is in the answer's last blob.
     if answer.printed == parcels.STORED:
         blob, size = answer.blobs[-1]
         return blob.hex(), size

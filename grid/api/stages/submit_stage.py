@@ -78,6 +78,7 @@ class SubmitStage(Stage):
         _writer      the open segment, which `_cut` ends and moves to `_segments`
         _segments    the ended segments, of `_segment_bytes` in all; `_send_page` cuts the open
                      segment and sends them all
+        _flushed_at  the time at which the last page was sent
         total        the final number of calls, or None until the stage is closed
         over         True once the stage has finished, failed or been cancelled
 
@@ -96,7 +97,11 @@ class SubmitStage(Stage):
         name: str,
         options: wire.Options,
     ) -> None:
-        """Open a stage for `function`. `args` holds all argument values of the first call."""
+        """Open a stage for `function`.
+
+        `args` holds all argument values of the first call. `Stage` wants one iterable for each, and
+        uses them only to detect that a task changes its copy of the data.
+        """
         self._futures: dict[int, GridFuture] = {}
         """The futures of the unfinished calls, by number."""
         self._released: list[tuple[int, Pickled]] = []
@@ -143,13 +148,14 @@ class SubmitStage(Stage):
         is_large = False
         if type(item) is not bytes:
             assert isinstance(item, Pickled)
+            # A future is pickled as an out-of-band buffer, so a call without `buffers` has none.
             if item.buffers and (dependencies := placeholders.futures_in(item)):
                 return self._reserve(future, item, dependencies)
             is_large = item.size > wire.INLINE_BYTES_MAX
             if not is_large:
                 item.freeze()
         size = len(item) if isinstance(item, bytes) else item.size
-        # Only a job with a log has `identities` (see `OWN_SEGMENT_BYTES`).
+        # `identities` is None unless the job has a log (see `OWN_SEGMENT_BYTES`).
         gets_own_segment = is_large or (
             size >= OWN_SEGMENT_BYTES and self.session.functions.identities is not None
         )
@@ -177,7 +183,8 @@ class SubmitStage(Stage):
                 self._input_reads += [(index, *read[1:]) for read in reads]
             writer = self._writer
             writer.add_pickled(item)
-            # A large call is normally sent without a copy. During a pause it must be copied.
+            # A large call is normally sent before `submit` returns, and so needs no copy. During a
+            # pause it stays in the buffer, where the caller's later changes must not reach it.
             if is_large and self.held:
                 assert isinstance(item, Pickled)
                 item.freeze()
@@ -265,7 +272,8 @@ class SubmitStage(Stage):
     def _send_released(self) -> None:
         """Send a segment with the first released call and those that directly follow it.
 
-        A worker loads all arguments of a segment, so a call that reads blobs gets its own.
+        A worker loads all arguments of a segment, so a call that reads blobs (`item.refs`) gets a
+        segment of its own.
         """
         self._send_page()
         released = self._released
@@ -303,6 +311,7 @@ class SubmitStage(Stage):
         # The byte after the magic is the segment's kind. `IN_BLOB` means that we got only the name
         # of a large result, which has stayed on its machine (see `stored_results.py`).
         is_stored = data[len(segment_format.MAGIC)] == segment_format.IN_BLOB
+        # The value of task `index` is at position `index + skip - lo` in the segment.
         segment = (StoredResult if is_stored else PickledSegment)(
             self.session, body, path, skip - lo
         )
@@ -317,8 +326,9 @@ class SubmitStage(Stage):
         opens_now = path and not is_stored and (dependents is None or can_map())
         outcome = failure or Values(segment, segment.open() if opens_now else None, lo, hi)
         # A result may make a dependent call ready. `sending_inline` sends that call from this
-        # thread, which saves a switch of threads. If more results are at hand, we leave their
-        # dependent calls to the background thread, which sends them in batches.
+        # thread, which saves a switch of threads. If there are several results, or the next message
+        # has arrived (`channel.ready`), we leave their dependent calls to the background thread,
+        # which sends them in batches.
         if dependents is None or hi - lo > 1 or self.session.channel.ready():
             self._complete(range(lo, hi), outcome)
         else:
@@ -344,9 +354,12 @@ class SubmitStage(Stage):
                 # `position` counts the segment's values, as `skip` does (see `on_result`).
                 index = lo + position - skip
                 if lo <= index < hi and (future := self._futures.get(index)) is not None:
+                    # Write the task's files, and keep its printed text. The key that orders them is
+                    # (call, task within the call), and a submitted call has only one task.
                     task_output.arrive(task_effects, (future.call, 0))
                     future.has_files = bool(task_effects.files)
         except GridError as error:
+            # Have the error printed at the end, in case the script never reads the future.
             refusals.note(self.name, str(error))
             return Outcome(error=error)
         return None
@@ -408,6 +421,7 @@ class SubmitStage(Stage):
                 self._notify_idle()
 
     def finish(self) -> None:
+        # A future's callback may submit more calls, so repeat the wait until none does.
         self.session.until_quiet(self._wait_for_calls)
         self.close()
 

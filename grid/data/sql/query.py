@@ -90,6 +90,7 @@ def sql(text: str, /, **tables: Any) -> Result:
     query_tables = _tables(text, tables)
     with advising(text, query_tables):
         result = _run_within_memory(*_with_shared_queries(text, query_tables))
+    # `is_parsed` is false if our own parser, sqlglot, can't read the query.
     if not is_parsed(text) and first_word(text) != "show":
         tell(
             "warning: the query has unusual syntax, so DataFusion ran it as it is, without "
@@ -102,7 +103,7 @@ def sql(text: str, /, **tables: Any) -> Result:
 def _with_shared_queries(text: str, original_tables: Tables) -> tuple[str, Tables]:
     """Compute the WITH queries that must run only once, also those of views.
 
-    Return the query and the tables that then remain.
+    Return the query with reads of their results in their place, and the tables with those results.
     """
     if not any("with" in tokens(each) for each in queries_of(text, original_tables)):
         return text, original_tables
@@ -129,8 +130,9 @@ class _NotShared(Exception):
 def _share(query: str, tables: Tables, scope: ViewScope | None) -> tuple[str, ViewScope]:
     """Run the shared WITH queries of `query`, and add their results to `tables`.
 
-    `scope` is that of a view, or None for the main query. Return the rest of the query, and the
-    entries that its scope needs for the new tables.
+    If `query` defines a view, `scope` maps the table names in it to keys of `tables`. It is None
+    for the main query. Return the rewritten query, and the entries that its scope needs for the new
+    tables.
     """
     from grid.data.sql.language import shared_queries
 
@@ -138,6 +140,8 @@ def _share(query: str, tables: Tables, scope: ViewScope | None) -> tuple[str, Vi
     # Each round replaces the body of one WITH query with a read of the new table `key`, so `first`
     # finds the next one. `tables` grows in each round, which makes the keys unique.
     while shared := shared_queries.first(query, quoted(key := f"with {len(tables)}")):
+        # `alone` is the WITH query as a complete query, and `rest` is `query` after the
+        # replacement.
         cte_query = shared.alone
         cte_tables = dict(tables)
         if scope is not None:
@@ -154,6 +158,7 @@ def _share(query: str, tables: Tables, scope: ViewScope | None) -> tuple[str, Vi
                 f"get different rows. It can't run by itself: {str(error).splitlines()[0]}\n"
                 "If the uses must agree, save its rows with a separate query, and read those"
             ) from None
+        # A `hidden` table is visible only to views. `is_rewritable` lets `refit` rewrite its files.
         parts = [file.part() for file in files]
         tables[key] = Table(parts, hidden=scope is not None, is_rewritable=True)
         query = shared.rest
@@ -204,6 +209,7 @@ def explain(text: str, /, **tables: Any) -> str:
     The arguments and exceptions are those of `sql`.
     """
     query_tables = _tables(text, tables, read=False)
+    # `asked` is the statement that fetches a table's rows from a database, or "".
     database_lines = [
         f"{name} is read from its database with: {table.asked}\n"
         for name, table in query_tables.items()
@@ -220,7 +226,8 @@ def _tables(text: str, given: Mapping[str, Any], read: bool = True) -> Tables:
     """Check the query and return its tables. Unless `read` is true, fetch no database rows."""
     _check_installed()
     _check_supported(text, given)
-    # This makes a leader of an earlier release drop the machines that lack this protocol feature.
+    # Declare that the job uses this protocol feature. A leader of an earlier release then takes the
+    # machines that lack it out of the job.
     current().need("sql-guards")
     return gather(text, given, read)
 
@@ -278,6 +285,8 @@ def _partitions() -> int:
 
 
 def _plan(text: str, tables: Tables, frugal: bool = False, explain: bool = False) -> Plan:
+    # Plan in one task. `tags_of` confines it to machines that can read the files, `pure=False`
+    # rules out speculative copies of it, and `Named` gives it a name for users.
     (plan,) = grid.options(pure=False, tags=local.tags_of(files_of(tables))).map(
         progress.Named("plan", plan_query), [text], [tables], [_partitions()], [frugal], [explain]
     )
@@ -352,6 +361,8 @@ def _run_stages(
 
     def groups(scan: Node) -> FileGroups:
         """Return the files for each partition of `scan`, from a table or from a finished stage."""
+        # A scan of a table has no `stage`, and the planner has named its files by their indexes in
+        # `files`. Any other scan reads a range of the partitions that its `stage` has written.
         if scan.stage is None:
             return tuple(
                 tuple(split._replace(source=files[split.source]) for split in group)
@@ -373,6 +384,7 @@ def _run_stages(
                     stages[number],
                     root=runtime_filters.pruned(stages[number].root.with_files(groups)),
                 )
+                # Each task gets one plan. With `coalesce`, small partitions share a task.
                 plans = stage.tasks(coalesce=not _partitions())
                 running[number] = grid.options(
                     tags=local.tags_of(split.source for split in stage.root.splits)

@@ -133,6 +133,8 @@ def poll(source: str, follow: bool, position: Position | None) -> Batch:
 
     Raises the same errors as `read`, and `MovedError` if a rotation interfered with the read.
     """
+    # Before the first read, check that the job's sandbox doesn't hide the source, which would
+    # otherwise just look missing. `attached` returns this process's connection to the grid.
     session = attached()
     if (
         position is None
@@ -186,8 +188,10 @@ class _Poll:
         )
         self._check_presence(files)
         try:
+            # `holders` also has the new generations. A known one without files is lost.
             holders = generations.assign(state.generations, self._readable(files))
             if self._follow:
+                # If a truncation cut a line in two, give its start to the newer generation.
                 generations.carry_cut_lines(state.generations, holders)
             batch = self._read(
                 {
@@ -286,14 +290,16 @@ class _Poll:
             if generation.behind:
                 behind.append(partition)
             generation.sightings = [generations.sight(generation, each) for each in holding_files]
-            # This mark is needed only if the next poll runs on release 0.1.0.
+            # This mark is needed only if the next poll runs on release 0.1.0. `known_length` is
+            # None for a compressed file that has not been measured.
             self._after.marks[file.inode] = Mark(
                 file.path,
                 min(generation.offset, file.known_length or 0),
                 generation.fingerprint,
                 None if generation.behind else (file.size, file.mtime_ns),
             )
-        # A damaged file is not remembered, so that it is tried again once it is complete.
+        # `damage` says why a file can't be decompressed, perhaps because it is still being written.
+        # If nothing was read from it, forget its generation, so that it is tried again as new.
         self._state.generations = [
             each
             for each, holding_files in holders.items()
@@ -309,7 +315,8 @@ class _Poll:
         if file.compressed and not room:
             generation.behind = True
             return b""
-        # Skip the NUL bytes that a writer leaves if it keeps its offset after a truncation.
+        # Skip the NUL bytes that a writer leaves if it keeps its offset after a truncation. Offsets
+        # and `file.length` refer to the uncompressed text, and `file.size` to the disk.
         start = file.after_hole(generation.offset)
         data = file.text(start, max(0, min(room, file.length - start)))
         generation.behind = start + len(data) < file.length
@@ -403,6 +410,7 @@ class _Poll:
                     fatal=not self._follow,
                 )
         for holding_files in holders.values():
+            # `originals` are the paths from which a file may have been rotated, going by its name.
             for copy in holding_files[1:]:
                 if holding_files[0].path in copy.originals and is_final(copy):
                     self._queue_message(

@@ -117,7 +117,11 @@ class Resolver:
 
     @cached_property
     def machine(self) -> Indexes:
-        """The indexes that this machine is configured to use."""
+        """The indexes that this machine is configured to use.
+
+        `default` is the URL that takes the place of PyPI, `variables` make uv use pip's default
+        index, and `pip_extra` has the URLs in pip's `extra-index-url`.
+        """
         return indexes.configured(*self._uv)
 
     @cached_property
@@ -132,12 +136,15 @@ class Resolver:
 
     def resolve(self, request: Request) -> Packages:
         """Return the packages that satisfy a request. Raises PackError."""
+        # Files are self-contained if only their text and one index decide the packages. A
+        # `pyproject.toml` is not, because its dependencies may be computed.
         may_cache = request.caches_files or settings.are_self_contained(request.files)
         cache_file = self._cache_file(request) if may_cache else None
         with contextlib.suppress(OSError, ValueError):
             if cache_file and is_fresh(cache_file):
                 return pinned.read(cache_file.read_text("utf-8"), self.cache)
         self.logins += settings.logins_in(request.files)
+        # uv may build a local project to learn its dependencies, which leaves files in it.
         local_paths = [
             unquote(url) for text in request.requirements for url in _LOCAL.findall(text)
         ]
@@ -152,6 +159,7 @@ class Resolver:
 
     def export(self, folder: Path, *options: str) -> Packages:
         """Return the packages in a lock file of uv, which `options` select. Raises PackError."""
+        # `OWN_NAME` is peergrid itself. Jobs never install it, because every machine has it.
         words = ["export", "--format", "pylock.toml", "--no-header", "--prune", OWN_NAME, *options]
         # pip's index is left out, or uv would take every lock that names PyPI for outdated.
         return pinned.read(self.run([*words, "--python", self.interpreter], folder), folder)
@@ -202,6 +210,8 @@ class Resolver:
     def scratch_project(self, dependencies: Iterable[str] = ()) -> Iterator[Path]:
         """Create a temporary project with the job's settings, and yield its folder."""
         project = {"name": SCRATCH_NAME, "version": "0", "dependencies": list(dependencies)}
+        # A URL with "@" has a login. uv takes the password of an "explicit" index, but doesn't
+        # search it, so each such URL is added as one.
         urls = dict.fromkeys(url for url in (*self.logins, *self.machine.pip_extra) if "@" in url)
         logins = [
             {"name": f"{SCRATCH_NAME}-{number}", "url": url, "explicit": True}
@@ -210,7 +220,6 @@ class Resolver:
         with tempfile.TemporaryDirectory(prefix="grid-packages-") as name:
             # A workspace of its own keeps uv from looking for one in the folders above.
             table = {**self.settings, "workspace": {"members": []}}
-            # uv takes the password of an explicit index, but doesn't search it.
             if logins and isinstance(job_indexes := table.get("index", []), list):
                 table["index"] = [*job_indexes, *logins]
             text = tomli_w.dumps({"project": project, "tool": {"uv": table}})
@@ -334,6 +343,8 @@ class Resolver:
                 self.run([*words, "-o", str(output)], folder, variables, cwd=cwd)
                 packages = pinned.read(output.read_text("utf-8"), folder)
                 packages = [each for each in packages if not _is_among(each, request.installed)]
+                # `origins` maps each package's name to the URL of its index. `package.files` are
+                # its wheels and source archive on that index, so a local folder has none.
                 origins = {package.name: PYPI for package in packages}
                 urls = (file.get("url", "") for package in packages for file in package.files)
                 if not all(url.startswith(PYPI_FILES) for url in urls):
@@ -428,6 +439,7 @@ def _check_hashes(packages: Iterable[Package], files: Sequence[Path]) -> None:
     """Raise PackError if a package lacks the hashes in requirements files, which uv ignores."""
     allowed = settings.hashes_in(files)
     for pin in packages:
+        # A package passes if the files give no hashes for it, through the default of `get`.
         if pin.hashes and pin.hashes.isdisjoint(allowed.get(pin.name, pin.hashes)):
             raise PackError(
                 f"{pin.name} {pin.version} from {pin.index or 'the index'} doesn't have the "

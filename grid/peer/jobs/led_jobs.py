@@ -124,7 +124,10 @@ class LedJobs:
         wiring.on_policy.append(self.policy_changed)
 
     def new_run(self, replica: Replica, term: int, output: JobOutput) -> JobRun:
-        """Create a run of a job whose Raft log this peer leads in `term`, but do not start it."""
+        """Create a run of a job whose Raft log this peer leads in `term`, but do not start it.
+
+        `output` is this peer's record of the job's printed output, its state and its outcome.
+        """
         run = ReplicatedRun(
             replica,
             term,
@@ -207,6 +210,7 @@ class LedJobs:
     def connect(self, run: JobRun, workspace: Workspace, nursery: trio.Nursery) -> Helpers:
         """Return the object through which the run hands out tasks to other peers."""
         assert run.scheduler is not None
+        # `members` tells `--verify` who the grid's members are, and which of them are barred.
         members = self.verification.members(run.spec)
         may_lead = run.replica.leads if run.replica is not None else (lambda: True)
         policy = HelperPolicy(
@@ -214,10 +218,12 @@ class LedJobs:
             is_barred=members.is_barred,
             lacks_feature=lambda peer: bool(self.access.missing(peer, run.spec)),
             on_completed=partial(self._warn_if_outdated, run),
-            # `request` is a process's `wire.Need`, and the function that posts the reply.
+            # `need` is called when a process of the job asks to use a feature. `request` is its
+            # `wire.Need`, and the function that posts the reply.
             need=lambda *request: nursery.start_soon(self._answer_feature_request, run, *request),
             on_blocked=run.report_blocked,
             name_of=lambda peer: members.names([peer]),
+            # Results reach the scheduler through a gate, which checks them under `--verify`.
             open_gate=partial(open_gate, run, members),
         )
         return Helpers(
@@ -252,7 +258,7 @@ class LedJobs:
         feature = request.feature
         needs_table = self.jobs.board.needs
         error = ""
-        # `needs_table.own` has the features of this peer's release.
+        # The table has the needs of each job, and in `own` the features of this peer's release.
         if feature not in needs_table.own:
             leader = self.jobs.names([self.jobs.me])
             error = f"{leader} leads the job and lacks {in_words([feature])}: update peergrid there"
@@ -260,11 +266,12 @@ class LedJobs:
             # `OUTPUTS` lets a task's large files stay on its machine, where they may get lost.
             error = "a job without a log can't compute a lost file again"
         elif feature == features.MODULE_OBJECTS:
+            # This only arms the warning in `_warn_if_outdated`.
             run.changes_modules = True
         elif feature == features.GPUS:
             await run.find_gpus()
         elif feature in RECORDED and feature not in run.needs and run.scheduler is not None:
-            # Tell the job's log, this peer's table, and the helpers that hold tasks of the job.
+            # Tell the job's log, the table, and the helpers that hold tasks of the job (`claims`).
             run.record_need(feature)
             needs_table.add(run.spec, [feature])
             for peer in self.access.runners(run.scheduler.claims.peers(), run.spec):
@@ -294,9 +301,9 @@ class LedJobs:
         `work` is True if the job has queued tasks that other peers could take.
         """
         job = job_id(signed.payload)
-        # A failure that was decided without a majority of the job's replicas has a message type of
-        # its own. Older releases aren't sent that type, because they would end the job even where a
-        # majority still runs it.
+        # `alone_in` is set if the job failed while cut off from most of its replicas. Such a
+        # failure has a message type of its own. Older releases aren't sent that type, because they
+        # would end the job even where a majority still runs it.
         is_minority_failure = output.outcome is not None and output.outcome.alone_in is not None
         announcement = (LoneFailure if is_minority_failure else Announcement)(
             signed,
@@ -308,9 +315,10 @@ class LedJobs:
             work,
         )
         if replica is not None:
-            # Add the evidence that this peer was elected, and the job's earlier leaders. `branch`
-            # says in which of the job's histories it leads. There can be several after a network
-            # split.
+            # `branch` says in which of the job's histories this peer leads, because a network split
+            # can leave several. `proof` has the signatures of the replicas that elected it, and
+            # `lineage` those that show that it was chosen as a replica. `leaders` are those in the
+            # job's log.
             announcement = replace(
                 announcement,
                 branch=replica.standing_branch,

@@ -96,6 +96,7 @@ class DriverOutput(Extension):
 
     - `is_repeating`: all output so far equals the earlier output, of which more remains.
     - `differs`: the output has deviated, after which it is compared line by line.
+    - `is_comparing`: one of these two comparisons is still going on.
     - `may_repeat`: in either mode, some earlier output has not been reached yet.
     - `pending`: the bytes that await a decision, usually half a line. `flush` passes them
       unchecked.
@@ -141,7 +142,8 @@ class DriverOutput(Extension):
     async def prepare(self) -> None:
         """Wait while this peer is fetching earlier output, which the comparison needs.
 
-        `filling` is that download. The wait ends if it makes no progress for `FETCH_STALLED_S`.
+        `earlier_output.filling` is that download, or None. The wait ends if the download makes no
+        progress for `FETCH_STALLED_S`.
         """
         earlier_output = self._earlier_output
         least_missing = math.inf
@@ -194,7 +196,8 @@ class DriverOutput(Extension):
                     self._tails[fd].has_ended = True
                     await self._record(fd, stream_filter.end())
             except trio.Cancelled:
-                # A slow comparison may have kept the last output of an ended script in the pipe.
+                # Comparing line by line can be slow, so the last output of an ended script may
+                # still be in the pipe. Record it, unless this peer has `lost` the leadership.
                 if stream_filter.differs and not self._recorder.lost:
                     with trio.CancelScope(relative_deadline=FINISH_S, shield=True):
                         await self._compare(fd, self._read_pipe(fd))
@@ -292,8 +295,9 @@ class DriverOutput(Extension):
         tail = self._tails[fd]
         state = self._job_state
         tail.data += data
-        # Committed output is safe, unless the log is provisional: it then continues without most of
-        # its former replicas, and their version of the log may still replace it.
+        # Committed output is safe to forget, unless the log is provisional: it then continues
+        # without most of its former replicas, and their version of the log may still replace it.
+        # With position 0, only the limit on the tail's size applies.
         tail.forget_before(0 if state.provisional else _script_length(state, fd))
         try:
             await self._recorder.output(fd, data)
@@ -318,7 +322,8 @@ class DriverOutput(Extension):
                 if self._missing_bytes()
                 else "printed different output than before"
             )
-            # The key is "stdout" for both streams, because an earlier release may have used it.
+            # `tell` shows one notice for each key in a job. The key is "stdout" for both streams,
+            # because an earlier leader of an older release may have used that key already.
             self._recorder.tell(
                 "stdout",
                 f"the script was run again after the job's leader was lost, and {what}, "

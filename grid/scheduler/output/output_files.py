@@ -129,8 +129,8 @@ async def _keep(
     If storing fails midway, the files that are stored by then are still returned. `tally` counts
     all files that were found, so the difference is reported as lost, with `why` as the reason.
     """
-    # This is the script's working directory, relative to `root`. The search names files relative to
-    # `root`, but the outcome names them relative to this directory.
+    # This is the script's working directory, relative to the job's folder (`setup.code`). The
+    # search names files relative to `root`, but the outcome names them relative to `workdir`.
     workdir = place.setup.workdir.removeprefix(place.setup.code).strip("/") or "."
     tally = Tally()
     file_list = _FileList(services.store, owner)
@@ -140,12 +140,15 @@ async def _keep(
     origins = await trio.to_thread.run_sync(Origins, place, root)
     submitted_states = await trio.to_thread.run_sync(submitted, place)
     edited = await origins.edited(top, submitted_states)
+    # `left_in` lists the new and changed files, and counts them in `tally`. `removed_from` lists
+    # the submitted files that are gone.
     changed_files, removed_names = await trio.to_thread.run_sync(
         lambda: (
             left_in(top, root, submitted_states, umask_of(place), tally, edited),
             removed_from(top, submitted_states),
         )
     )
+    # `passed` names the limit on a job's output that the files exceed, or returns "".
     if exceeded_limit := tally.passed():
         why = f"a job can return at most {exceeded_limit}. Write fewer files, or write to grid://"
         changed_files = await trio.to_thread.run_sync(within_limits, changed_files)
@@ -213,6 +216,8 @@ def blobs_by_name(place: Workspace, root: Path) -> dict[str, bytes]:
 def _stub_contents(place: Workspace, top: int, changed_files: list[Found]) -> dict[str, Content]:
     """Return the content for which each stub among the files stands, by name."""
     contents: dict[str, Content] = {}
+    # `place.stubs` is the table of stubs, or None if this machine can't use stubs. A `Content` says
+    # in which blob, and at which offset, a stub's bytes are.
     if place.stubs is None:
         return contents
     for parent, files in groupby(changed_files, folder_of):
@@ -351,8 +356,9 @@ def batches(found: list[Found], elsewhere: Container[str]) -> Iterator[list[Foun
     for file in found:
         name, mode, length, _ = file
         has_own_blob = _needs_own_blob(file) or name in elsewhere
-        # The pending batch ends when it is full. A file with its own blob may overtake the batch,
-        # unless the batch has a folder, which might contain that file.
+        # A small file ends the pending batch if it doesn't fit. A file with its own blob is yielded
+        # ahead of the batch, which stays open. But if the batch has a folder, it must end first,
+        # because that folder might contain the file.
         is_full = len(batch) == PACKED_FILES_MAX or size + length > PACK_BYTES
         if has_folder if has_own_blob else is_full:
             yield batch

@@ -156,8 +156,10 @@ class _Reader:
         self._chunks = chunks
         self._input_schema = input_schema
         self._is_second_pass = decided is not None
+        # A chunk without options was sent by release 0.1.0, and is read by that release's rules.
         options = OPTIONS_0_1_0 if first.options is None else first.options
-        # Release 0.1.0 keeps the keys `id` and `ID` of JSON apart.
+        # Column names match in any case, except that release 0.1.0 keeps the keys `id` and `ID` of
+        # JSON apart. A chunk's `kind` is its file format, but a reading's is its Arrow type.
         self._matches_names = first.options is not None or first.kind != "json"
         # `_rules(name)` gives the types and notations that the user's options allow for a column.
         self._rules = functools.cache(functools.partial(columns.rules_of, options=options))
@@ -215,15 +217,19 @@ class _Reader:
         for index, (name, field) in enumerate(zip(self._names(rows), rows.schema, strict=True)):
             share_evidence = self.evidence.get(name) or Evidence()
             cells = self._spellings.get(name, pa.array([], pa.string()))
-            # The limit is 0 for a column that can't be numeric.
+            # `kinds` maps each notation that still fits to its type. The limit is 0 for a column
+            # that can't be numeric.
             limit = max(
                 (limits.get(kind, 0) for kind in (share_evidence.kinds or {}).values()), default=0
             )
+            # A "guessed" field is text that awaits parsing. The format's reader has typed the
+            # others.
             if columns.is_guessed(field) and len(cells) < limit:
                 self._spellings[name] = pa.chunked_array(
                     [cells, *rows.column(index).chunks]
                 ).unique()
-            # A chunk needs its own evidence only if the column's spelling may vary by country.
+            # A chunk needs its own evidence only if the column's spelling may vary by country
+            # (`is_regional`).
             for block_rows, file, first_row, chunk_index in (
                 group if share_evidence.is_regional else ()
             ):
@@ -261,6 +267,7 @@ class _Reader:
                 if isinstance(block, Note):
                     self.notes.setdefault((block.kind, block.file), block)
                     continue
+                # Row numbers are unknown in a chunk that starts in the middle of its file.
                 yield _Block(block, chunk.file.name, None if chunk.start else row, index)
                 row += len(block)
                 files_and_columns[index][1].update(dict.fromkeys(block.schema.names))
@@ -275,7 +282,8 @@ class _Reader:
         """
         rows, self.file, row, _ = block
         names = self._names(rows)
-        # Examining a column parses it. Keep the results, so that it needn't be parsed again below.
+        # Examining a column parses it in each notation that fits. Keep those results, by column, so
+        # that it needn't be parsed again below.
         parsed_values: dict[str, Any] = {}
         fields = [*zip(names, rows.schema, rows.columns, strict=True)]
         if not self._is_second_pass:
@@ -299,7 +307,7 @@ class _Reader:
         self.is_whole = self.is_whole and self.readings.keys() >= {*names}
         if not self.is_whole or not names:
             return rows
-        # A "guessed" field is text that awaits parsing. The reader has already typed the others.
+        # Only "guessed" fields, which are still text, need parsing.
         return pa.table(
             {
                 name: columns.typed(
