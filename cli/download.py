@@ -279,7 +279,8 @@ def _fetch(
         )
         raise Failure("file-unavailable", message, hint, status=GRID_FAILED)
     staging.remove()
-    # `grid result --now` has copied files while the job ran. Some may not be in its final output.
+    # `versions` lists the files that `grid result --now` has copied while the job ran. Some may not
+    # be in its final output. `version(name)` is true if such a copy is still there, unchanged.
     if early_files.versions and not is_early:
         if obsolete_names := sorted(
             filter(early_files.version, early_files.versions.keys() - names)
@@ -300,6 +301,7 @@ def _fetch(
             status=GRID_FAILED,
         )
     if refused:
+        # `bounds` of an empty name gives the folder within which ordinary files must stay.
         message = (
             f"not written: {listed(refused)} would be outside of {clean(bounds(''))}, "
             "or a folder is in the way"
@@ -327,7 +329,9 @@ class _Download:
         self._job = job
         self._staging = staging
         self._early = early
+        """The record of the files that `grid result --now` has copied."""
         self._local = local
+        """The new names of the files whose own names this file system can't take."""
         self._packs = Packs(client, job, staging)
         self._dead_paths = DeadPaths()
         """Warns of files that contain paths into the job's folder on the grid."""
@@ -349,6 +353,8 @@ class _Download:
         The large blobs are fetched into the staging folder first. Each file is then written, put
         aside (see `cli.aside`), or listed as `refused`, `startup` or `lost`.
         """
+        # `destination` checks paths and writes files. Its `path_of` is None for a refused file, and
+        # `is_run_automatically` is true for a startup file.
         destination = Destination(into, bounds)
         is_new_folder = not os.path.exists(into)
         project_rules = ProjectFiles(into, () if is_new_folder else names, project_folders)
@@ -388,8 +394,9 @@ class _Download:
             elif not is_new_folder and destination.is_run_automatically(path):
                 if not has_content(path, self._packs.bodies(file)):
                     self.startup.append(clean(name))
-            # The job appended to a file that was not sent, so its version lacks the user's rows. A
-            # copy from `grid result --now` has none of the user's rows, and may be replaced.
+            # The job appended to a file that was not sent, so its version lacks the user's rows. An
+            # unchanged copy from `grid result --now` (`_early.version`) has none of the user's
+            # rows, and may be replaced.
             elif not self._early.version(name) and aside.would_lose_rows(path, file):
                 appended_unseen[path] = file
             elif self._place(destination, path, file):
@@ -442,7 +449,8 @@ class _Download:
     ) -> Iterator[tuple[str, File]]:
         """Yield the path and entry of each `MAYBE_UNSEEN` file that will replace a file.
 
-        The job may have written such a file without having the user's version of it.
+        The job created such a file in a way that would have kept an existing file's content, as
+        sqlite3 does, or in an unknown way. It may therefore lack data that the user's version has.
         """
         for name, file in files:
             if (
@@ -475,6 +483,7 @@ class _Download:
             else:
                 blob_sizes[file.blob] = file.whole
                 self._blob_users[file.blob] += len(group)
+        # `complete` downloads the missing blobs. It first checks that `size` bytes fit on the disk.
         return self._staging.complete(self._client, blob_sizes, size)
 
     def _place(self, destination: Destination, path: str, file: File) -> bool:

@@ -146,6 +146,10 @@ class Rpc:
         """The keys that were members when they were last checked. They only select a rate limit."""
         self.tunnel = tunnel
         self.states = PeerStates()
+        """The state of each recent peer. `heard_at` is the source of its last verified datagram,
+        and `tunnelled` is true if its last answer came through the tunnel. `token` is the address
+        token that it gave us from `token_address`, and `tunnel_token` the one for the tunnel.
+        """
         self.counters: Counter[str] = Counter()
 
     async def serve(self) -> None:
@@ -259,6 +263,7 @@ class Rpc:
             return Kind.RETRY, b""
         if not has_token:
             self.counters["no_token"] += 1
+            # The sender of a `BYE` is shutting down, and would not repeat it.
             return None if kind is Kind.BYE else (Kind.RETRY, b"")
         try:
             return self._handler(Contact(envelope.key, address), kind, packet)
@@ -373,6 +378,7 @@ class Rpc:
     async def tell(self, contact: Contact, kind: Kind) -> None:
         """Send a datagram once, without waiting for an answer."""
         id_ = self._rng.randbytes(ID_LENGTH)
+        # The tunnel picks its route by the number of the attempt, which is 0 here.
         if self.is_tunnelled(contact.id):
             self.tunnel.send(contact.id, self._signed(kind, id_, contact, b"", TUNNEL), 0)
         await self._send(self._signed(kind, id_, contact, b"", contact.address), contact.address)
@@ -464,6 +470,8 @@ class Rpc:
 
     def _sample(self, contact: Contact, pending: _Pending) -> None:
         rtt_s = min(trio.current_time() - pending.sent_s, RTT_S_MAX)
+        # After a retransmission we can't tell which datagram was answered, so this is an upper
+        # bound.
         self.states.sample(contact.id, rtt_s, is_exact=pending.sendings == 1)
 
     def waits_s(self, contact: Contact | None) -> tuple[float, ...]:

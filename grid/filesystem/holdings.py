@@ -141,7 +141,8 @@ class Holdings:
         """The released blobs that are still in the store, because they were in use."""
         shutil.rmtree(folder / "tmp", ignore_errors=True)
         # Recover the copies of the previous run. Leases are not saved, so each copy gets a new one.
-        # A `checked_s` of `-TRUST_S` has already expired, so each copy is hashed before use.
+        # A `checked_s` of `-TRUST_S` has already expired, so each copy is hashed before use. All
+        # times come from `boot_time_s`, a monotonic clock that also runs while the machine sleeps.
         for path in sorted(folder.glob("held/*")):
             with suppress(ValueError, OSError):
                 status = path.stat()
@@ -200,7 +201,7 @@ class Holdings:
             if await self.check(blob):
                 stored_blobs.append(blob)
                 return
-            # Replacing a damaged copy needs no further room.
+            # Replacing a damaged copy needs no further room. `allocated` rounds up to disk blocks.
             needed_bytes = 0 if blob in self.copies else allocated(content.size)
             # Skip a blob that the request lists twice, or that would exceed the quota.
             if blob in reservations or (
@@ -210,7 +211,8 @@ class Holdings:
                 return
             reservations[blob] = needed_bytes
             self._reserved_bytes += needed_bytes
-            # A blob that was here before may be in use, so it stays in the page cache.
+            # A `cold` blob is dropped from the page cache. One that was here before may be in use,
+            # so it stays.
             cold = is_bulk and not self.store.has(blob)
             sources = [peer for peer in content.holders if peer != self._me]
             self._rng.shuffle(sources)
@@ -340,6 +342,7 @@ class Holdings:
                 del self.copies[blob]
                 self.store.unpin(OWNER, blob)
             # Even without a copy, the store may have the blob because this peer has read it.
+            # `discard` returns False if a pin has prevented the deletion.
             if not self.store.discard(blob):
                 self._unwanted[blob] = None
 
@@ -385,7 +388,8 @@ class Holdings:
         with suppress(*BLOB_ERRORS, OSError):
             if await store.disk.run(files.hash_file, store.disk, path) == blob:
                 # The store's link to the file may have been deleted, or lost in a power cut. If so,
-                # restore it from our own link.
+                # give it a new link. `shared` lets it adopt a file with other links without copying
+                # it.
                 if not await store.intact(blob):
                     os.link(path, temp := self.temp())
                     await store.adopt(temp, durable=True, shared=True)

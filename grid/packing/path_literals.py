@@ -121,6 +121,7 @@ class Finder(Protocol):
     cwd: Path
     script: Path
     module: str
+    """The name that was given to `-m`, or "" if the job is run as a script."""
     variables: OrderedSet
     """The names, or prefixes such as "APP_", of environment variables that may be read."""
 
@@ -201,6 +202,7 @@ class _Reader:
         self._path = path
         self._script = finder.script
         self._finder = finder
+        # `_near` is the module's folder, and `_here` is the working folder as a `ROOTED` path.
         self._near = path.parent
         self._here = ROOTED + str(finder.cwd)
         # Maps each variable to the expressions assigned to it. None stands for an unknown value.
@@ -328,6 +330,7 @@ class _Reader:
                 slice=ast.Constant(value=0),
             ):
                 return (ROOTED + str(self._script),)
+            # `_bind` wraps a loop's iterable in this node, to stand for any of its elements.
             case ast.Starred(value=many):
                 return self._elements(many, depth)
             case ast.Call():
@@ -556,6 +559,7 @@ class _Reader:
     def _add_search_folders(self, node: ast.expr) -> None:
         """Record the folders in an expression that is added to `sys.path`."""
         parts = node.elts if isinstance(node, ast.List | ast.Tuple) else [node]
+        # A sum that is no string joins lists, as in `sys.path = ["lib"] + sys.path`.
         if isinstance(node, ast.BinOp) and not self._is_partly_known(node):
             parts = [node.left, node.right]
         for part in parts:

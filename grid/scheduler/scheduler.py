@@ -116,6 +116,8 @@ class Scheduler(Dispatcher):
         whose assignments of tasks to helpers remain valid.
         """
         self.recorder = recorder
+        # `granted` tracks those assignments. `reruns` counts each task's attempts, and learns from
+        # the log's notes which ones had begun. `tallies` has each peer's number of finished tasks.
         self.granted.leaders = leaders
         self.reruns.inherit(job_state.notes)
         dropped = job_state.dropped
@@ -134,6 +136,8 @@ class Scheduler(Dispatcher):
         # reaches them, so subtract them here.
         compacted = replayer.record.compacted_counts
         (first_removed, done, failed) = self.ledger.dropped
+        # The replay opens all stages again except retired ones. Without those, no stage counts as
+        # removed (-1).
         first_removed = first_removed if self.ledger.has_retired else -1
         self.ledger.dropped = first_removed, done - compacted.done, failed - compacted.failed
         for peer, count in compacted.tallies:
@@ -187,6 +191,10 @@ class Scheduler(Dispatcher):
 
         A task that runs again must repeat the calls to actors that its earlier run made, because
         those have taken effect. If it has left some out, the job fails and the results are dropped.
+
+        `index` is the stage, and `function` identifies the function that was run. `body` has the
+        results from task `first` on, and `stored` names a blob with the same bytes, if one exists.
+        Return the number of newly settled tasks.
         """
         if self.actors.exist and not self.actors.may_complete(peer, index, lo, hi):
             payloads.release(body)
@@ -239,8 +247,10 @@ class Scheduler(Dispatcher):
         """Remove the finished stages that are retired or old, unless they are still in use."""
         ledger = self.ledger
         stages_in_use = {work.stage for work in self.in_transit()}
-        # A nested call is identified by the chain of its parents. A parent can be finished while a
-        # duplicate run of it still makes calls.
+        # `ledger.live` has the unfinished stages. A stage's `parent` is the (stage, task) that
+        # opened it, or None if the script did. A nested call is identified by the chain of its
+        # parents, so they must stay. A parent can be finished while a duplicate run of it still
+        # makes calls.
         for stage in ledger.live:
             while stage.parent is not None and stage.parent[0] in ledger:
                 stage = ledger.stage(stage.parent[0])
@@ -288,7 +298,7 @@ class Scheduler(Dispatcher):
     # ---- tasks on this peer ----
 
     def began(self) -> None:
-        """Take note of the tasks that are running on this machine."""
+        """Note which tasks run here, so that a later leader counts them as attempts."""
         self.reruns.running(self.runner.running())
 
     @property
@@ -378,7 +388,8 @@ class Scheduler(Dispatcher):
             if isinstance(key, tuple):
                 producer.link.peer = key[0]
         producer.handle(message, body)
-        # An actor has submitted tasks. They need slots, which the actor's waiting callers may be
+        # `link.serves` is set if the process runs an actor, and a `Page` carries tasks' arguments.
+        # So an actor has submitted tasks. They need slots, which the actor's waiting callers may be
         # holding, so `stall` asks those callers to give theirs up.
         if producer.link.serves and isinstance(message, wire.Page):
             self.actors.stall()

@@ -271,6 +271,7 @@ class CopyPlan:
         self._departing_or_submitter = dict.fromkeys([submitter] if submitter else [])
         """The peers whose copies of a spread blob don't count."""
         self._blobs: dict[bytes, _Blob] = {}
+        """The tracked blobs by *name*, which is the hash of a blob's content."""
         self._result_count = 0
         """The number of tracked blobs that are not vital, which `BLOBS_MAX` limits."""
         # For each peer, these are the blobs that it was asked to keep or is reported to have.
@@ -392,6 +393,8 @@ class CopyPlan:
         elif vital and not blob.vital:
             blob.vital = True
             self._result_count -= 1
+        # A blob can be added in several roles. Once it is spread, only a spread role sets its
+        # number of copies. Otherwise the highest number applies.
         if spread:
             blob.spread, blob.uncounted, blob.copies = True, self._departing_or_submitter, copies
         elif not blob.spread:
@@ -411,7 +414,7 @@ class CopyPlan:
         return None if self._blobs[name].vital else list(filter(self.is_up, self.remove(name)))
 
     def demote(self, name: bytes) -> None:
-        """Stop treating a blob as vital, right before it is discarded."""
+        """Stop treating a blob as vital, so that `discard` drops it. A spread blob stays vital."""
         if (blob := self._blobs.get(name)) is not None and blob.vital and not blob.spread:
             blob.vital = False
             self._result_count += 1
@@ -432,7 +435,10 @@ class CopyPlan:
         self._requeue(name)
 
     def hurry(self, name: bytes) -> None:
-        """Copy a spread blob before those that no task is known to read, in the order of calls."""
+        """Copy a spread blob before those that no task is known to read.
+
+        Hurried blobs are copied in the order in which they were passed to this method.
+        """
         if self.is_spread(name):
             self._blobs[name].is_awaited = True
             if name not in self._blocked:

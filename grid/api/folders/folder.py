@@ -157,6 +157,7 @@ class Folder:
         self._sqlite_logs: dict[str, None] = {}
         """The paths of the SQLite write-ahead logs in the caller's layers."""
         self._locks = contextlib.ExitStack()
+        """The locks that this process holds on those logs' databases (see `_settle`)."""
         self.store_file: Callable[[str, int], Blob | None] = lambda path, size: None
         """A function that may store a task's whole file as a blob, and return its hash and size."""
 
@@ -213,6 +214,8 @@ class Folder:
 
         That is the case in a worker without a seccomp filter. Raises GridError or OSError.
         """
+        # `is_unpaused` means that nothing stops this worker at an `open` to fill a stub. Once
+        # `can_fetch` is set, restoring a stub (for which `content_of` is true) gives the real file.
         if large_files.is_unpaused:
             large_files.can_fetch = True
             self._restore(
@@ -239,6 +242,7 @@ class Folder:
         changed = self.copy.changed(events, self._start_states)
         stored_states = self._stored_states
         self._stored_states = {}
+        # Complete `opens.seen`, whose keys are (kind of access, absolute path) for this task.
         opens.complete()
         reads = self._collect_reads(events)
         damaged = self._damage_reports(events, changed)
@@ -299,7 +303,8 @@ class Folder:
                 file_changes.append(self._with_data(change, state.size, is_new=old is None))
                 closed_mtimes[name] = state.changed_ns
         file_changes.sort(key=lambda change: closed_mtimes.get(change.name, 0))
-        # These edits are checked in step 4, which needs their data in memory and not in a blob.
+        # An `EDIT` is a change in place, whose result depends on the old contents. Step 4 checks
+        # these edits, which needs their data in memory and not in a blob (`is_stored`).
         edit_indices = [
             index
             for index, change in enumerate(file_changes)
@@ -334,7 +339,8 @@ class Folder:
         The caller compares the reads with other tasks' writes (see `merging/siblings.py`).
         """
         review_lookups()
-        # We can't see all that a subprocess looks at, so the result depends on the whole folder.
+        # We can't see all that a subprocess looks at. `give_up` records that the result depends on
+        # the whole folder.
         if opens.has_run_programs:
             touches.current.give_up()
         root_length = len(self.copy.root) + 1
@@ -355,7 +361,8 @@ class Folder:
             if name in self._start_states and not self._start_states[name].is_folder
         }
         # In a plain loop, a task that appends to a file and then reads it would see the earlier
-        # tasks' lines too. Such a read therefore counts although it follows a write.
+        # tasks' lines too. Such a read therefore counts although it follows a write. `READ_BACK`
+        # marks an empty file that was opened for both, and is assumed to have been read.
         for kind, path in opens.seen:
             is_read_later = kind == open_log.APPENDED and events.get(path[root_length:], 0) & READ
             if is_read_later or kind == open_log.READ_BACK:
@@ -363,6 +370,7 @@ class Folder:
         reads = [Read(Reading.READ, name) for name in sorted(files)]
         # Add the files that were looked for and not found, and the folders that were listed.
         reads += [Read(kind, path[root_length:]) for kind, path in lookups.in_vain()]
+        # Without inotify (`watch.active`), a subprocess may have read any file unseen.
         if opens.has_run_programs and not self.copy.watch.active:
             reads.append(Read(Reading.READ_ANY))
         # A call with futures as arguments has seen their tasks' files (see `inherited`). Its caller
@@ -411,6 +419,8 @@ class Folder:
         for name in filter(self._is_filled, accessed_names):
             self._filled_sizes.pop(name, None)
             self._filled_sizes[name] = self._start_states[name].size
+        # `share_bytes` is this worker's part of the machine's room for copies of large files.
+        # `may_defer` is true if this process can use stubs.
         kept_bytes_max = min(EAGER_BYTES_MAX, large_files.share_bytes)
         excess_bytes = sum(self._filled_sizes.values()) - kept_bytes_max
         evicted_names = []
@@ -528,6 +538,7 @@ class Folder:
         path = changes.path_of(self.copy.root, change.name)
         changes.remove(path)
         os.makedirs(os.path.dirname(path), exist_ok=True)
+        # `data` is the blob's (hash, size). The peer downloads it, and we hard-link its file.
         source = requests.current().fetch(*change.data)
         large_files.share_blob(source, self.copy.root, change.name, change.mode, change.time_ns)
 
@@ -611,6 +622,8 @@ class Folder:
         for name in self._left_open:
             self._accept_state(name)
         self._left_open = {name for name in self._left_open if name in self._start_states}
+        # Have the import system list `sys.path` now, so that those listings don't count as a
+        # task's.
         touches.current.refresh_finders()
         self._settle()
 
@@ -721,6 +734,7 @@ class Folder:
         # Switch to comparing times if inotify has run out of watches, and drop pending events.
         self.copy.adapt(self._start_states)
         self.copy.settle()
+        # If the next task makes calls, its own layers go on top of those of its caller.
         self.layer_builder.begin(self._start_states, self._layers)
 
     def _with_shared_files(self, layer: list[Change], outdated: set[str]) -> list[Change]:
@@ -810,6 +824,7 @@ def begin(root: str, base_snapshot: str, worker: bool, room_bytes: int) -> None:
     """Give this process its own copy of the job's folder. Raises OSError."""
     global current
     current = Folder(root, base_snapshot, worker, room_bytes)
+    # Start recording how Python opens files, such as for appending.
     opens.note_modes()
     large_files.warn = outside_writes.current.warn
     large_files.on_private = current.made_private
@@ -872,8 +887,8 @@ def begin_in_user_folder(root: str, name: str) -> None:
 def arrive(effects: TaskEffects, key: changes.Key) -> None:
     """Check the reads, and apply the file changes, that have arrived with a task's result.
 
-    `key` is the task's position in the order of calls. Raises GridError if a file can't be written
-    or if two tasks' changes conflict.
+    `key` is the task's position in the order of calls, as (call's number, task's index). Raises
+    GridError if a file can't be written or if two tasks' changes conflict.
     """
     # `arrivals` merges changes into a folder. Before that, each kind of effect goes to its module:
     # lines of log files, reads, the script's temporary files, and writes outside the job's folder.
@@ -888,10 +903,15 @@ def arrive(effects: TaskEffects, key: changes.Key) -> None:
         try:
             arrivals.make(effects.files, key, keep_links=current is None)
         except GridError as error:
+            # This makes a job with `--as-is` fail at its end, even if the program catches the
+            # error.
             outside_writes.current.note_loss(str(error))
             raise
     if current is not None and effects.files:
+        # Our writes cause inotify events, so the copy must drain its queue before it overflows.
         current.copy.arrived(len(effects.files))
+        # The peer must know which blob holds each large file, to free it if the script removes the
+        # file.
         for change in effects.files:
             if change.is_stored:
                 requests.current().arrived(change.name, change.data[0])

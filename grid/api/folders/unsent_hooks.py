@@ -76,8 +76,9 @@ def guard(setup: wire.Setup) -> None:
     """Subscribe to all events on files that this process needs according to `setup`."""
     global _unsent
     # `base_snapshot` means that the process works in a copy of the submitted files, whose root is
-    # `setup.code`. The files that a worker writes there are later merged into the script's copy.
-    # That merge depends on the worker's lookups, so it needs the hooks even if nothing is unsent.
+    # `setup.code`. `setup.unsent` is the path of the list of unsent names, or "". The files that a
+    # worker writes are later merged into the script's copy. That merge depends on the worker's
+    # lookups, so it needs the hooks even if nothing is unsent.
     if setup.base_snapshot and (setup.unsent or setup.role == "worker"):
         _unsent = _Unsent(setup)
         _unsent.guard()
@@ -217,6 +218,7 @@ class _Names:
         fixed_prefix, wildcard_part = patterns.split(pattern)
         if self.lacks(fixed_prefix) and self.lacks(pattern):
             return [pattern]
+        # With `whole`, a name doesn't match merely because a folder above it does.
         matches = patterns.matcher(pattern, whole=True)
         names = (
             self.all()
@@ -298,6 +300,7 @@ class _Unsent:
         else:
             return
         self._warned_paths.add(missed_paths[0])
+        # This makes the script's process print the warning, even if this process is a worker.
         outside_writes.current.warn(text)
 
     def _refuse(self, name: str) -> None:
@@ -318,6 +321,8 @@ class _Unsent:
     def _after_stat(self, event: Event) -> None:
         if not (event.is_missing and (name := self._relative(event.path))):
             return
+        # Both branches record the path as `SOUGHT` (looked for and not found), for `review`. Only
+        # the job's own lookup also counts as something that the task's result depends on.
         if _is_asked_by_job(event.call, self._setup):
             if self._error_names.lacks(name):
                 self._refuse(name)
@@ -350,6 +355,8 @@ class _Unsent:
         those files to be missing.
         """
         if folder := self._relative(event.path):
+            # A `REMOVED` record cancels the warning for an earlier test of this path, as in
+            # `if exists(folder): rmtree(folder)`.
             if self._all_names.lacks(folder):
                 opens.record(open_log.REMOVED, event.path)
             for names in self._error_names, self._all_names:

@@ -94,6 +94,8 @@ def to_table(
     # Only a large table is reduced to what the query needs. A small table keeps all its columns, so
     # that the error for a misspelt column can suggest the right name.
     if sum(map(_cost, whole_files)) > TASK_BYTES:
+        # An empty `needed_columns` means all columns. `row_limit` is n for
+        # `SELECT * FROM t LIMIT n`, and otherwise None.
         needed_columns = text.columns(query)
         row_limit = text.rows(query)
         whole_files = [
@@ -113,6 +115,7 @@ def _with_model(chunks: list[Chunk]) -> list[Chunk]:
     A file without a header takes its column names from the model. If the option `types` is a list,
     it also becomes a dict by those names.
     """
+    # `explaining` turns an error of reading into a SqlError that names the file.
     with blocks.explaining(chunks[0]):
         model, _ = csv_files.layout_of(chunks[0])
     names = model.names
@@ -134,7 +137,8 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
     In the first round, each task picks the types that suit its own share. The second round repeats
     the shares that were not written with the types and notations of the whole table.
     """
-    # 1. Run the first round.
+    # 1. Run the first round. Each result is a `Share`: the evidence, the readings that the task
+    # used, its notes, and its Parquet file, which is None if later rows overturned those readings.
     shares = list(_shares(chunks))
     read_task = progress.Named("read", read_share)
     results = list(progress.counted(grid.map(read_task, shares), "reading files", len(shares)))
@@ -172,8 +176,9 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
         options,
         [*itertools.chain(*file_evidence)],
     )
-    # 4. Find the shares to repeat. Their readers get this schema, in which a column that the files
-    # hold as text is still text. The task then parses it as the column's reading says.
+    # 4. Find the shares to repeat. Their readers get this schema. A column that the files hold as
+    # text gets a string field (`guessed`), which the task then parses as the column's reading says.
+    # Any other column gets its final type (`reading.kind`).
     input_schema = pa.schema(
         columns.guessed(column) if evidence[column].is_text else pa.field(column, reading.kind)
         for column, reading in readings.items()
@@ -255,6 +260,8 @@ def _by_file(
             if not chunk.start:  # A new file begins.
                 current_file = {}
             per_chunk.append(current_file)
+        # `by_chunk` has a column's separate evidence for each chunk of the share. `kinds` has the
+        # notations that fit a chunk's values, and is false if it has no values or only text.
         for name, column_evidence in _respelled(result, names):
             for file_evidence, chunk_evidence in zip(
                 per_chunk, column_evidence.by_chunk, strict=False

@@ -133,6 +133,7 @@ def note_startable(replica: Replica) -> None:
     """Record in the log, if this peer leads it, that some machine can start the job."""
     if replica.job_state.notes.get(STARTABLE) != YES:
         with suppress(NotLeadingError):
+            # Nobody waits for a `patient` event, so it may be batched with later ones.
             replica.propose([Noted(STARTABLE, YES)], patient=True)
 
 
@@ -193,9 +194,12 @@ class ReplicatedRun(JobRun):
         super().__init__(replica.job, replica.spec, services, connect, epoch, replica, output)
         self.readiness = readiness
         self.candidates = candidates
+        """This peer's jobs, connections (`mesh`) and access rules, for finding a successor."""
         self._await_turn = await_turn
         self._helper = helper
+        """The part of this peer that runs tasks for other leaders."""
         self._kept = kept
+        """The scripts that are still running here although this peer has lost their leadership."""
         self.term = Term(services.me, replica.branch.name, epoch)
 
     def advance(self, event: Event) -> None:
@@ -216,8 +220,9 @@ class ReplicatedRun(JobRun):
         async with trio.open_nursery() as nursery:
             outcome = None
             while outcome is None:
-                # The job must wait if this machine's policy forbids it, or if its last start here
-                # has failed. A failed `_attempt` thus leads to `_wait` in the next iteration.
+                # The job must wait if this machine's policy forbids it. It must also wait if its
+                # last start here has failed, or its trial start is unfinished (`is_in_doubt`). A
+                # failed `_attempt` thus leads to `_wait` in the next iteration.
                 is_refused = self._services.refusal(self.spec)
                 must_wait = is_refused or self.readiness.is_in_doubt(self.job)
                 # The queue's note records how much of `--timeout` the job has already used up.
@@ -312,7 +317,8 @@ class ReplicatedRun(JobRun):
             # The setup has failed, for example the installation of the job's packages.
             await self._undo_start(is_startable=was_startable)
         elif isinstance(cause, WorkerStartError):
-            # A script without workers doesn't prove that the job can start.
+            # A script without workers doesn't prove that the job can start. `interrupted` counts
+            # the attempt as a try.
             self.readiness.interrupted(self.job)
             await self._undo_start(is_startable=was_startable)
         else:
@@ -433,6 +439,7 @@ class ReplicatedRun(JobRun):
         """Return the connected voters, apart from the previous leader, which is probably gone."""
         # `granted.leaders` lists the job's earlier leaders as (peer, epoch), the latest last.
         previous = [peer for peer, _ in scheduler.granted.leaders[-1:]]
+        # `mesh.hello` is None for a peer that is not connected.
         connected = filter(self.candidates.mesh.hello, self.replica.voters)
         return [peer for peer in connected if peer not in (scheduler.me, *previous)]
 
@@ -528,7 +535,7 @@ class ReplicatedRun(JobRun):
         if replica.stuck or replica.stop_reason in (StopReason.FAILED, StopReason.BROKEN):
             return False
         # A script that has failed without the majority is not kept, because its exit status must
-        # not become the outcome of another history.
+        # not become the outcome of another history. `status` is None while the script runs.
         has_failed_alone = script.driver.status and minority.unmet(replica, ())
         # Only a script that the queue has placed has a reservation that brings the job back here.
         # It is independent until it asks the scheduler for something, such as running a task.
@@ -549,7 +556,8 @@ class ReplicatedRun(JobRun):
           call is cancelled.
         """
         replica = self.replica
-        # Remember the situation at the time of the failure. Machines may return during the waits.
+        # Remember whether we were in a minority at the time of the failure, and with which voters
+        # (`present`). Machines may return during the waits.
         was_alone = bool(minority.unmet(replica, ()))
         present_before = minority.present(replica)
         # Raft's leader lease says only that the voters were there a moment ago. A commit shows that
@@ -576,6 +584,7 @@ class ReplicatedRun(JobRun):
             return None
         if replica.branch.name:
             recorder.tell("alone", FAILED_ALONE)
+        # This is `replica.branch` in the form in which other peers are told of it.
         return replica.standing_branch
 
     async def commit(self, events: Sequence[JobEvent]) -> None:
@@ -629,6 +638,8 @@ class ReplicatedRun(JobRun):
                 # tasks expect only one start per epoch, so we force a new election. The winner
                 # either starts the job or hands it back to this machine.
                 replica.resign([self._services.me])
+            # `is_exhausted` means that all eligible peers were asked, and none is ready or
+            # preparing.
             elif readiness != PREPARING and search.is_exhausted:
                 if search.untested_voters:
                     # Untested voters run an older release, so they can't be asked whether they are

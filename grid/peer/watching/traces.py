@@ -149,6 +149,8 @@ class Traces:
         """Keep the traces of this peer's jobs up to date, until cancelled."""
         while True:
             await next_tick(PULL_S)
+            # `hosted` has the jobs of which this peer has a replica, and `led` those that it leads.
+            # A `dormant` replica is closed.
             awake_jobs = [
                 job for job, hosted in self._jobs.hosted.items() if hosted.dormant is None
             ]
@@ -174,17 +176,19 @@ class Traces:
 
     def _sources(self, job: JobId) -> _Sources | None:
         """Return the sources of a job that this peer leads or keeps, and None for any other."""
+        # `local_job` is any record of the job on this peer. `run` exists only on its leader.
         local_job = self._jobs.get(job)
         run = self._jobs.running(job)
         if local_job is None:
             return None
         # A full description lists all stages of the job, which is costly. The leader therefore asks
-        # for 0 stages. A follower reads its log, whose `tallies` name the peers that have run
-        # tasks.
+        # for 0 stages.
         if run is not None:
             sources = _Sources.of(run.describe(0))
             helpers = run.helpers.machines if run.helpers is not None else ()
             return sources._replace(helpers={*sources.helpers, *helpers})
+        # A follower of an unfinished job reads its log, whose `tallies` name the peers that have
+        # run tasks.
         if local_job.output.outcome is None and (replica := self._jobs.hosted[job].replica):
             return _Sources(
                 replica.leader,
@@ -250,14 +254,15 @@ class Traces:
     ) -> TracePart | None:
         """Fetch a peer's newer lanes. Return its last answer, or None if the pull failed.
 
-        Only a peer that `keeps_job` may pass on the lanes of other machines. A lane's key begins
-        with the id of the machine that has recorded it.
+        Only the leader or a replica (`keeps_job`) may pass on the lanes of other machines. A lane's
+        key is the id of the machine that has recorded it, and a number among that machine's lanes.
         """
         for _ in range(PARTS_MAX):
             lanes = loaded.trace.lanes
             our_versions = [
                 (key, lanes[key].version) for key in lanes if keeps_job or key[0] == peer
             ]
+            # `keeps_job` becomes the field `of_all`, which asks for the lanes of all machines.
             request = TraceWanted(job, our_versions, keeps_job, fresh)
             asked_s = self._wall_s()
             limit_s = LEADER_ANSWER_S if fresh else ANSWER_S
@@ -305,6 +310,7 @@ class Traces:
     def _is_active(self, job: JobId) -> bool:
         """Return True if a job needs routine pulls: it is under way, or has only just ended."""
         hosted = self._jobs.hosted.get(job)
+        # In these phases the job waits for its dependencies, its queue or a machine.
         is_waiting = hosted is not None and hosted.life.phase in WAITING
         return job in self._ending or (self._jobs.is_open(job) and not is_waiting)
 

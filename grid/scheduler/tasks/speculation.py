@@ -161,6 +161,7 @@ class Speculator:
         `arrivals` has the finished tasks whose results the leader is still downloading.
         """
         # 1. Find each stage's time limit. Until a task has finished, a stage has no late tasks.
+        # `stages` has the unfinished (`live`) stages whose tasks may run twice (`pure`), by index.
         stages = {stage.index: stage for stage in self._ledger.live if stage.options.pure}
         for index in [index for index in self._durations if index not in stages]:
             del self._durations[index]
@@ -305,6 +306,7 @@ class Speculator:
         """
         uncopyable: defaultdict[int, RangeSet] = defaultdict(RangeSet)
         seen: defaultdict[int, RangeSet] = defaultdict(RangeSet)
+        # A stage's `parent` is the (stage, task) that opened it and is waiting for it.
         for stage in self._ledger.live:
             if stage.parent is not None:
                 uncopyable[stage.parent[0]].add(stage.parent[1], stage.parent[1] + 1)
@@ -346,6 +348,7 @@ class Speculator:
                     copy_end = min(hi, lo + max(1, int(free_slots * per_slot)))
                     free_slots -= (copy_end - lo) / per_slot
                     copies.append(TaskRange(index, lo, copy_end))
+                    # Only a copy from `_late` shows that the holder itself is slow.
                     if candidates is self._late and not is_running:
                         self._peers_being_copied.add(holder)
                     elif candidates is self._late:

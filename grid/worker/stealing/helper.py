@@ -223,6 +223,7 @@ class Helper:
         self.retired: dict[HelpedJob, JobId] = {}
         """The workspaces that only finish their running tasks. A job may have several."""
         self.loopback = Loopback(services.me, outgoing, mesh, nursery)
+        """Like `outgoing`, but it also delivers to this peer itself, in case it becomes leader."""
         self.find_here: Callable[[FindBlob], Awaitable[Holders]]
         """Finds a blob's holders if this peer is the job's leader. `JobMessages` assigns it."""
         self.unfit = BoundedTable[JobId, Unfit](limits.JOBS_KNOWN_MAX)
@@ -273,6 +274,8 @@ class Helper:
 
     def heard(self, job: JobId, entry: Entry) -> None:
         """Handle a job's announcement, and start asking for its tasks if the job can run here."""
+        # `live` is false once the job has ended. `refusal` returns why this peer refuses it, if it
+        # does.
         if not entry.live or self._services.refusal(entry.spec):
             self.over(job)
             return
@@ -290,13 +293,15 @@ class Helper:
             self._stop_asking(job)
             return
         # Under `--verify`, a job fails if its leader knows of no machine that could check results.
-        # A machine that is only busy for the moment must therefore make itself known (`greet`).
+        # A machine that is only busy for the moment must therefore make itself known (`greet`). One
+        # that is `draining` starts no further tasks, because it rests or is leaving.
         slots = self._services.slots
         greet = bool(entry.spec.options.verify and slots.total and not slots.draining)
         epoch = entry.announcement.epoch
         has_work = entry.announcement.work
         self._policy.job_known(job, entry.leader, epoch, has_work, trio.current_time(), greet)
         if job not in self._bids:
+            # A `Party` is the job as a competitor for slots: its owner, id and priority.
             bid = Bid(Party.of(job, entry.spec), lambda: self._would_ask(job))
             self._bids[job] = slots.bids[bid.party] = bid
             if slots.total and (folder := entry.spec.in_place):
@@ -307,6 +312,8 @@ class Helper:
     async def _look_for_folder(self, job: JobId, entry: Entry, marker: Marker) -> None:
         """Tell the leader early if this machine lacks the folder of a job with `--in-place`."""
         try:
+            # The marker identifies the job's folder. We read it only to see whether that fails. An
+            # `Interruption` is a failure after which this machine may go on.
             await marker.holders()
         except FolderError as error:
             if job in self._bids and job not in self.jobs and not isinstance(error, Interruption):
@@ -384,6 +391,8 @@ class Helper:
         self._stop_asking(job)
         if helped := self.jobs.get(job):
             self._retire(job)
+            # `held` has the unfinished tasks and unacknowledged results. Without any, close at
+            # once.
             if helped.remote is None or not helped.remote.held():
                 helped.scope.cancel()
                 await helped.closed.wait()
@@ -396,6 +405,8 @@ class Helper:
         self.retired[helped] = job
         if helped.remote is not None:
             helped.remote.runner.retire()
+            # `granter` has the tasks that we passed on to other peers without an acknowledgement
+            # yet. Forget them, so that they never come back to this workspace.
             helped.remote.granter.forget(helped.remote.granter.held())
 
     def inherit(self, spec: JobSpec, term: Term, tenancy: Tenancy) -> RemoteScheduler:
@@ -413,6 +424,7 @@ class Helper:
         remote = helped.remote = self._new_remote(helped, workspace.data)
         remote.attach(workspace.runner)
         workspace.runner.retire()
+        # With `--in-place`, exchange the leader's lease on the user's folder for a helper's.
         if workspace.lease is not None:
             workspace.lease.step_down()
 
@@ -442,7 +454,9 @@ class Helper:
     def _slots_free(self) -> None:
         """Return the tasks that can't run here, and wake `run` if a request for more may be due."""
         slots = self._services.slots
-        # `closes_s` is the time at which a borrowed machine leaves.
+        # `closes_s` is the time at which a borrowed machine leaves. `was_resized` means that the
+        # machine's offer has changed, and may not cover the waiting tasks. `working` is 0 while it
+        # rests.
         is_borrowed = slots.closes_s < math.inf
         may_refuse = slots.rests_because or is_borrowed or slots.was_resized
         for helped in self.jobs.values():
@@ -592,7 +606,7 @@ class Helper:
             answer = answer.give
         if isinstance(answer, Nothing):
             # Normally only the leader may declare the job finished. If the leader has gone silent,
-            # we instead accept that declaration from any peer that holds a copy of the job's log.
+            # we instead accept that from any likely replica of the job's log (`entry.holders`).
             is_leader_silent = trio.current_time() - entry.heard_s > 2 * limits.ANNOUNCE_S
             authorities = entry.holders if is_leader_silent else (entry.leader,)
             if answer.state == "final" and ask.victim in authorities and not self._leads(ask.job):
@@ -639,6 +653,8 @@ class Helper:
         # an honest grant is refused if this peer has never heard of that leader. Declining the
         # grant lets its sender queue the tasks again at once.
         except RefusedError as error:
+            # A `RegroupedError` means that the grant would kill a long task in this workspace. The
+            # next grant then opens a new one.
             if isinstance(error, RegroupedError) and self.jobs.get(ask.job) is helped:
                 self._retire(ask.job)
             self._decline(ask, answer, steal.epoch)
@@ -673,6 +689,7 @@ class Helper:
         while not helped.ready.is_set():
             with trio.move_on_after(INSTALLING_REPORT_S):
                 await helped.ready.wait()
+            # `Claims` is the heartbeat. This one lists no tasks, no slots and no busy slots.
             if job in self._services.installing:
                 self._outgoing.post(
                     helped.leader, Claims(job, helped.epoch, (), 0, 0, installing=True)
@@ -772,6 +789,7 @@ class Helper:
             ) as workspace,
         ):
             self.unfit.pop(job, None)
+            # A task's failure counts as this machine's fault if a full or broken disk explains it.
             workspace.runner.supervisor.blame_machine = partial(
                 blame_disk, workspace.folder, self._services.store
             )
@@ -858,6 +876,7 @@ class Helper:
         return answer
 
     def _is_connected(self, peer: PeerId) -> bool:
+        # `hello` returns a peer's greeting, with its features, or None if it is not connected.
         return peer == self._services.me or self._mesh.hello(peer) is not None
 
     def _lacks(self, peer: PeerId, feature: str) -> bool:
