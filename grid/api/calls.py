@@ -328,10 +328,17 @@ class Options:
         session = current()
         if session.in_process is not None:
             return session.in_process.map(function, self._options, iterables, return_exceptions)  # type: ignore[no-any-return]
-        kind = segment_format.ONE if len(iterables) == 1 else segment_format.MANY
+        segment_kind = segment_format.ONE if len(iterables) == 1 else segment_format.MANY
         name = function_name(function)
         stage = MapStage(
-            session, function, iterables, name, ordered, self._tagged(), kind, return_exceptions
+            session,
+            function,
+            iterables,
+            name,
+            ordered,
+            self._tagged(),
+            segment_kind,
+            return_exceptions,
         )
         feed.start(stage, iterables)
         progress.watch(stage)
@@ -406,14 +413,14 @@ class _Entry:
             return True
         # A *closed* function provably uses only its arguments and constants (see `purity.py`). If
         # the arguments are scalars too, less of the process's state has to be checked.
-        closed = captures.closed and not kwargs
+        is_self_contained = captures.closed and not kwargs
         for value in args:
-            closed = closed and type(value) in SCALARS
+            is_self_contained = is_self_contained and type(value) in SCALARS
         # Look for changes that the script has made to its own modules, for the check below.
-        if MODULES.tracked and not closed and type(function) is not Fixed:
+        if MODULES.tracked and not is_self_contained and type(function) is not Fixed:
             used_names = partial(self._used_names, captures, function, args)
             MODULES.check_tracked(QUICK_BYTES_MAX, used_names)
-        return captures.changed(function) or process_state.changed(self.states, closed)
+        return captures.changed(function) or process_state.changed(self.states, is_self_contained)
 
     def _used_names(self, captures: Captures, function: Function, args: Args) -> set[str]:
         """Return the globals and attributes that a call's function and its callees name."""
@@ -505,8 +512,8 @@ class OpenFunctions:
         # doesn't count towards `FRESH_CALLABLES_MAX`.
         if function is _apply or (old is not None and process_state.changed(old.states)):
             return False
-        kind = (_code_key(function), caller)
-        count = self._stage_counts[kind] = self._stage_counts.get(kind, 0) + 1
+        count_key = (_code_key(function), caller)
+        count = self._stage_counts[count_key] = self._stage_counts.get(count_key, 0) + 1
         # Bound the table. Starting the counts again only costs a few more stages.
         if len(self._stage_counts) > 16 * OPEN_STAGES_MAX:
             self._stage_counts.clear()

@@ -243,10 +243,10 @@ class Link:
 
         If the call is cancelled, the other side is asked to cancel its handler.
         """
-        number = next(self._numbers) & 0xFFFFFFFF
-        pending = self._asked[number] = _PendingRequest()
+        frame_id = next(self._numbers) & 0xFFFFFFFF
+        pending = self._asked[frame_id] = _PendingRequest()
         try:
-            await self.outbox.put(Frame(kind, number, message))
+            await self.outbox.put(Frame(kind, frame_id, message))
             until_s = trio.current_time() + stalled_s
             while not pending.done.is_set():
                 if (now_s := trio.current_time()) >= until_s:
@@ -257,9 +257,9 @@ class Link:
                 with trio.move_on_at(until_s):
                     await pending.done.wait()
         finally:
-            del self._asked[number]
+            del self._asked[frame_id]
             if not pending.done.is_set():
-                self.outbox.offer(Frame(CANCEL, number, b""))
+                self.outbox.offer(Frame(CANCEL, frame_id, b""))
         if pending.answer is None:
             raise PeerUnreachable(self.channel.peer, self.why)
         if pending.answer.kind == ERROR:
@@ -305,9 +305,9 @@ class Link:
         try:
             while True:
                 batch_has_move = False
-                for kind, number in _HEADER.iter_unpack(await self._receive(channel)):
+                for kind, frame_id in _HEADER.iter_unpack(await self._receive(channel)):
                     self._replies_in_transit += kind == REPLY
-                    frame = Frame(kind, number, await self._receive(channel))
+                    frame = Frame(kind, frame_id, await self._receive(channel))
                     self.traffic.received_bytes += len(frame.payload)
                     if kind == REPLY:
                         self._reply_transferred()
@@ -332,40 +332,40 @@ class Link:
 
     async def _take(self, frame: Frame) -> None:
         """Handle one received frame. Raises ChannelClosed if the link must end."""
-        kind, number, payload = frame
+        kind, frame_id, payload = frame
         if kind == PING:
-            self.kept_there = bool(number)
+            self.kept_there = bool(frame_id)
             return
         if kind == PATH_NOTE and self.on_note is not None:
             self.on_note(bytes(payload))
             return
         self.last_used = trio.current_time()
         # In a message, the frame's id is a flag that means urgent.
-        if kind == MESSAGE and number and self.on_urgent is not None:
+        if kind == MESSAGE and frame_id and self.on_urgent is not None:
             await self.on_urgent(bytes(payload))
         elif kind == MESSAGE:
             await self.inbox.put(frame)
         elif kind in (REQUEST, DIAL_ME, TWIN) or (kind == PATH_REQUEST and self.on_path):
-            if number in self._answering:
+            if frame_id in self._answering:
                 raise ChannelClosed("the other end broke the frame format")
             if (
                 len(self._answering) < REQUESTS_WAITING_MAX
                 and self._answering_bytes < REQUESTS_BYTES_MAX
             ):
                 self._answering_bytes += len(payload)
-                scope = self._answering[number] = trio.CancelScope()
+                scope = self._answering[frame_id] = trio.CancelScope()
                 self._nursery.start_soon(self._reply, frame, scope)
             else:
                 self.outbox.offer(
-                    _error(number, "busy", "the peer has too many requests: try again later")
+                    _error(frame_id, "busy", "the peer has too many requests: try again later")
                 )
         elif kind in (REPLY, ERROR):
-            if number in self._asked:  # Otherwise the request has been cancelled.
-                self._asked[number].answer = frame
-                self._asked[number].done.set()
+            if frame_id in self._asked:  # Otherwise the request has been cancelled.
+                self._asked[frame_id].answer = frame
+                self._asked[frame_id].done.set()
         elif kind == CANCEL:
-            if number in self._answering:
-                self._answering[number].cancel()
+            if frame_id in self._answering:
+                self._answering[frame_id].cancel()
         elif kind == BYE:
             if self.finishing:
                 raise ChannelClosed("the connection was closed by both ends")
@@ -396,8 +396,8 @@ class Link:
             self._answering_bytes -= len(frame.payload)
 
 
-def _error(number: int, code: str, text: str) -> Frame:
-    return Frame(ERROR, number, codec.encode((code, text[:1000])))
+def _error(frame_id: int, code: str, text: str) -> Frame:
+    return Frame(ERROR, frame_id, codec.encode((code, text[:1000])))
 
 
 def _remote_error(payload: Buffer) -> RemoteError:

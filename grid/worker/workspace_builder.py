@@ -423,12 +423,14 @@ class _Builder:
             Party.of(self._job, spec),
             partial(_stores_results, services, spec),
         )
-        if other := services.open.get(self._job):
+        if earlier_workspace := services.open.get(self._job):
             # The leader's answers name a worker or a request, but not its workspace. The workspaces
             # therefore share the counters, so that no number is used twice.
-            runner.supervisor.tokens = other.runner.supervisor.tokens
-            runner.checkpoints.ids = other.runner.checkpoints.ids
-        runner.tracer.open(data.lane, other.runner.tracer if other else None)
+            runner.supervisor.tokens = earlier_workspace.runner.supervisor.tokens
+            runner.checkpoints.ids = earlier_workspace.runner.checkpoints.ids
+        runner.tracer.open(
+            data.lane, earlier_workspace.runner.tracer if earlier_workspace else None
+        )
         runner.is_exclusive = spec.in_place is not None
         runner.runs_commands = self._kind is JobKind.COMMANDS
         runner.separates_gpu_tasks = not self._all_see_gpus
@@ -591,8 +593,8 @@ async def _prepare_environment(
         return environment.Environment.bare()
     lock = (await data.read(spec.lock)).decode() if spec.lock is not None else ""
     may_build = services.allows_network or services.trusts(spec)
-    members = services.members(data.job, spec)
-    installer = Installer(services.sandbox, services.limits, may_build, members)
+    package_peers = services.members(data.job, spec)
+    installer = Installer(services.sandbox, services.limits, may_build, package_peers)
     wheels = [
         Wheel(each.name, partial(data.copy, each.blob), each.blob.id.hex()) for each in spec.wheels
     ]
@@ -609,11 +611,11 @@ async def _prepare_environment(
         has_own_package = spec.python == environment.python_minor() or (
             await trio.Path(job_env.sites[0], OWN_PACKAGE).exists()
         )
-        if has_own_package or members is None:
+        if has_own_package or package_peers is None:
             return job_env
         # A copy from another member must stay out of the environment, which other jobs share.
         site = folder / "site-packages"
-        await members.unpack_own_package(os.readlink(job_env.python), site)
+        await package_peers.unpack_own_package(os.readlink(job_env.python), site)
         return replace(job_env, sites=(*job_env.sites, str(site)))
     finally:
         data.lane.end(trace.INSTALL)

@@ -290,9 +290,9 @@ class LocalCopy:
           size and the mtime looks the same, so the contents must be compared.
         """
         path = self.path(name)
-        first = self.first.get(name)
+        initial_state = self.first.get(name)
         # A file in an overlay that was unchanged so far has its old contents in the base snapshot.
-        is_old_in_snapshot = large_files.overlays is not None and old == first
+        is_old_in_snapshot = large_files.overlays is not None and old == initial_state
         # Ignore the inode's number if this is still the snapshot's file, perhaps copied up.
         if large_files.overlays and large_files.overlays.is_original(os.path.realpath(path)):
             old = old._replace(inode=state.inode)
@@ -391,8 +391,10 @@ class LocalCopy:
         Each watch is set before the folder is listed, so that a new file shows up in the listing,
         in an event, or in both.
         """
-        lower = self.first if large_files.overlays else None
-        return changes.scan(self.root, below, lambda folder: self.watch.follow([folder]), lower)
+        lower_layer_states = self.first if large_files.overlays else None
+        return changes.scan(
+            self.root, below, lambda folder: self.watch.follow([folder]), lower_layer_states
+        )
 
 
 def _looks_same(old: State, state: State) -> bool:
@@ -419,8 +421,8 @@ def _in_moved_folders(events: Events, before: States) -> list[str]:
     """
     moved = {
         name
-        for name, kinds in events.items()
-        if kinds & MOVED and name in before and before[name].is_folder
+        for name, mask in events.items()
+        if mask & MOVED and name in before and before[name].is_folder
     }
     return [name for name in before if _lies_in(name, moved)] if moved else []
 
@@ -454,5 +456,5 @@ def _add(events: Events, later: Events) -> None:
     `READ_FIRST` means that a file's first event was a read, so the flag is ignored for a name that
     already has events.
     """
-    for name, kinds in later.items():
-        events[name] = events[name] | kinds & ~watcher.READ_FIRST if name in events else kinds
+    for name, mask in later.items():
+        events[name] = events[name] | mask & ~watcher.READ_FIRST if name in events else mask

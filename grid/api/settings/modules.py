@@ -290,7 +290,7 @@ class Modules:
         from grid.api.pickling import own_variables
         from grid.api.pickling.pickler import cloud_dumps
 
-        own = {
+        set_up_values = {
             target: value
             for target, value in changes.items()
             if own_variables.is_own(*target, value)
@@ -301,19 +301,19 @@ class Modules:
             for target, value in changes.items()
             if module_of(target[0]) in self._early and not is_constant(value)
         }
-        imports = self._log.imports(changes, unobserved | undated, own)
+        imports = self._log.imports(changes, unobserved | undated, set_up_values)
         if not changes and not any(imports.values()):
             return None
         # A worker keeps the values of its set-ups. Where the caller has an object from before a
         # reload, the worker has the new one.
-        spared_ids = set(map(id, (undated | own).values()))
+        spared_ids = set(map(id, (undated | set_up_values).values()))
         origins = origins_of(changes, dict(self._imported), spared_ids)
         crcs = {
             (owner, name): self._imported[owner].checksums[name].crc
             for ((owner, name), _), _ in origins.values()
         }
         # After `lib.T[0] = 5; lib.T = []`, a default argument may be all that holds the old list.
-        for owner, name in (changes.keys() - own.keys()) if self.unsent.covered else ():
+        for owner, name in (changes.keys() - set_up_values.keys()) if self.unsent.covered else ():
             snapshot = self._imported.get(owner)
             if snapshot and name in snapshot.checksums and (owner, name) not in crcs:
                 old = snapshot.values[name]
@@ -331,7 +331,9 @@ class Modules:
             for address, origin in self._applied.history.origins.items():
                 if address[0][0] not in self._imported:
                     origins.setdefault(address, origin)
-        return cloud_dumps((cloud_dumps(origins), imports, self._log.early(changes, own))), crcs
+        return cloud_dumps(
+            (cloud_dumps(origins), imports, self._log.early(changes, set_up_values))
+        ), crcs
 
     def _assigned_early(self) -> Changes:
         """Return the constants that the script may have assigned before it imported `grid`.
@@ -439,7 +441,9 @@ class Modules:
         # Tasks may have added keys or attributes to those values, in code that runs only once, such
         # as a lazy import. These stay until the caller changes something, or starts a new pool.
         is_repeated = is_same_state and pool in (None, self._latest_pool)
-        surviving = self._applied.undo(wants_contents=is_repeated) if self._applied else []
+        contents_left_by_tasks = (
+            self._applied.undo(wants_contents=is_repeated) if self._applied else []
+        )
         self._applied = self._entered = None
         self._pool = pool
         self._latest_pool = pool or self._latest_pool
@@ -455,8 +459,8 @@ class Modules:
         self._save_singletons([value for value, _ in self._singletons.values()])
         record = History({}, {}, {}, {})
         if history is not None:
-            origins, imports, early = pickle.loads(history[0])
-            record = History(_load_origins(origins), imports, early, crcs=history[1])
+            origins, imports, before_imports = pickle.loads(history[0])
+            record = History(_load_origins(origins), imports, before_imports, crcs=history[1])
         # Unpickling the changes may import modules, which must find the values that they found in
         # the caller. So `record.early` is applied meanwhile, and then gives way to all changes.
         self._applied = AppliedChanges(self._imported, record, self._log)
@@ -466,7 +470,7 @@ class Modules:
         self._applied.undo()
         self._applied = AppliedChanges(self._imported, record, self._log)
         self._applied.begin(changes, self._singletons)
-        for value, earlier_contents in surviving:
+        for value, earlier_contents in contents_left_by_tasks:
             contents.add_missing(value, earlier_contents)
         self._entered = state, SOURCES.sent
         self.overwritten.update(changes.keys())

@@ -176,18 +176,18 @@ class JobAnswers:
             and (self.may_be_behind(hosted) or method not in DORMANT_METHODS)
         ):
             await self.wake(job)
-        # `run` is set only if this peer leads the job. `source` is the best record that is here:
+        # `run` is set only if this peer leads the job. `known_job` is the best record here:
         # the run, or else the archived job, or else the replica (a `HostedJob`).
         run = self.jobs.running(job)
-        source = self.jobs.get(job)
+        known_job = self.jobs.get(job)
         # 2. Pass on the owner's requests. `notice` is a signed order to forget the job. It applies
         # even without a record of the job, because the job's inputs may be cached here.
         notice = params.get("notice", "") if method == "forget" else ""
-        if method in ("forget", "fetched") and (source is not None or notice):
+        if method in ("forget", "fetched") and (known_job is not None or notice):
             await self.for_owner(job, method, asker, notice)
             return {}, b""
         # 3. If the job is not here, fail with a code that guides the asker's search.
-        if source is None and self.jobs.archived.was_removed(job):
+        if known_job is None and self.jobs.archived.was_removed(job):
             error = removed_error(self.jobs, job)
             # Older releases don't know the error code "removed". Such a release gives up if a
             # leader sends that code, although a replica may still have the job. Questions meant for
@@ -196,7 +196,7 @@ class JobAnswers:
             if not params.get("replica") and method not in ("cancel", "credentials", "forget"):
                 raise ControlError("unknown-job", error.message, error.hint)
             raise error
-        if source is None:
+        if known_job is None:
             code = "unknown-job"
             entry = self.jobs.board.get(job)
             if method == "credentials" and entry is not None and not entry.live:
@@ -214,20 +214,20 @@ class JobAnswers:
         if method == "reusable":
             return None, await self.reusable(job, asker)
         # 5. Answer as a replica if the job has not ended and is not led here.
-        if isinstance(source, HostedJob) and source.output.outcome is None:
+        if isinstance(known_job, HostedJob) and known_job.output.outcome is None:
             if not params.get("replica"):
                 raise ControlError("not-leader", f"this peer does not run job {short_id(job, 12)}")
-            if method == "cancel" and source.replica is not None:
-                self.check_cancel(source, asker, bool(params.get("force")))
+            if method == "cancel" and known_job.replica is not None:
+                self.check_cancel(known_job, asker, bool(params.get("force")))
                 # The asker still gets "not-leader" below, but the replica remembers the request.
                 # Its next leader cancels the job, even if it lacks a majority.
-                source.replica.is_cancelled = True
-            return await self._answer_as_replica(source, method, params)
+                known_job.replica.is_cancelled = True
+            return await self._answer_as_replica(known_job, method, params)
         # 6. This peer leads the job or has its outcome, so it can answer in full.
-        output = source.output
+        output = known_job.output
         match method:
             case "poll":
-                return await self._poll(run, source, params)
+                return await self._poll(run, known_job, params)
             case "show":
                 return self._show(job), b""
             case "files":
@@ -235,7 +235,7 @@ class JobAnswers:
             case "finished_files":
                 return _finished_files(run, int(params["index"])), b""
             case "task_log":
-                return self._task_log(source, int(params["stage"]), int(params["index"]))
+                return self._task_log(known_job, int(params["stage"]), int(params["index"]))
             case "cancel":
                 if run is not None:
                     self.check_cancel(run, asker, bool(params.get("force")))
@@ -248,7 +248,7 @@ class JobAnswers:
                 return Explanation(await self._explain(run, for_progress)), b""
             # A replica that missed the end of the job asks for the outcome.
             case "outcome" if output.outcome is not None:
-                return source.describe(), codec.encode(output.outcome)
+                return known_job.describe(), codec.encode(output.outcome)
         raise ControlError(
             "unknown-method",
             f"{method!r} is not a known question about a job",
@@ -372,33 +372,33 @@ class JobAnswers:
                 machines = await self.machines(hosted, bool(params.get("for_progress")))
                 return Explanation(why_queued(hosted, self.jobs, machines)), b""
             case "explain":
-                log = hosted.replica.job_state if hosted.replica is not None else None
-                return Explanation(leaderless(self.why_leaderless(hosted.job), log)), b""
+                job_state = hosted.replica.job_state if hosted.replica is not None else None
+                return Explanation(leaderless(self.why_leaderless(hosted.job), job_state)), b""
             case "files":
                 return [], b""
         raise ControlError(
             "not-leader", f"only the leader of job {short_id(hosted.job, 12)} can do that"
         )
 
-    async def _poll(self, run: JobRun | None, source: KnownJob, params: QueryParams) -> Reply:
+    async def _poll(self, run: JobRun | None, known_job: KnownJob, params: QueryParams) -> Reply:
         """Return the new output and progress of a job that this peer leads or that has ended."""
         # Clients poll many times a second, so the cost must not grow with the number of stages. The
         # argument of `describe` limits how many stages a run describes.
         describe = (
             run.describe
-            if run is not None and run is source
-            else lambda _stages_max: source.describe()
+            if run is not None and run is known_job
+            else lambda _stages_max: known_job.describe()
         )
         # Name the branch (history after a network split) from which this peer's output comes.
         history = describe(0).branch or ""
-        params = await _verify_shown_output(source.output, history, params)
-        answer, body = await source.output.poll(params)
+        params = await _verify_shown_output(known_job.output, history, params)
+        answer, body = await known_job.output.poll(params)
         answer.history = params.get("history", history)
         # "history" remains in the parameters if `_verify_shown_output` could not finish its check
         # yet. The client must then poll again, so this answer is not the last.
         answer.final &= "history" not in params
         # Output is held back while unreachable replicas may be running the job too. Say so.
-        if source.output.held_from is not None and run is not None:
+        if known_job.output.held_from is not None and run is not None:
             answer.held = why_held(run, self.jobs.names)
         description = describe(STAGES_TOLD_MAX)
         # A run has no progress to report until it has a scheduler.
@@ -412,17 +412,17 @@ class JobAnswers:
             if description.leader == self.jobs.me.hex()
             else ""
         )
-        return _with_outcome(answer, source.output), body
+        return _with_outcome(answer, known_job.output), body
 
-    def _task_log(self, source: KnownJob, stage: int, index: int) -> Reply:
+    def _task_log(self, known_job: KnownJob, stage: int, index: int) -> Reply:
         """Return the text that a task printed, and its error.
 
         Raises ControlError if the job has no such task, or if only the job's leader could know.
         """
-        description = source.describe()
+        description = known_job.describe()
         task = f"{stage}:{index}"
-        prints = source.output.prints
-        error = self.jobs.error_of(source.job, stage, index)
+        prints = known_job.output.prints
+        error = self.jobs.error_of(known_job.job, stage, index)
         if printed := prints.of_task(stage, index):
             return TaskLog(error), printed
         # No text is stored here. Only the leader can tell whether the task has printed any.

@@ -476,21 +476,24 @@ class Actors:
                 origin = origin_of(ledger, self.hosts.stages, (stage_index, task, -1))
                 volume_store.later(partial(visit_compacted, task, origin))
 
-    def resumed(self, peer: bytes, index: int, task: int) -> None:
+    def resumed(self, peer: bytes, stage_index: int, task: int) -> None:
         """Note that a task starts from its checkpoint, and so needn't repeat all its calls."""
 
         def reach_end(_: int, caller: Caller) -> None:
-            self._count_calls(caller.origin.identity, peer, index, caller.end)
+            self._count_calls(caller.origin.identity, peer, stage_index, caller.end)
 
-        self._visit_callers(index, task, task + 1, reach_end)
+        self._visit_callers(stage_index, task, task + 1, reach_end)
 
-    def failed(self, peer: bytes, index: int, task: int) -> None:
+    def failed(self, peer: bytes, stage_index: int, task: int) -> None:
         """Note that a task's run on `peer` has failed, so that the next must repeat its calls."""
         self._visit_callers(
-            index, task, task + 1, lambda _, caller: _pop_call_count(caller, peer, index)
+            stage_index,
+            task,
+            task + 1,
+            lambda _, caller: _pop_call_count(caller, peer, stage_index),
         )
 
-    def may_complete(self, peer: bytes, index: int, lo: int, hi: int) -> bool:
+    def may_complete(self, peer: bytes, stage_index: int, lo: int, hi: int) -> bool:
         """Check that the runs of tasks [lo, hi) on `peer` have made all their recorded calls.
 
         If not, fail the job. Return False if the job has failed. A task whose record is still in a
@@ -498,10 +501,10 @@ class Actors:
         """
 
         def check(task: int, caller: Caller) -> None:
-            if why := self._missing_calls_error(caller, peer, (index, task, -1)):
+            if why := self._missing_calls_error(caller, peer, (stage_index, task, -1)):
                 self.fail(why)
 
-        self._visit_callers(index, lo, hi, check)
+        self._visit_callers(stage_index, lo, hi, check)
         return not self._has_failed
 
     def check_script(self) -> str:

@@ -177,9 +177,12 @@ class CompactedRecord(JobRecord):
         if segments and (segments[0].lo, segments[0].hi) == (0, segments[0].count):
             first = segments[0].count, segments[0].digest
         self._add_stage(opened, first, fragment.total, usable)
-        for where in (*(piece.arguments for piece in segments), *(done.result for done in results)):
-            if isinstance(where, Stored) and len(self.blobs) < BLOBS_MAX:
-                self.blobs[where.blob] = where
+        for location in (
+            *(piece.arguments for piece in segments),
+            *(done.result for done in results),
+        ):
+            if isinstance(location, Stored) and len(self.blobs) < BLOBS_MAX:
+                self.blobs[location.blob] = location
         # Only unordered stages have turns. They include those of `grid.submit`, whose calls are
         # matched one by one, so the replay also needs their arguments.
         if not opened.ordered:
@@ -320,9 +323,13 @@ class CompactedRecord(JobRecord):
             # Leave out the stages that tasks have opened, and those of `grid.submit`.
             if opened.parent is None and not opened.submitted:
                 rest = (piece for _, later_segments in group for piece in later_segments)
-                tasks = sorted((piece.lo, piece.hi) for piece in itertools.chain(segments, rest))
-                if tasks:
-                    yield StageCuts(opened.name, opened.ordered, tuple(b - a for a, b in tasks))
+                segment_ranges = sorted(
+                    (piece.lo, piece.hi) for piece in itertools.chain(segments, rest)
+                )
+                if segment_ranges:
+                    yield StageCuts(
+                        opened.name, opened.ordered, tuple(b - a for a, b in segment_ranges)
+                    )
 
 
 def _unusable(error: sqlite3.Error) -> OSError:

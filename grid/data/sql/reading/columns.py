@@ -377,8 +377,8 @@ def for_file(readings: Readings, file_evidence: TableEvidence) -> Readings:
     """
     comma_columns = (
         name
-        for name, known in file_evidence.items()
-        if (readings[name].notation, known.best) == (EITHER, COMMA)
+        for name, column_evidence in file_evidence.items()
+        if (readings[name].notation, column_evidence.best) == (EITHER, COMMA)
     )
     return {**readings, **{name: Reading(readings[name].kind, COMMA) for name in comma_columns}}
 
