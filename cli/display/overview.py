@@ -197,13 +197,13 @@ def owner_names(peers: Sequence[Machine]) -> list[str]:
 def _machines(
     peers: Sequence[Machine],
     jobs: Sequence[JobRow],
-    own: str,
+    own_id: str,
     width: int,
     height: int,
 ) -> Lines:
     """Return one line per machine if they fit into `height` lines.
 
-    Otherwise this machine (`own`) and the machines that have a remark come first, and
+    Otherwise this machine (`own_id`) and the machines that have a remark come first, and
     the rest are arranged in columns. Those read downwards, as with `ls`:
 
         ws1 BAR 2/4   ws3 BAR 0/8   ws5 BAR 4/4
@@ -211,7 +211,7 @@ def _machines(
     """
     names = short_names([peer.name or short(peer.id) for peer in peers])
     rows = [
-        (f"{name} (this)" if peer.id == own else name, peer, short_status(peer, jobs))
+        (f"{name} (this)" if peer.id == own_id else name, peer, short_status(peer, jobs))
         for name, peer in zip(names, peers, strict=True)
     ]
     if len(rows) < height:
@@ -219,7 +219,7 @@ def _machines(
     notable = [
         (name, peer, (remark, style))
         for name, peer, (remark, style) in rows
-        if remark or peer.id == own
+        if remark or peer.id == own_id
     ][: max(height // 3, 1)]
     lines = _machine_table(notable, width, height // 2)
     others = [row for row in rows if row not in notable]
@@ -268,15 +268,15 @@ def _machine_table(rows: Sequence[tuple[str, Machine, Cell]], width: int, height
         offer_columns.pop("memory", None)
     # A link is nearly always direct, so its column is the first to give way to GPUs and tags.
     has_room = width >= NARROW and not {"gpus", "tags"}.intersection(offer_columns)
-    has_links = has_room and any(peer.link for peer in peers)
+    has_link_column = has_room and any(peer.link for peer in peers)
     # "cores" stands above the bar. The counts beside it, and the remark at the end, have no title.
     titles = ["machine", "cores", "", *offer_columns]
     if wide:
         titles += ["address", "owner", "role"]
-    if has_links:
+    if has_link_column:
         titles.append("link")
     body = []
-    for (name, peer, note), owner, *cells in zip(
+    for (name, peer, remark), owner, *cells in zip(
         rows, owner_names(peers), *offer_columns.values(), strict=True
     ):
         busy, total = _cores(peer)
@@ -284,7 +284,7 @@ def _machine_table(rows: Sequence[tuple[str, Machine, Cell]], width: int, height
         row: Row = [name, load, cores_of(peer), *cells]
         if wide:
             row += [peer.address, fit(owner, OWNER_CHARS_MAX), peer.role]
-        row += _link_and_note(peer, note, has_links)
+        row += _link_and_note(peer, remark, has_link_column)
         body.append(row)
     lines = table([*titles, ""], body, width)
     # `table` cuts the remarks to fit the width. Find the reasons that didn't survive whole, and
@@ -302,14 +302,14 @@ def _machine_table(rows: Sequence[tuple[str, Machine, Cell]], width: int, height
     return lines + reason_lines[: max(height - len(lines), 0)]
 
 
-def _link_and_note(peer: Machine, note: Cell, has_column: bool) -> list[Cell]:
+def _link_and_note(peer: Machine, remark: Cell, has_link_column: bool) -> list[Cell]:
     """Return the last cells of a machine's row. Without a column for the link, a relay is named in
     the remark, unless the machine has another remark.
     """
     link = links.link_cell(peer)
-    if has_column:
-        return [link, ("", "") if note == link else note]
-    return [link if peer.link == "relayed" and not note[0] else note]
+    if has_link_column:
+        return [link, ("", "") if remark == link else remark]
+    return [link if peer.link == "relayed" and not remark[0] else remark]
 
 
 def short_status(peer: Machine, jobs: Sequence[JobRow]) -> Cell:

@@ -299,8 +299,8 @@ class Upkeep:
     async def _refresh(self) -> None:
         """Look up a random id in a few of the buckets that have long been inactive."""
         rng = self._protocol.rng
-        lonely = self._protocol.router.lonely_buckets()
-        for bucket in lonely[:REFRESHES_PER_ROUND]:
+        inactive_buckets = self._protocol.router.lonely_buckets()
+        for bucket in inactive_buckets[:REFRESHES_PER_ROUND]:
             bucket.touch_last_updated()
             await self._crawl(rng.randint(*bucket.range).to_bytes(20, "big"))
 
@@ -309,22 +309,22 @@ class Upkeep:
     async def replicate(self) -> None:
         """Copy a batch of stored records to the contacts that have become responsible for them."""
         storage = self._protocol.storage
-        budget = STORES_PER_ROUND
+        stores_left = STORES_PER_ROUND
         # A pass over all keys may take many rounds. Begin the next one without the expired keys.
         if not self._keys:
             storage.cull()
             self._keys = storage.held_keys()
             stored_keys = set(self._keys)
             self._placements = {
-                key: placed for key, placed in self._placements.items() if key in stored_keys
+                key: placement for key, placement in self._placements.items() if key in stored_keys
             }
         for _ in range(min(KEYS_PER_ROUND, len(self._keys))):
-            if budget <= 0:
+            if stores_left <= 0:
                 return
             key = self._keys.pop()
             records = storage.records(key)
             new_holders = self._new_holders(key) if records else []
-            budget -= len(new_holders) * len(records)
+            stores_left -= len(new_holders) * len(records)
             async with trio.open_nursery() as nursery:
                 for contact in new_holders:
                     nursery.start_soon(self._hand_over, key, records, contact)
@@ -374,9 +374,9 @@ class Upkeep:
             old_holders = {}
             placement.offered_s = now_s
         # A nearer peer that is new has no records yet, so the copying can't be left to it.
-        nearer_copies = sum(c.id in old_holders for c in nearer_contacts)
+        nearer_holder_count = sum(c.id in old_holders for c in nearer_contacts)
         new_holders = [c for c in nearest if c.id not in old_holders]
-        return new_holders if nearer_copies < RESPONSIBLE else []
+        return new_holders if nearer_holder_count < RESPONSIBLE else []
 
     async def _hand_over(self, key: bytes, records: Sequence[Record], contact: Contact) -> None:
         try:

@@ -222,10 +222,10 @@ class GroupRepair:
         """Remove a lost member, promote a learner or add a learner, if one of these is due."""
         replica = self._replica
         config = replica.raft.log.config
-        silent = [node for node in config.members if node != replica.node and self._is_lost(node)]
-        lost = self._to_remove(config, silent)
+        lost = [node for node in config.members if node != replica.node and self._is_lost(node)]
+        to_remove = self._to_remove(config, lost)
         if new_config := membership.next_config(
-            replica.raft, self._voters_wanted, lost, self._required_voter()
+            replica.raft, self._voters_wanted, to_remove, self._required_voter()
         ):
             replica.change(new_config)
         elif membership.has_vacancy(config, self._voters_wanted) or self._can_add_required_voter():
@@ -262,8 +262,8 @@ class GroupRepair:
         # The keys of `ages()` are the connected peers.
         return silent_s > (SILENT_S if PeerId(node.peer) in self._client.ages() else LOST_S)
 
-    def _to_remove(self, config: Config, silent: list[NodeId]) -> NodeId | None:
-        """Return the member of `silent` that should be removed next, if any.
+    def _to_remove(self, config: Config, lost: list[NodeId]) -> NodeId | None:
+        """Return the member of `lost` that should be removed next, if any.
 
         A learner is always removed. A voter is removed in any of these cases:
 
@@ -273,11 +273,11 @@ class GroupRepair:
         - Without the silent members, a majority would need fewer votes.
         """
         connected = self._client.ages()
-        for node in silent:
+        for node in lost:
             if node in config.learners or PeerId(node.peer) in connected or self._has_left(node):
                 return node
-        lowers_quorum = (len(config.voters) - len(silent)) // 2 + 1 < config.quorum
-        return silent[0] if silent and (lowers_quorum or self._ranked_candidates()) else None
+        lowers_quorum = (len(config.voters) - len(lost)) // 2 + 1 < config.quorum
+        return lost[0] if lost and (lowers_quorum or self._ranked_candidates()) else None
 
     def _ranked_candidates(self) -> list[PeerId]:
         """Return the peers that could join, best first. `_required_voter` precedes all others."""

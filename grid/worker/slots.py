@@ -216,9 +216,9 @@ class Slots:
     def room(self) -> Resources:
         """The resources that a further reservation could get now."""
         free_bytes = self._free_memory_bytes()
-        free = 0 if self.draining else max(0, self.free - sum(self._promised.values()))
+        free_slots = 0 if self.draining else max(0, self.free - sum(self._promised.values()))
         return Resources(
-            free, UNLIMITED_BYTES if free_bytes is None else free_bytes, self.gpus.room
+            free_slots, UNLIMITED_BYTES if free_bytes is None else free_bytes, self.gpus.room
         )
 
     @property
@@ -361,21 +361,21 @@ class Slots:
                 bids[demand].won(now_s)
                 self.timed.set()
                 demand.promised += 1
-            elif isinstance(source := queued[demand], Reservations):
-                source.grant(demand, now_s)
+            elif isinstance(handler := queued[demand], Reservations):
+                handler.grant(demand, now_s)
                 if not demand.awaits_exits:
                     # It was granted, with no wait for idle workers to exit and free its GPUs.
                     # Other reservations may now have their turn, so the sharing begins again.
                     self._fill_again = True
                     return
-            elif _guarded(source, source.feed, demand):
+            elif _guarded(handler, handler.feed, demand):
                 # The runner has started a task or been promised one, and goes to the back.
-                self.runners.remove(source)
-                self.runners.append(source)
-                in_use[source.party] = self._in_use_by(source.party)
+                self.runners.remove(handler)
+                self.runners.append(handler)
+                in_use[handler.party] = self._in_use_by(handler.party)
                 has_given_out_memory |= demand.needs.memory_bytes > 0
-                if self.reservations.by_job and source.busy:
-                    self.reservations.note_running(source.party)
+                if self.reservations.by_job and handler.busy:
+                    self.reservations.note_running(handler.party)
             else:
                 # The runner can't use its turn, so the resources stay free for the others.
                 waiting.remove(demand)

@@ -149,7 +149,7 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
     try:
         text = f"{error} {getattr(error, 'stderr', '')}"
         # `filename2` is the destination of a call with two paths, such as a rename.
-        name = getattr(error, "filename2", None) or getattr(error, "filename", None)
+        failed_path = getattr(error, "filename2", None) or getattr(error, "filename", None)
     # The script's own exception classes may raise anything when they are formatted.
     except Exception:
         return ""
@@ -160,19 +160,19 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
             "the sandbox has these two folders on different mounts: use shutil.move or shutil.copy"
         )
     # Many libraries name the file only in the message. Prefer a path that the sandbox hides.
-    if name is None and re.search(_MISSING, f"{type(error).__name__} {text}"):
+    if failed_path is None and re.search(_MISSING, f"{type(error).__name__} {text}"):
         mentioned_paths = [
             *map(
                 os.path.expanduser, re.findall(r"""(?:^|[\s'"]|file://)(~?/[^\s'":,*\0]+)""", text)
             )
         ]
-        name = next(
+        failed_path = next(
             (mention for mention in mentioned_paths if hides(mention, setup.sandbox)),
             next(iter(mentioned_paths), None),
         )
     # "no such table" counts only if a private folder has a file, which may be the empty database.
     if (
-        name is None
+        failed_path is None
         and re.search(_MISSING_DATABASE, text)
         and ("table" not in text or outside_writes.current.left())
     ):
@@ -180,7 +180,7 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
             f"the sandbox on {setup.name} hides that machine's own files from the job: use a "
             f"relative path, or share a folder by typing on that machine: {how_to_share('FOLDER')}"
         )
-    path = os.fsdecode(name) if isinstance(name, str | bytes | os.PathLike) else ""
+    path = os.fsdecode(failed_path) if isinstance(failed_path, str | bytes | os.PathLike) else ""
     if os.strerror(errno.EROFS) in text:
         return read_only(path, setup)
     is_hidden = (

@@ -223,11 +223,11 @@ class Reach:
         """Return True if one of `names` is used as an attribute or as a package."""
         return not names.isdisjoint(self.attributes | self.packages)
 
-    def _uses(self, packages: str) -> bool:
+    def _uses(self, package_group: str) -> bool:
         """Return True if the call uses an attribute of `_DYNAMIC_ATTRIBUTES[packages]`."""
         return not (
-            self.packages.isdisjoint(packages.split())
-            or _DYNAMIC_ATTRIBUTES[packages].isdisjoint(self.attributes)
+            self.packages.isdisjoint(package_group.split())
+            or _DYNAMIC_ATTRIBUTES[package_group].isdisjoint(self.attributes)
         )
 
     @property
@@ -248,10 +248,10 @@ class Reach:
         """True if a confined call may use its seed. Any other call may, through a library."""
         return self._mentions(_SEEDED)
 
-    def is_opaque(self, own: set[str]) -> bool:
-        """Return True if the call is opaque. `own` has the names of the job's own packages."""
-        packages = {name.partition(".")[0] for name in self.imports}
-        unknown_packages = packages - _COMPUTING - _EXPLICIT - own - {""}
+    def is_opaque(self, own_modules: set[str]) -> bool:
+        """Return True if the call is opaque. `own_modules` is the result of `names_of`."""
+        top_packages = {name.partition(".")[0] for name in self.imports}
+        unknown_packages = top_packages - _COMPUTING - _EXPLICIT - own_modules - {""}
         return self.is_dynamic or self.has_stored or bool(unknown_packages)
 
     @property
@@ -264,8 +264,8 @@ class Reach:
         """True if the call's own code reads the command line. An opaque call may do so anyway."""
         return not _ARGV.isdisjoint(self.attributes | self.globals)
 
-    def is_confined(self, own: set[str]) -> bool:
-        """Return True if the call is confined. `own` is as for `is_opaque`."""
+    def is_confined(self, own_modules: set[str]) -> bool:
+        """Return True if the call is confined. `own_modules` is as for `is_opaque`."""
         # The pickle of any bound method adds "getattr" to the attributes, so only the global shows
         # that the code itself reflects.
         names = self.globals | (self.attributes - {"getattr"})
@@ -287,7 +287,7 @@ class Reach:
                 used_attributes = package_attributes & specific_attributes
                 if not {*used_attributes, member} <= {*_HARMLESS[package], ""}:
                     return False
-            elif package and package not in _COMPUTING and package not in own:
+            elif package and package not in _COMPUTING and package not in own_modules:
                 return False
         return True
 
@@ -303,8 +303,8 @@ def _catches(instructions: list[dis.Instruction]) -> bool:
         # with POP_TOP.
         if instruction.opname.startswith("CHECK_E"):
             previous = instructions[index - 1]
-            count = previous.arg if previous.opname == "BUILD_TUPLE" else 0
-            classes = instructions[index - 1 - count : index - 1] if count else [previous]
+            tuple_size = previous.arg if previous.opname == "BUILD_TUPLE" else 0
+            classes = instructions[index - 1 - tuple_size : index - 1] if tuple_size else [previous]
             jump = next(op for op in instructions[index:] if "JUMP" in op.opname)
             if instructions[index_by_offset[jump.argval]].opname == "POP_TOP" or not all(
                 op.opname in ("LOAD_GLOBAL", "LOAD_NAME") and op.argval in _SPECIFIC_ERRORS
@@ -383,11 +383,11 @@ def _is_library(name: str) -> bool:
 def _may_import(path: Path, packages: set[str], reach: Reach) -> bool:
     """Return True if code with this reach may import `path`. `packages` is `reach.packages`."""
     # A package's module may be reached as an attribute, or through `import *` in any package.
-    is_member = path.parent.name in packages or (path.parent / "__init__.py").exists()
+    is_in_package = path.parent.name in packages or (path.parent / "__init__.py").exists()
     if path.stem == "__init__":
         return path.parent.name in packages
     return path.stem in packages or (
-        is_member and (path.stem in reach.attributes or path.stem in reach.globals)
+        is_in_package and (path.stem in reach.attributes or path.stem in reach.globals)
     )
 
 

@@ -151,7 +151,9 @@ def assign(known: list[Generation], files: list[File]) -> Holders:
         if generation.behind or generation.carried or generation.offset or _has_text(generation)
     }
     by_path = {file.path: file for file in files}
-    inodes = {sighting.path: sighting.inode for each in known for sighting in each.sightings}
+    old_inode_by_path = {
+        sighting.path: sighting.inode for each in known for sighting in each.sightings
+    }
     compressed_inodes = {
         sighting.inode for each in known for sighting in each.sightings if sighting.compressed
     }
@@ -164,7 +166,7 @@ def assign(known: list[Generation], files: list[File]) -> Holders:
     )
     _continue_sightings(holders, free_files)
     _find_short_copies(holders, free_files)
-    _add_other_files(holders, free_files, by_path, inodes)
+    _add_other_files(holders, free_files, by_path, old_inode_by_path)
     # These are the paths that other files are named after, and so those that writers append to.
     live_paths = current_paths(files)
     for holding_files in holders.values():
@@ -176,7 +178,7 @@ def assign(known: list[Generation], files: list[File]) -> Holders:
 
 
 def _has_text(generation: Generation) -> bool:
-    return any(seen.length for seen in generation.sightings)
+    return any(sighting.length for sighting in generation.sightings)
 
 
 def _is_being_compressed(file: File, by_path: dict[str, File]) -> bool:
@@ -236,13 +238,13 @@ class _Descendants:
             for path in dict.fromkeys([file.path, plain_name(file.path), *file.originals]):
                 self._by_origin.setdefault(path, []).append(file)
 
-    def of(self, seen: Sighting) -> Iterator[File]:
+    def of(self, sighting: Sighting) -> Iterator[File]:
         """Yield the file with the same inode, and then the others with the oldest first."""
-        same_inode_file = self._by_inode.get(seen.inode)
-        if same_inode_file is not None and same_inode_file.compressed == seen.compressed:
+        same_inode_file = self._by_inode.get(sighting.inode)
+        if same_inode_file is not None and same_inode_file.compressed == sighting.compressed:
             yield same_inode_file
-        candidates = list(self._by_origin.get(seen.path, ()))
-        for path in originals(seen.path, follow=True):
+        candidates = list(self._by_origin.get(sighting.path, ()))
+        for path in originals(sighting.path, follow=True):
             # A rotated file may be renumbered when it is compressed: `log.1` becomes `log.2.gz`.
             candidates += [file for file in self._by_origin.get(path, ()) if file.compressed]
         yield from sorted(candidates, key=self._rank.__getitem__)
@@ -269,11 +271,14 @@ def _find_short_copies(holders: Holders, free_files: _Files) -> None:
 
 
 def _add_other_files(
-    holders: Holders, free_files: _Files, by_path: dict[str, File], inodes: dict[str, int]
+    holders: Holders,
+    free_files: _Files,
+    by_path: dict[str, File],
+    old_inode_by_path: dict[str, int],
 ) -> None:
     """Do step 3: add each free file as a copy or as a new generation.
 
-    `inodes` has the inode that each path had at the last poll.
+    `old_inode_by_path` has the inode that each path had at the last poll.
     """
     # Collect (copy, original) pairs and assign them afterwards, because an original may itself be
     # a free file that has no generation yet.
@@ -282,7 +287,7 @@ def _add_other_files(
         for original in (by_path[path] for path in file.originals if path in by_path):
             # A log whose inode has changed is rotated by renaming, which makes no copies.
             if (
-                inodes.get(original.path, original.inode) == original.inode
+                old_inode_by_path.get(original.path, original.inode) == original.inode
                 and not file.compressed
                 and file.length <= original.length
                 and file.agrees_with(original)
@@ -293,13 +298,15 @@ def _add_other_files(
             # It is no copy. It starts a generation if its name makes it a part of the source.
             if file.wanted:
                 holders[Generation()] = [file]
-    group_by_file = {file: group for group in holders.values() for file in group}
+    holding_files_by_file = {
+        file: holding_files for holding_files in holders.values() for file in holding_files
+    }
     # Shorter names come first, so that a copy of a copy finds its original assigned.
     for file, original in sorted(copies, key=lambda pair: len(pair[0].path)):
         # A file that is empty or all NUL bytes fits every generation, so it is left out for now.
-        if file.after_hole(0) < file.length and original in group_by_file:
-            group_by_file[file] = group_by_file[original]
-            group_by_file[file].append(file)
+        if file.after_hole(0) < file.length and original in holding_files_by_file:
+            holding_files_by_file[file] = holding_files_by_file[original]
+            holding_files_by_file[file].append(file)
 
 
 def carry_cut_lines(known: list[Generation], holders: Holders) -> None:

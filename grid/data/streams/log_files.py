@@ -82,12 +82,12 @@ class File:
 
     def stored(self, offset: int, size: int) -> bytes:
         """Return bytes as they are on disk. Raises MovedError if the file has shrunk or moved."""
-        piece = offset, min(size, self.size - offset)
-        if piece[1] <= 0:
+        offset_and_size = offset, min(size, self.size - offset)
+        if offset_and_size[1] <= 0:
             return b""
-        if piece not in self._pieces:
-            self._pieces[piece] = self._read(*piece)
-        return self._pieces[piece]
+        if offset_and_size not in self._pieces:
+            self._pieces[offset_and_size] = self._read(*offset_and_size)
+        return self._pieces[offset_and_size]
 
     def fingerprint(self, length: int, stored: bool = False) -> bytes:
         """Return a hash of the start and the end of the first `length` bytes of the text.
@@ -127,7 +127,9 @@ class File:
 
     def is_as_read(self) -> bool:
         """Return whether the file still has all the bytes that were read from it."""
-        return all(self._read(*piece) == data for piece, data in self._pieces.items())
+        return all(
+            self._read(*offset_and_size) == data for offset_and_size, data in self._pieces.items()
+        )
 
     def _read(self, offset: int, size: int) -> bytes:
         data = _read_at(self.path, self.inode, offset, size)
@@ -275,10 +277,10 @@ def _unrotated(name: str) -> list[str]:
     return [name[:start] for start in starts if start and ROTATED.fullmatch(name, start)]
 
 
-def listing(source: str, follow: bool, known: dict[int, str]) -> list[File]:
+def listing(source: str, follow: bool, old_path_by_inode: dict[int, str]) -> list[File]:
     """Return the files that may hold lines of `source`.
 
-    `known` maps the inode of each file of the last poll to its path. For the source `app.log`:
+    `old_path_by_inode` describes the files of the last poll. For the source `app.log`:
 
     1. `matching_paths` has the files that the source names: `app.log`.
     2. `rotated_paths` has their rotated versions, such as `app.log.1` and `app.log.2.gz`.
@@ -301,7 +303,7 @@ def listing(source: str, follow: bool, known: dict[int, str]) -> list[File]:
         if fnmatch.fnmatchcase(name, os.path.basename(pattern))
     )
     paths = matching_paths | rotated_paths
-    paths |= dict.fromkeys(_relatives(known, paths, follow))
+    paths |= dict.fromkeys(_relatives(old_path_by_inode, paths, follow))
     files_by_inode: dict[int, File] = {}
     # A copy has a longer name than its original, and is examined first. The original may grow
     # meanwhile, but the copy then never seems to be the longer one.
@@ -339,17 +341,19 @@ def current_paths(files: Iterable[File]) -> set[str]:
     return {path for file in files for path in file.originals}
 
 
-def _relatives(known: dict[int, str], listed: dict[str, None], follow: bool) -> list[str]:
+def _relatives(
+    old_path_by_inode: dict[int, str], listed: dict[str, None], follow: bool
+) -> list[str]:
     """Return the unlisted files that have a known inode, or a name derived from a known path."""
-    known_paths = set(known.values())
+    known_paths = set(old_path_by_inode.values())
     relatives = []
-    for folder in dict.fromkeys(map(os.path.dirname, known.values())):
+    for folder in dict.fromkeys(map(os.path.dirname, old_path_by_inode.values())):
         prefix = os.path.join(folder, "")
         with contextlib.suppress(OSError), os.scandir(folder or ".") as entries:
             for entry in entries:
                 path = prefix + entry.name
                 if path not in listed and (
-                    entry.inode() in known
+                    entry.inode() in old_path_by_inode
                     or not known_paths.isdisjoint([plain_name(path), *originals(path, follow)])
                 ):
                     relatives.append(path)
@@ -365,26 +369,29 @@ def _age(file: File) -> int:
     return int(digits or 0) * (1 if len(digits) >= len("20260101") else -1)
 
 
-def confirm(files: list[File], source: str, follow: bool, known: dict[int, str]) -> None:
+def confirm(
+    files: list[File], source: str, follow: bool, old_path_by_inode: dict[int, str]
+) -> None:
     """Raise MovedError unless `files` have at most grown since they were listed.
 
     New files are ignored, unless a rotation may have made them.
     """
     if not all(file.is_as_read() for file in files):
         raise MovedError
-    new_listing = {file.path: file for file in listing(source, follow, known)}
+    new_listing = {file.path: file for file in listing(source, follow, old_path_by_inode)}
     for file in files:
-        current_file = new_listing.pop(file.path, None)
+        relisted_file = new_listing.pop(file.path, None)
         if (
-            current_file is None
-            or current_file.inode != file.inode
-            or current_file.size < file.size
+            relisted_file is None
+            or relisted_file.inode != file.inode
+            or relisted_file.size < file.size
         ):
             raise MovedError
     # Only new paths remain in `new_listing`. A known inode suggests a rename, and a name derived
     # from a known path suggests a copy.
-    paths = {file.path for file in files} | set(known.values())
+    paths = {file.path for file in files} | set(old_path_by_inode.values())
     if any(
-        file.inode in known or not paths.isdisjoint(file.originals) for file in new_listing.values()
+        file.inode in old_path_by_inode or not paths.isdisjoint(file.originals)
+        for file in new_listing.values()
     ):
         raise MovedError

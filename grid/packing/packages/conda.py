@@ -210,7 +210,8 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
     first_records = next(iter(records_by_platform.values()))
     with _as_pack_error(declared):
         solutions = {
-            name: _solution(each, channels, declared) for name, each in records_by_platform.items()
+            solved_platform: _solution(each, channels, declared)
+            for solved_platform, each in records_by_platform.items()
         }
     # List the Python packages that conda provides, so that uv doesn't install them again. They are
     # those that depend on Python, and whose versions are valid on PyPI too.
@@ -247,10 +248,10 @@ def _solve_platform(
     """
     # The file's channels come first. The user's configured `channels` follow, unless the file
     # forbids that. One channel may stand for several URLs, as "defaults" does.
-    entries = list(declared.channels)
+    channel_names = list(declared.channels)
     if "nodefaults" not in declared.channels:
-        entries += channels.channels
-    urls = [url for entry in entries for url in channels.urls(entry)]
+        channel_names += channels.channels
+    urls = [url for name in channel_names for url in channels.urls(name)]
     urls = urls or channels.urls(USUAL_CHANNEL)
     specs = []
     # A spec may name its own channel, as in `bioconda::samtools` or `bioconda/linux-64::samtools`.
@@ -274,13 +275,13 @@ def _solve_platform(
     # Variables such as CONDA_OVERRIDE_CUDA change the solution, so they are part of the cache's
     # key.
     overrides = sorted(item for item in os.environ.items() if item[0].startswith("CONDA_OVERRIDE"))
-    path = resolver.cache / f"{cache_key((request, overrides))}.txt"
+    cache_file = resolver.cache / f"{cache_key((request, overrides))}.txt"
     with contextlib.suppress(OSError, msgspec.DecodeError):
-        if is_fresh(path):
-            return msgspec.json.decode(path.read_bytes(), type=_Records)
+        if is_fresh(cache_file):
+            return msgspec.json.decode(cache_file.read_bytes(), type=_Records)
     with _as_pack_error(declared):
         records = msgspec.convert(trio.run(_run_solver, channels, resolver, request), _Records)
-    resolver.remember(msgspec.json.encode(records), path)
+    resolver.remember(msgspec.json.encode(records), cache_file)
     return records
 
 
@@ -313,12 +314,15 @@ def _as_pack_error(declared: Declared) -> Iterator[None]:
 def _solution(records: _Records, channels: Channels, declared: Declared) -> lock.Solution:
     """Return the lock's entry for one platform. Raises EnvironmentFailed or ValidationError."""
     # The lock refers to channels by names, which each machine translates into its own URLs.
-    names = {record.channel: channels.name(record.channel, declared.text) for record in records}
+    channel_name_by_url = {
+        record.channel: channels.name(record.channel, declared.text) for record in records
+    }
     # If not even this machine could download from a channel, say so before the job is sent.
-    for name in names.values():
+    for name in channel_name_by_url.values():
         channels.locate(name, anywhere=True)
     packages = sorted(
-        [names[record.channel], record.subdir, record.fn, record.sha256] for record in records
+        [channel_name_by_url[record.channel], record.subdir, record.fn, record.sha256]
+        for record in records
     )
     # Virtual packages, such as `__glibc`, are requirements on the machine itself.
     virtual_packages = {

@@ -182,11 +182,14 @@ class Resolver:
         # Each part may use the names of those before it: first comes FROM, then the items from left
         # to right, and then the other clauses.
         scope = node.meta["scope"] = Scope(outer)
-        if tables := node.args.get("from_"):
+        if from_clause := node.args.get("from_"):
             # If FROM comes before SELECT, sqlglot attaches the joins to the first table.
-            joins = [*(tables.this.args.pop("joins", None) or ()), *(node.args.get("joins") or ())]
+            joins = [
+                *(from_clause.this.args.pop("joins", None) or ()),
+                *(node.args.get("joins") or ()),
+            ]
             node.set("joins", joins)
-            self._from.add(tables.this, joins, scope, ctes)
+            self._from.add(from_clause.this, joins, scope, ctes)
         fields: list[Field] = []
         # This becomes False if a `*` can't be expanded, because a table's columns are unknown.
         is_complete = True
@@ -209,11 +212,11 @@ class Resolver:
         return fields
 
     def _items(
-        self, item: exp.Expr, scope: Scope, ctes: Ctes, earlier: list[Field]
+        self, item: exp.Expr, scope: Scope, ctes: Ctes, earlier_items: list[Field]
     ) -> Iterator[exp.Expr]:
         """Resolve an item of a SELECT, and yield it or the columns for which it stands.
 
-        `earlier` has the items before it, whose aliases it may use.
+        `earlier_items` has the items before it, whose aliases it may use.
         """
         if item.is_star and isinstance(item, exp.Star | exp.Column):
             yield from self._star(item, scope, ctes) if scope.is_known else [item]
@@ -222,11 +225,11 @@ class Resolver:
         name = self._alias_spelling(item.args["alias"]) if isinstance(item, exp.Alias) else ""
         # `expression` replaces a node within its parent, so the item needs a temporary parent in
         # case it is a bare column. An `exp.Alias` also tells `_column` that the name is in an item.
-        holder = exp.Alias(this=item.unalias())
-        holder.parent = select
-        self.expression(holder, scope, ctes, earlier)
-        name = name or holder.this.unnest().meta.get("name", "")
-        yield aliased(holder.this, name) if name else holder.this
+        temporary_parent = exp.Alias(this=item.unalias())
+        temporary_parent.parent = select
+        self.expression(temporary_parent, scope, ctes, earlier_items)
+        name = name or temporary_parent.this.unnest().meta.get("name", "")
+        yield aliased(temporary_parent.this, name) if name else temporary_parent.this
 
     def _star(self, item: exp.Expr, scope: Scope, ctes: Ctes) -> Iterator[exp.Expr]:
         """Yield the columns of `*` or `t.*`, after its EXCLUDE, REPLACE and RENAME."""
@@ -315,8 +318,8 @@ class Resolver:
                     if column.meta.get("field") in fields:
                         column.set("this", identifier(names[fields.index(column.meta["field"])]))
         # 3. Number the repeated names. DataFusion calls a second `id` in a named subquery `id:1`.
-        is_named = isinstance(enclosing, exp.CTE) or bool(node.parent and node.parent.alias)
-        separator = ":" if is_named else "_"
+        has_alias = isinstance(enclosing, exp.CTE) or bool(node.parent and node.parent.alias)
+        separator = ":" if has_alias else "_"
         taken_names: set[str] = set()
         for name, field in zip(names, fields, strict=True):
             assert field.item is not None
@@ -331,16 +334,16 @@ class Resolver:
     # Expressions
 
     def expression(
-        self, root: exp.Expr, scope: Scope, ctes: Ctes, results: list[Field] | None = None
+        self, root: exp.Expr, scope: Scope, ctes: Ctes, select_items: list[Field] | None = None
     ) -> None:
-        """Resolve the names within `root`. They may also refer to `results`, the query's items."""
+        """Resolve the names within `root`. They may also mean the query's `select_items`."""
         for node in list(own_nodes(root)):
             if isinstance(node, exp.Query) and node is not root:
                 fields = self.query(node, scope, ctes)
                 if fields and isinstance(node, exp.Subquery):
                     node.meta["field"] = Field("(subquery)", fields[:1])
             elif isinstance(node, exp.Column) and not node.is_star:
-                node.replace(self._column(node, root, scope, ctes, results or []))
+                node.replace(self._column(node, root, scope, ctes, select_items or []))
             elif isinstance(node, exp.Window):
                 # The names of windows are case-insensitive, too.
                 for part in (node.this, node.args.get("alias")):
@@ -389,8 +392,8 @@ class Resolver:
             # In `SELECT -x AS x … ORDER BY x + 1`, the alias hides a column with other values.
             # Engines disagree about which one is meant, so flag it for `ambiguities.py` to warn.
             if matches and not depth and isinstance(clause, exp.Order) and select_item.item:
-                is_renamed = select_item.item.this.meta.get("field") is not matches[0]
-                value.meta["hides_column"] = is_renamed and not combines_rows(select_item.item)
+                differs = select_item.item.this.meta.get("field") is not matches[0]
+                value.meta["hides_column"] = differs and not combines_rows(select_item.item)
             return value
         # 3. It means a column. Leave it to DataFusion if that may be one of the unknown ones.
         if not matches and not searched_scope.is_known:

@@ -66,8 +66,10 @@ class Syntax(NamedTuple):
         """Split well-formed `rows` into single rows, each with its line end."""
         # A row consists of quoted values, which start a field and may span lines, of other text,
         # and of quotes in the middle of a field.
-        quoted = r"(?:(?<![^D\r\n])Q(?:[^Q]++|QQ)*+Q|[^\r\nQ]++|Q)++" if self.quote else r"[^\r\n]+"
-        return re.findall(self.pattern(rf"{quoted}(?:\r\n?|\n)?|\r\n?|\n"), rows)
+        row_text = (
+            r"(?:(?<![^D\r\n])Q(?:[^Q]++|QQ)*+Q|[^\r\nQ]++|Q)++" if self.quote else r"[^\r\n]+"
+        )
+        return re.findall(self.pattern(rf"{row_text}(?:\r\n?|\n)?|\r\n?|\n"), rows)
 
     def fields(self, row: bytes) -> list[bytes]:
         """Return the values in one well-formed row."""
@@ -133,11 +135,11 @@ def lines(
     if encoding and codecs.lookup(encoding).name == "utf-16" and encoding_of(block):
         encoding = encoding_of(block)
     decoder = codecs.getincrementaldecoder(encoding or "utf-8")()
-    rest = b""
+    open_line = b""
     is_first = True
-    # `rest` is the unfinished last line, and the decoder may hold an unfinished character. At the
-    # end of the file, one more round with an empty block flushes both.
-    while block or rest or decoder.getstate()[0]:
+    # `open_line` is the unfinished last line, and the decoder may hold an unfinished character. At
+    # the end of the file, one more round with an empty block flushes both.
+    while block or open_line or decoder.getstate()[0]:
         is_last = not block
         try:
             block = decoder.decode(block, is_last).encode() if encoding else block
@@ -151,16 +153,16 @@ def lines(
         # keep the whole block. A CR at the very end may be the first half of a CRLF.
         end = block.rfind(b"\n") + 1 or block.rfind(b"\r", 0, -1) + 1
         if end or is_last:
-            block, rest = b"".join([rest, memoryview(block)[:end]]), block[end:]
+            block, open_line = b"".join([open_line, memoryview(block)[:end]]), block[end:]
         else:
-            block, rest = b"", rest + block
-        if len(rest) > ROW_BYTES_MAX:
+            block, open_line = b"", open_line + block
+        if len(open_line) > ROW_BYTES_MAX:
             if not splits:
-                raise _too_long(rest)
+                raise _too_long(open_line)
             # Cut neither within a character of several bytes nor within a CRLF.
-            end = len(rest.rstrip(b"\r" + bytes(range(128, 256))))
-            block = block + rest[:end]
-            rest = rest[end:]
+            end = len(open_line.rstrip(b"\r" + bytes(range(128, 256))))
+            block = block + open_line[:end]
+            open_line = open_line[end:]
         if block:
             block = block.removeprefix(codecs.BOM_UTF8) if is_first else block
             is_first = False
@@ -213,13 +215,14 @@ def rows(
     Raises ValueError if a row is too long or a quote is never closed. If the blocks are only a part
     of a file, an open quote at their end raises CutInQuotes.
     """
-    rest = b""
-    # `rest` is the last row so far, if it ends within a quoted value that the next block may close.
-    for lines in blocks:
-        block, rest = _complete_rows(rest + lines, syntax, tell, verbatim)
-        if len(rest) > ROW_BYTES_MAX:
-            block = block + _despite_open_quote(rest, syntax, tell, verbatim)
-            rest = b""
+    open_row = b""
+    # `open_row` is the last row so far, if it ends within a quoted value that the next block may
+    # close.
+    for line_block in blocks:
+        block, open_row = _complete_rows(open_row + line_block, syntax, tell, verbatim)
+        if len(open_row) > ROW_BYTES_MAX:
+            block = block + _despite_open_quote(open_row, syntax, tell, verbatim)
+            open_row = b""
         if (
             len(block) > ROW_BYTES_MAX
             and len(row := max(syntax.cut(block), key=len)) > ROW_BYTES_MAX
@@ -227,10 +230,10 @@ def rows(
             raise _too_long(row)
         if block:
             yield block
-    if rest and is_part:
+    if open_row and is_part:
         raise CutInQuotes
-    if rest:
-        yield _despite_open_quote(rest, syntax, tell, verbatim)
+    if open_row:
+        yield _despite_open_quote(open_row, syntax, tell, verbatim)
 
 
 def _despite_open_quote(rest: bytes, syntax: Syntax, tell: Tell, verbatim: bool) -> bytes:
@@ -268,8 +271,8 @@ def _complete_rows(block: bytes, syntax: Syntax, tell: Tell, verbatim: bool) -> 
             start = block.rfind(b"\n", 0, block.rfind(quote, 0, end)) + 1
             end, quote_count = start, quote_count - block.count(quote, start, end)
         if _is_well_formed(block[:end], syntax):
-            repaired_tail, rest = repaired(block[end:], syntax, tell, verbatim=verbatim)
-            return block[:end] + repaired_tail, rest
+            repaired_tail, open_row = repaired(block[end:], syntax, tell, verbatim=verbatim)
+            return block[:end] + repaired_tail, open_row
     return repaired(block, syntax, tell, verbatim=verbatim)
 
 
@@ -277,8 +280,8 @@ def _is_well_formed(block: bytes, syntax: Syntax) -> bool:
     """Return whether `block` consists of complete rows that Arrow would parse correctly."""
     # A field is either quoted as a whole, or doesn't begin with a quote, even after spaces.
     field = r"(?:Q(?:[^Q]|QQ)*Q| *(?:[^QD\r\n ][^D\r\n]*)?)"
-    rows = syntax.pattern(rf"\A(?:{field}[D\r\n])*{field}\z")
-    return _has_standard_quotes(block, syntax) or matches(block, rows)
+    rows_pattern = syntax.pattern(rf"\A(?:{field}[D\r\n])*{field}\z")
+    return _has_standard_quotes(block, syntax) or matches(block, rows_pattern)
 
 
 def _has_standard_quotes(block: bytes, syntax: Syntax) -> bool:
