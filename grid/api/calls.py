@@ -328,6 +328,7 @@ class Options:
         session = current()
         if session.in_process is not None:
             return session.in_process.map(function, self._options, iterables, return_exceptions)  # type: ignore[no-any-return]
+        # Each task's pickled item is a single argument (`ONE`), or a tuple of them (`MANY`).
         segment_kind = segment_format.ONE if len(iterables) == 1 else segment_format.MANY
         name = function_name(function)
         stage = MapStage(
@@ -411,12 +412,14 @@ class _Entry:
         # also pickles each class among its arguments only once, so a changed class ends it too.
         if captures is None or stage.over or stage.total is not None or stage.classes.changed():
             return True
-        # A *closed* function provably uses only its arguments and constants (see `purity.py`). If
-        # the arguments are scalars too, less of the process's state has to be checked.
+        # `captures.closed` has nothing to do with a closed stage. It means that the function
+        # provably uses only its arguments and constants (see `purity.py`). If the arguments are
+        # scalars too, less of the process's state has to be checked.
         is_self_contained = captures.closed and not kwargs
         for value in args:
             is_self_contained = is_self_contained and type(value) in SCALARS
-        # Look for changes that the script has made to its own modules, for the check below.
+        # `tracked` holds the large values in the script's own modules. `process_state.changed`
+        # doesn't read them, so it notices an edit in place only after `check_tracked` has.
         if MODULES.tracked and not is_self_contained and type(function) is not Fixed:
             used_names = partial(self._used_names, captures, function, args)
             MODULES.check_tracked(QUICK_BYTES_MAX, used_names)
@@ -489,6 +492,7 @@ class OpenFunctions:
                         oldest, _ = min(entries.items(), key=lambda each: each[1].used)
                         entries.pop(oldest).stage.close()
                     entries[key] = entry
+            # `submit` returns False if the stage has been closed in the meantime.
             if entry.stage.submit(future, args, kwargs):
                 entry.used = future.call
                 return
@@ -503,8 +507,9 @@ class OpenFunctions:
         `old` is the function's outdated entry, if it had one. Each `caller` has its own count,
         because tasks and executors can't share stages.
         """
-        # These may wrap an executor's initializer. If one were sent as an argument, unpickling it
-        # would reset the globals that the initializer has set.
+        # The functions of pools (`Fixed`) and of executors (`_Prepared`) may come with an
+        # initializer. If one were sent as an argument, unpickling it would reset the globals that
+        # the initializer has set.
         if type(function) is Fixed or type(function).__name__ == "_Prepared":
             return False
         # Passing the function to `_apply` doesn't help if the process's state has changed, because

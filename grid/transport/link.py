@@ -98,6 +98,9 @@ class Link:
         self.channel = channel
         """The current connection. It changes when the link moves."""
         self.outbox = FrameQueue()
+        """The frames to send. If the queue is full, `put` waits, `offer` drops the frame, and
+        `force` adds it anyway.
+        """
         self.inbox = FrameQueue()
         """The received messages. The link stops reading while this queue is full."""
         self.known = trio.Event()
@@ -125,8 +128,9 @@ class Link:
         """The totals to which this link adds. The owner may share one object between links."""
         self.on_path: Callable[[bytes], Awaitable[bytes]] | None = None
         self.on_note: Callable[[bytes], None] | None = None
-        """The handlers of `PATH_REQUEST` and `PATH_NOTE` frames. The owner sets them if both sides
-        have the feature "paths". Otherwise such a frame is an error.
+        """The handlers of `PATH_REQUEST` and `PATH_NOTE` frames, which are about relays and direct
+        routes. The owner sets them if both sides have the feature "paths". Otherwise such a frame
+        is an error.
         """
         self.on_urgent: Callable[[bytes], Awaitable[None]] | None = None
         """The handler of urgent messages, which must not block. Until the owner sets it, they are
@@ -296,6 +300,7 @@ class Link:
                 if MOVE in kinds:
                     channel = await self._leave_original()
             await trio.sleep(CLOSE_S)
+            # `finish` has already set the reason.
             self.end("")
         except ChannelClosed as error:
             self.end(str(error))
@@ -345,6 +350,8 @@ class Link:
             await self.on_urgent(bytes(payload))
         elif kind == MESSAGE:
             await self.inbox.put(frame)
+        # `DIAL_ME` and `TWIN` are the transport's own requests: to connect back to the sender, and
+        # to warn that another process uses the receiver's key.
         elif kind in (REQUEST, DIAL_ME, TWIN) or (kind == PATH_REQUEST and self.on_path):
             if frame_id in self._answering:
                 raise ChannelClosed("the other end broke the frame format")
@@ -379,7 +386,7 @@ class Link:
         try:
             with scope:
                 # A request about paths concerns only the transport, so it doesn't wait behind the
-                # requests that `MeshHandler` answers.
+                # other requests, for `known` or for a handler's slot.
                 on_path = self.on_path if frame.kind == PATH_REQUEST else None
                 if on_path is None and not self.known.is_set():
                     await self.known.wait()

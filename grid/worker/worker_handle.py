@@ -62,7 +62,7 @@ class Bundle(msgspec.Struct):
     expected_s: float = 0.0
     """The estimated run time of a bundle of several tasks, or 0."""
     slow_us: int = 0
-    """The value for `wire.Run.slow_us`."""
+    """The run time from which the worker describes a successful task for the job's trace."""
 
 
 class WorkerKind(NamedTuple):
@@ -89,16 +89,21 @@ class WorkerHandle:
         self.kind = kind
         self.lease = lease
         self.offered: tuple[str, ...] = ()
-        """The GPUs that the machine offered when the worker was started."""
+        """The GPUs that the machine offered when the worker was started. A worker without a lease
+        is outdated once the offer changes.
+        """
         self.token = token
         """The number that identifies this worker in messages between peers."""
         self.bundles: dict[int, Bundle] = {}
+        """The unfinished bundles by number, oldest first."""
         self.busy_since_s = 0.0
         """The time on trio's clock at which the worker last went from no bundle to one."""
         self.idle_since_s = trio.current_time()
         """The time on trio's clock at which the worker started, or last finished a bundle."""
         self.recalled = (0, 0)
-        """The first and the last bundle number of the latest recall (see `recall.py`)."""
+        """The first and the last number of the bundles that the worker was last asked to give back
+        (see `recall.py`).
+        """
         self.sees_gpus = False
         """True if the worker's tasks may use a GPU, with or without a lease."""
         self.blocked = False
@@ -124,6 +129,7 @@ class WorkerHandle:
         self.mapped_files: dict[int, SharedFile] = {}
         """The shared memory that the worker has mapped, by bundle number."""
         self._functions: set[int] = set()
+        """The numbers of the functions that the worker has received."""
         self._first_task: tuple[int, int] | None = None
         """The bundle number and the index of the first task that the worker received."""
         self._overdue: tuple[int, int] | None = None
@@ -241,6 +247,8 @@ class WorkerHandle:
             bundle.lo,
             bundle.hi,
         )
+        # `probed` has the tasks whose results differed between machines under `--verify`. With
+        # `probe`, the worker looks for the cause.
         probe = stage.probed is not None and stage.probed.touches(bundle.lo, bundle.hi)
         self.post(
             wire.Run(
@@ -282,6 +290,8 @@ class WorkerHandle:
             body = held.body = spool.own(body)
         if not isinstance(body.file, SharedFile):
             return body.file.path, b"", False
+        # The worker maps the shared memory until `unmapped`. `shared_bytes` keeps those bytes from
+        # counting against its memory limit.
         body.file.readers += 1
         self.mapped_files[bundle.number] = body.file
         self.child.shared_bytes += body.length
@@ -348,6 +358,7 @@ class WorkerHandle:
                 or os.strerror(errno.ENOMEM) in failure.message
             )
             return is_refusal and self.memory_bytes > 0
+        # `why` is the reason for which this peer has killed the process, or "" if it has not.
         if self.child.why:
             return self.child.why == "memory"
         # An unexplained SIGKILL may have come from the kernel's out-of-memory killer.

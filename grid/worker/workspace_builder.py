@@ -145,11 +145,11 @@ async def open_workspace(
         # workers find that copy, unless they are in a sandbox.
         if sandbox_spec or not caller:
             environment = await private_sqlglot.provide(environment, job, spec, services)
-        # The workers normally import the caller's own modules, but a sandbox may prevent that.
-        # The sandbox hides places for private data, such as the user's home folder. It also hides
-        # any folder that contains such a place, unless the machine's owner has shared that folder.
-        # The caller may import modules from a hidden folder. The workers then use the copies in the
-        # job's code tarball, as they do on other machines.
+        # Workers normally import modules from the caller's own folders. The sandbox hides private
+        # places, such as the user's home, and any folder that contains one, unless the machine's
+        # owner has shared it. If the caller imports from such a folder, we go on as if there were
+        # no caller. The workers then use the copies in the job's code tarball, as on other
+        # machines.
         if sandbox_spec is not None and any(map(visible.is_personal, environment.path)):
             caller = None
         await builder.place_files(leads, inherited)
@@ -160,7 +160,8 @@ async def open_workspace(
             builder.lease = FolderLease(marker, services.me, leads)
             await builder.lease.take(services.folder_leases_of(job))
             nursery.start_soon(builder.lease.keep, processes.expire_after)
-        # All of a job's workspaces here share one `family` list. A trial is not registered in it.
+        # `family` lists the job's open workspaces on this machine, and `services.open` has the
+        # newest of them. A trial is registered in neither.
         family = [] if is_trial else services.workspaces_of(job)
         runner = builder.start_runner(processes, scheduler, nursery)
         workspace = Workspace(
@@ -279,6 +280,7 @@ class _Builder:
         inputs.links = self.stubs is not None
         is_large = await trio.to_thread.run_sync(lambda: inputs.is_large)
         if is_large and self.stubs is not None:
+            # Download nothing yet, and create a stub for each file that needs one.
             await inputs.defer(self.stubs)
         # The tasks of `grid sql` ask for each of their files, and never look into the folder.
         if leads or inputs.is_deferred or self._kind is not JobKind.QUERY:
@@ -319,6 +321,7 @@ class _Builder:
             script = str(below(self._code, spec.script))
         workdir = spec.in_place.path if spec.in_place else str(below(self._code, spec.cwd))
         # This file lists what the submitter did not upload, so that errors can name the cause.
+        # `expose` returns a path at which the job's processes can read it, even in a sandbox.
         unsent = ""
         if spec.unsent:
             unsent = str(await data.expose(await data.path(spec.unsent.id, spec.unsent.size)))
@@ -431,9 +434,12 @@ class _Builder:
         runner.tracer.open(
             data.lane, earlier_workspace.runner.tracer if earlier_workspace else None
         )
+        # A task that works in a shared folder must never run on two machines at once.
         runner.is_exclusive = spec.in_place is not None
         runner.runs_commands = self._kind is JobKind.COMMANDS
         runner.separates_gpu_tasks = not self._all_see_gpus
+        # The processes call `relieve` to have some of the job's memory freed, and `on_exceeded`
+        # when the job is killed for exceeding a limit.
         processes.relieve = runner.throttle.relieve
         processes.on_exceeded = lambda error: nursery.start_soon(_close_with, error)
         if self.stubs is not None:
@@ -593,6 +599,7 @@ async def _prepare_environment(
         return environment.Environment.bare()
     lock = (await data.read(spec.lock)).decode() if spec.lock is not None else ""
     may_build = services.allows_network or services.trusts(spec)
+    # This fetches packages from other members if the package index fails. It may be None.
     package_peers = services.members(data.job, spec)
     installer = Installer(services.sandbox, services.limits, may_build, package_peers)
     wheels = [
@@ -604,8 +611,9 @@ async def _prepare_environment(
         job_env = await environment.ensure(
             lock, spec.python, services.environments, services.nursery, installer, wheels
         )
-        # Another Python than the peer's needs its own copy of `OWN_PACKAGE`. For conda's Python,
-        # which must not run outside the sandbox, the lock includes that package.
+        # The job's processes need one compiled package for the grid's own code, `OWN_PACKAGE`
+        # (msgspec). Another Python than the peer's needs its own copy. For conda's Python, which
+        # must not run outside the sandbox, the lock (the list of package versions) includes it.
         if job_env.is_conda:
             return job_env
         has_own_package = spec.python == environment.python_minor() or (

@@ -68,6 +68,8 @@ class LocalCopy:
         """
         self.root = root
         self.base_snapshot = base_snapshot
+        # `FINISHED` selects the events of completed changes. `ALL` adds reads, and writes to files
+        # that are still open.
         self.watch = watcher.Watch(root, watcher.ALL if worker else watcher.FINISHED)
         # Without inotify, an edit that preserves size and mtime is invisible. These process-wide
         # switches turn on the fallbacks: ctimes for ordinary files, and hashes for shared ones.
@@ -75,6 +77,7 @@ class LocalCopy:
         large_files.unwatched_root = "" if self.watch.active else root
         self._shared: set[str] = set()
         """The names of the large inputs that are hard links, not copies (see `large_files.py`)."""
+        # `large_files.overlays` is set only if this copy is an overlay, which needs no copying.
         self.first = self._overlay_states() if large_files.overlays else self._copy_all(room_bytes)
         """The state of each file right after the base snapshot was copied, by name."""
         self.since_task: Events = {}
@@ -179,8 +182,9 @@ class LocalCopy:
         self.poll()
         events = self.since_task if self.is_worker else self.since_call
         # To avoid a full scan, look only where a link can be: at the names that were created or
-        # renamed, and at the name under which the shared file was first placed. Private copies are
-        # skipped. Each was renamed into place, and a task may make thousands of them.
+        # renamed, and at the name under which the shared file was first placed. The names in
+        # `_private` are skipped: each was renamed into place, but is a private copy and no link,
+        # and a task may make thousands of them.
         self._private.add(private_name := os.path.relpath(path, self.root))
         new_names = (
             name for name in events.keys() - self._private if events[name] & (CREATE | MOVED)
@@ -205,7 +209,7 @@ class LocalCopy:
         self.since_task = {}
         self.since_call = {}
         self._private: set[str] = set()
-        """The names that `relink` has been given since the last `settle`."""
+        """The names of the shared files that got a private copy since the last `settle`."""
         self.since_ns = changes.now_ns()
         """The time of the last `settle`. Any file that is written afterwards gets at least this
         timestamp.
@@ -391,6 +395,7 @@ class LocalCopy:
         Each watch is set before the folder is listed, so that a new file shows up in the listing,
         in an event, or in both.
         """
+        # In an overlay, `scan` takes the states of untouched files from `first`, to save reads.
         lower_layer_states = self.first if large_files.overlays else None
         return changes.scan(
             self.root, below, lambda folder: self.watch.follow([folder]), lower_layer_states

@@ -93,7 +93,9 @@ sees_programs = False
 has_run_programs = False
 """True if the task had run another program by the last `complete`."""
 on_reread: Callable[[str], None] = lambda path: None  # noqa: E731
-"""A function that is called when Python reads a file that the task has read and appended to."""
+"""A function that is called when Python reads a file that the task has read and appended to. The
+worker uses it to warn that tasks can't see each other's appends.
+"""
 _root = ""
 """The path of this process's copy of the job's folder, or "" if it has none."""
 _log = ""
@@ -140,9 +142,9 @@ def watch(setup: wire.Setup) -> int:
     files that the process may copy into its own folder. Raises OSError.
     """
     global sees_programs, _root, _log
-    # 1. Decide how many bytes of input this process may copy instead of sharing them.
-    # The rest is hard-linked or left as stubs. `share_bytes` is this process's part of the limit
-    # for all of the machine's workers.
+    # 1. Decide how many bytes of input this process may copy. The rest is hard-linked, or left as
+    # stubs (see step 3). For a worker, `share_bytes` is its part of `COPY_BYTES_MAX`, the limit for
+    # all of the machine's workers together.
     copy_bytes_max = large_files.share_bytes = setup.script_copy_bytes
     if setup.role == "worker":
         copy_bytes_max = min(setup.worker_copy_bytes, large_files.COPY_BYTES_MAX)
@@ -153,10 +155,13 @@ def watch(setup: wire.Setup) -> int:
             "the peer runs an earlier release than is installed: restart the peer with "
             "grid set --restart"
         )
+    # If `base_snapshot` names the folder of submitted files, this process works in a copy of that
+    # folder, at `setup.code`.
     if setup.base_snapshot:
         _root, _log = setup.code, open_log.path_for(setup.code)
-    # 2. Install the filter that reports opens for writing. It is skipped if an interrupted worker
-    # has left its file (`pass_on_appends`), unless this worker's folder is an overlay mount.
+    # 2. Install the filter that reports opens for writing. A worker skips it if an earlier worker
+    # was interrupted, as the file from `pass_on_appends` shows, unless its folder is an overlay
+    # mount.
     is_overlay = os.path.ismount(_root)
     may_skip_filter = bool(_root) and setup.role == "worker" and not is_overlay
     skips_filter = may_skip_filter and exists(open_log.interrupted_path(_root))
@@ -176,11 +181,14 @@ def watch(setup: wire.Setup) -> int:
         sees_programs = open_filter.start(watched)
     # 3. Set up stubs, or placeholders, which stand in for large files until they are first opened.
     # `setup.placeholders` locates their table, and `defers_inputs` means that inputs are stubs.
-    # A read must fill a stub too, so `widen` extends the filter to opens for reading.
     if setup.placeholders:
         large_files.table = Table(setup.placeholders)
         large_files.overlays = large_files.table.overlays if is_overlay else None
+        # Without the filter, no open is paused to fill a stub, so a stub would read as zeros.
         large_files.is_unpaused = skips_filter and setup.defers_inputs
+    # A read must fill a stub too, so `widen` extends the filter to opens for reading. It needs a
+    # connection to the fork server, which is closed if it will never be used. `AT_START` tells that
+    # server that the user's code has not run, so no program can lack the wider filter.
     if skips_filter or not setup.placeholders:
         open_filter.disconnect()
     elif setup.defers_inputs and not open_filter.widen(open_filter.AT_START):
@@ -367,7 +375,8 @@ def _saved_appends() -> _Appends:
     """Return the appends that interrupted workers have saved with `pass_on_appends`."""
     appends: _Appends = {}
     for entry in open_log.read(open_log.interrupted_path(_root), remove=False):
-        # Each worker's entries for a name begin with its first append.
+        # An append to an empty or absent file (size <= 0) is the first of its task. The list begins
+        # anew there, so that the latest task's appends win.
         if entry.number <= 0 or entry.name not in appends:
             appends[entry.name] = []
         appends[entry.name].append(entry)

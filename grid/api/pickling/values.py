@@ -173,6 +173,8 @@ class _PlainPickler(pickle.Pickler):
         self.saw_instances = True
         if isinstance(obj, BaseException) or type(obj) is object:
             raise pickle.PicklingError(f"a {type(obj).__name__} needs CloudPickler")
+        # Each returns None unless `obj` is its special case: a `Path`, a tensor or an array that
+        # shares memory, or a library's sentinel. `NotImplemented` selects the normal pickling.
         return reduce_path(obj) or self.arrays.reduce(obj) or reduce_constant(obj) or NotImplemented
 
 
@@ -225,7 +227,8 @@ def pickle_value(
         buffers.clear()
         refs.clear()
     try:
-        # Step 1. Empty `data` means that it is skipped.
+        # Step 1. It is skipped, which leaves `data` empty, if it would copy a large value, or if
+        # the previous value held instances (`table.saw_instances`), so that step 2 is likely.
         data = (
             b""
             if large or table.saw_instances
@@ -241,13 +244,14 @@ def pickle_value(
             pickler = _PlainPickler(sink, 5, buffer_callback=keep_in_band)
             pickler.arrays = joined or Arrays()
             pickler.dump(value)
+            # `join` returns True if some of the arrays overlap, which takes a second pass.
             if table.joins_arrays and not joined and pickler.arrays.join():
                 return pickle_value(value, table, large, pickler.arrays)
             # The byte `_ANY_GLOBAL` also occurs in plain data, such as the number 147, so record
             # whether the pickler really saw an instance.
             table.saw_instances = pickler.saw_instances
-            # A large pickle stays in parts, unless one needs the treatment below. `map` passes each
-            # part together with the one before it.
+            # A large pickle stays in parts, unless one names `__main__` or has a string for
+            # `relocatable`. `map` passes each part together with the one before it.
             if len(parts) > 1 and not any(map(_needs_attention, [b"", *parts], parts)):
                 return Pickled(parts, buffers, tuple(refs))
             data = b"".join(parts)
@@ -293,6 +297,7 @@ def _pickle_by_value(
     try:
         pickler.dump(value)
     except Exception:
+        # Give up if the value holds no exception object, or if a size limit was already set.
         if not pickler.exceptions or limit.part_bytes is not None:
             raise
         # The value contains an exception, and one of the exception's attributes may be unpicklable.

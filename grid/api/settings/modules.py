@@ -109,7 +109,9 @@ class Modules:
         object itself and overwrite it, so each comes with its contents from before that.
         """
         self._entered: object = None
-        """The state and the sources that `_applied` came from."""
+        """The pair (state, `SOURCES.sent`) that `_applied` came from. `SOURCES.sent` is the source
+        code of modules that the current caller has sent apart from the state.
+        """
         self._pool: object = None
         """The `pool` of the last call of `enter`."""
         self._latest_pool: object = None
@@ -145,13 +147,16 @@ class Modules:
         # Reloading doesn't reset a compiled module, so its first snapshot remains the baseline.
         if is_reloaded and compiled.is_compiled(module):
             return
+        # `SOURCES` remembers each module's code, and the names that it had before this reload.
         earlier_names = [*SOURCES.versions[name].values] if name in SOURCES.versions else []
         SOURCES.note(module, source)
         snapshots = self._take_snapshots(module)
         snapshot = snapshots[name]
         self._unlogged.append(name)
+        # When the outermost import ends, `_log` compares the other modules with their snapshots, to
+        # find what that import has changed in them. If the import is not fresh, those snapshots are
+        # from after it, so there is nothing to compare.
         if self._importing in ([], [name]):
-            # The snapshots show no change from before `import grid`, so comparing them is useless.
             others = {
                 owner: other
                 for owner, other in (list(self._imported.items()) if is_fresh else ())
@@ -171,16 +176,23 @@ class Modules:
             self._early.add(name)
         if self._applied is not None:
             self._applied.add(name)
+        # This records the `restype` and `argtypes` of the module's ctypes functions.
         PROTOTYPES.note(module, is_fresh)
         if self.on_own_import is not None:
             self.on_own_import()
 
     def _take_snapshots(self, module: types.ModuleType) -> dict[str, Snapshot]:
-        """Return snapshots of a module and of the classes that it defines, by owner."""
+        """Return snapshots of a module and of the classes that it defines, by owner.
+
+        An *owner* is a name such as "config" or "config:Model", and its *holder* is the module or
+        class itself. A `Target` is the pair (owner, attribute's name).
+        """
         snapshots = {}
         pending: list[tuple[str, Any]] = [(module.__name__, module)]
         for owner, holder in pending:
             snapshot = snapshots[owner] = Snapshot(holder, self.tracked)
+            # The parts are the objects inside the values. Each has a list of references, of which
+            # the first returns the original object.
             snapshot.find_parts()
             self._save_singletons(references[0]() for references in snapshot.parts.values())
             for key, value in snapshot.values.items():
@@ -238,6 +250,7 @@ class Modules:
         snapshot = self._imported.get(module)
         if snapshot is None or module in self._early:
             return False
+        # `data` holds the small mutable values that can be pickled.
         return id(snapshot.read(name)) in map(id, snapshot.data)
 
     def capture(self) -> bytes | None:
@@ -245,6 +258,7 @@ class Modules:
 
         Call `check_tracked` first, because this doesn't read the large values.
         """
+        # These changes are *undated*: we can't tell which imports came before them.
         undated = self._assigned_early() | _left_behind(self._imported)
         # A task passes on its caller's changes to the modules that this worker has not imported.
         received = self._applied.changes if self._applied else {}
@@ -290,6 +304,8 @@ class Modules:
         from grid.api.pickling import own_variables
         from grid.api.pickling.pickler import cloud_dumps
 
+        # A *set-up* is a function passed to `grid.setup`. Each worker runs it, and so has its own
+        # version of the values that it has left.
         set_up_values = {
             target: value
             for target, value in changes.items()
@@ -304,8 +320,11 @@ class Modules:
         imports = self._log.imports(changes, unobserved | undated, set_up_values)
         if not changes and not any(imports.values()):
             return None
-        # A worker keeps the values of its set-ups. Where the caller has an object from before a
-        # reload, the worker has the new one.
+        # An object's *origin* is the place that it had after an import. A worker updates its own
+        # object from that place, so those that it must not overwrite get no origin. They are the
+        # values of its set-ups, and the undated ones: where the caller has an object from before a
+        # reload, the worker has the new one. Each value of `origins` is ((target, path within its
+        # value), whether that target has changed in place).
         spared_ids = set(map(id, (undated | set_up_values).values()))
         origins = origins_of(changes, dict(self._imported), spared_ids)
         crcs = {
@@ -313,6 +332,8 @@ class Modules:
             for ((owner, name), _), _ in origins.values()
         }
         # After `lib.T[0] = 5; lib.T = []`, a default argument may be all that holds the old list.
+        # `unsent.covered` has the ids of such values, which needed no warning while a module's name
+        # led to them. The edit to the old list is not sent, so `uncover` reports it.
         for owner, name in (changes.keys() - set_up_values.keys()) if self.unsent.covered else ():
             snapshot = self._imported.get(owner)
             if snapshot and name in snapshot.checksums and (owner, name) not in crcs:
@@ -325,6 +346,7 @@ class Modules:
                 ):
                     self.unsent.uncover(old)
         self.changes_in_place |= any(is_changed for _, is_changed in origins.values())
+        # A task that makes calls of its own passes on its caller's history too.
         if self._applied is not None:
             crcs = self._applied.history.crcs | crcs
             imports |= self._applied.history.imports
@@ -438,8 +460,10 @@ class Modules:
         # Resetting the values between a pool's functions would make its initializer run again.
         if is_same_state and has_initializer and pool == self._pool:
             return
-        # Tasks may have added keys or attributes to those values, in code that runs only once, such
-        # as a lazy import. These stay until the caller changes something, or starts a new pool.
+        # Undoing also removes the keys and attributes that tasks have added to the caller's values.
+        # Code that runs only once, such as a lazy import, would not add them again. They are
+        # therefore put back below, unless the caller has changed something, or has started a new
+        # pool.
         is_repeated = is_same_state and pool in (None, self._latest_pool)
         contents_left_by_tasks = (
             self._applied.undo(wants_contents=is_repeated) if self._applied else []
@@ -462,7 +486,8 @@ class Modules:
             origins, imports, before_imports = pickle.loads(history[0])
             record = History(_load_origins(origins), imports, before_imports, crcs=history[1])
         # Unpickling the changes may import modules, which must find the values that they found in
-        # the caller. So `record.early` is applied meanwhile, and then gives way to all changes.
+        # the caller. `record.early` has the changes that the script made before an import (it is
+        # unrelated to `_early`). They apply while we unpickle, and then give way to all changes.
         self._applied = AppliedChanges(self._imported, record, self._log)
         self._applied.begin(record.early, {})
         changes, reloaded = pickle.loads(state) if state else ({}, {})
@@ -563,6 +588,7 @@ def _left_behind(imported: dict[str, Snapshot]) -> Changes:
     class the new code.
     """
     old_values: Changes = {}
+    # In the example, `borrowed` maps ("b", "f") to the module `a` and the name "f".
     for (name, key), (module, original) in list(SOURCES.borrowed.items()):
         old = vars(SOURCES.versions[name].module).get(key, MISSING)
         new = vars(module).get(original, old)

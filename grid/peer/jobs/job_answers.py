@@ -217,6 +217,7 @@ class JobAnswers:
         if isinstance(known_job, HostedJob) and known_job.output.outcome is None:
             if not params.get("replica"):
                 raise ControlError("not-leader", f"this peer does not run job {short_id(job, 12)}")
+            # `replica` is the open Raft replica of the job's log. A dormant job has none.
             if method == "cancel" and known_job.replica is not None:
                 self.check_cancel(known_job, asker, bool(params.get("force")))
                 # The asker still gets "not-leader" below, but the replica remembers the request.
@@ -272,8 +273,8 @@ class JobAnswers:
         if isinstance(run, ReplicatedRun):
             reasons = run.why_waiting()
             hosted = self.jobs.hosted.get(run.job)
-            # `run.search` is set if the job waits for a machine that can run its script, and not
-            # for its turn in the queue.
+            # In the `WAITING` phases, the job has not begun. `run.search` is set if it waits for a
+            # machine that can run its script, and not for its turn in the queue.
             if hosted and hosted.life.phase in WAITING and run.search is None and not run.is_ending:
                 reasons += why_queued(hosted, self.jobs, await self.machines(hosted, for_progress))
             if reasons:
@@ -407,6 +408,7 @@ class JobAnswers:
             answer.peers = sum(1 for tally in description.peers.values() if tally.executed)
         answer.leader = description.leader
         # The client detects a change of leader from `by`, which only the leader itself fills in.
+        # The epoch is the leader's term.
         answer.by = (
             f"{description.leader}:{description.epoch}"
             if description.leader == self.jobs.me.hex()
@@ -517,6 +519,7 @@ async def _verify_shown_output(output: JobOutput, history: str, params: QueryPar
         return verified
     # Each item is the hash of the bytes [lo, hi) of stdout or stderr, as the client showed them.
     for fd, lo, hi, digest in params.get("shown", ()):
+        # `end` is the position up to which an ordinary poll may read the stream.
         if hi > output.end(fd, {}) and output.outcome is None:
             return {**params, "stdout": -1, "stderr": -1}
         data = await trio.to_thread.run_sync(output.log(fd).read, lo, hi - lo)

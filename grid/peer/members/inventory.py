@@ -134,8 +134,10 @@ class Inventory:
                 _devices, slots.gpus.devices, abandon_on_cancel=True
             )
         tags = sorted(tag for tag in slots.tags if len(tag) <= TEXT_CHARS_MAX)[:TAGS_MAX]
+        # Each job that runs tasks on this machine has a runner.
         holders = [_holder(runner, slots) for runner in slots.runners]
-        # A granted reservation holds resources too. A `party` is (owner, job, priority).
+        # A reservation sets resources aside for a job, and holds them once it is granted. Its
+        # `party`, like a runner's, is (owner, job, priority).
         for reservation in slots.reservations.in_state(State.GRANTED):
             cpus, memory_bytes, gpus, _ = reservation.needs
             held_s = trio.current_time() - reservation.granted_s
@@ -216,7 +218,8 @@ class Inventory:
         """
         members_at_start = self._members()
         await self._refresh(self._slot_answers, REQUESTS_PER_S, COUNT_S)
-        # Begin with this machine's slots. `silent` collects the members that have never answered.
+        # Begin with this machine's slots, of which none is `working` while it rests. `silent`
+        # collects the members that have never answered.
         total = self.profile.slots.working
         silent = []
         members = self._members()

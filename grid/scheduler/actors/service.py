@@ -218,7 +218,9 @@ class Actors:
                 message.digest,
             )
             check_size(created)
+            # None opens a new stage, whose only task runs the actor.
             self.hosts.start(created, None)
+            # A `Parcel` is a pickled value. This one only names the blobs that the actor needs.
             self.publish(created, [wire.Parcel(b"", message.blobs)])
         link.post(wire.Reply(message.id, error, identity.hex()), b"")
 
@@ -240,8 +242,9 @@ class Actors:
             if caller_record is None and self.table.was_trimmed(origin.identity):
                 self._fail_dropped_answer(message)
                 return
-            # 2. The caller may have finished in an earlier run, and moved to a volume. `HEADER` is
-            # the pseudo-position under which a volume lists such a caller.
+            # 2. The caller may have finished in an earlier run, and moved to a volume. `may_have`
+            # returns the volumes that may hold a (path, position). `HEADER` is the pseudo-position
+            # under which a volume lists such a caller.
             if caller_record is None and self.record.volume_store.may_have((origin.path, HEADER)):
                 self._drain_after(link, partial(self._reload_caller, origin))
                 return
@@ -420,6 +423,7 @@ class Actors:
             "time, and a method ends only when its own calls have ended. Let the script or a task "
             "make one of these calls"
         )
+        # The answer has no value and no blobs, only an error: (kind, type, message, traceback).
         return wire.Parcel(b"", (), ("failed", "", text, ""))
 
     # ---- reruns that make other calls ----
@@ -442,6 +446,7 @@ class Actors:
     def _count_calls(self, identity: bytes, peer: bytes, stage_index: int, end: int) -> None:
         """Note that the caller's run on `peer` in this stage has made the calls below `end`."""
         if (caller := self.table.callers.get(identity)) is not None:
+            # `reached` maps (peer, stage) to the number of calls of that run. It is None if empty.
             call_counts = caller.reached = caller.reached or {}
             call_counts[peer, stage_index] = max(end, call_counts.get((peer, stage_index), 0))
 
@@ -552,8 +557,8 @@ class Actors:
     def _release(self, link: Link, positions: list[int]) -> None:
         """Send answers. A replayed script gets them in their recorded order among its results."""
         replayer = self.replayer
-        # An actor can't get a slot. Hold the answers back until the next `sweep`, and ask the task
-        # to give up its slot meanwhile.
+        # While an actor can't get a slot, hold a task's answers back until the next `sweep`.
+        # `ActorStalled` asks the task to give up its slot meanwhile.
         if self._is_starved and link is not self.script:
             link.held += positions
             link.post(wire.ActorStalled(), b"")

@@ -154,12 +154,14 @@ class CompactedRecord(JobRecord):
             superseded_tasks = RangeSet(
                 self._overlapping("lo, hi", stage, full_fragment.lo, full_fragment.hi)
             )
+            # `covered` returns the tasks for which a live stage has segments.
             superseded_tasks.update(covered(self.live[stage]) if stage in self.live else ())
             fragment = full_fragment.without(superseded_tasks)
             self._add_fragment(fragment)
             failed += len(fragment.failures)
             for done in fragment.results:
                 tallies[done.peer] += done.hi - done.lo
+        # Only the counts matter here. The -1 means that no first removed stage is recorded.
         self.compacted_counts = Dropped(-1, failed, tuple(tallies.items()))
 
     def _add_fragment(self, fragment: Fragment) -> None:
@@ -172,7 +174,8 @@ class CompactedRecord(JobRecord):
         self._fragment_tasks_max = max(self._fragment_tasks_max, fragment.hi - fragment.lo)
         usable = kept_count(results) + len(fragment.failures) if opened.parent is None else 0
         self.usable_total += usable
-        # The fragment tells the stage's `first` only if it has the whole segment from task 0 on.
+        # The fragment tells the stage's `first` only if it has the whole segment from task 0 on. It
+        # may have only the part [lo, hi) of a segment that had `count` tasks.
         first = None
         if segments and (segments[0].lo, segments[0].hi) == (0, segments[0].count):
             first = segments[0].count, segments[0].digest
@@ -189,6 +192,7 @@ class CompactedRecord(JobRecord):
             self.arguments += stored_arguments(segments)
             turns = [(done.turn, done.turn + done.hi - done.lo) for done in results]
             turns += [(failure.turn, failure.turn + 1) for failure in fragment.failures]
+            # A negative turn means that none was recorded.
             for lo, hi in RangeSet((turn, end) for turn, end in turns if turn >= 0):
                 self._query("INSERT OR IGNORE INTO turns VALUES (?, ?)", lo, hi)
 
@@ -265,7 +269,8 @@ class CompactedRecord(JobRecord):
         fragments = self.fragments(stage, lo, hi)
         live = self.live.get(stage)
         # Start from the stage's record in memory if it has any of these tasks. Otherwise start from
-        # an empty one, for which any fragment can supply the event that opened the stage.
+        # an empty one, for which any fragment can supply the event that opened the stage. `Names`
+        # numbers a record's blobs and peers. The view gets its own, so the job's doesn't grow.
         if live is not None and covered(live).touches(lo, hi):
             record = live.copy(Names())
         else:

@@ -79,9 +79,9 @@ _DECIMAL_POINT = re.compile(r"\.(?!\d{3}\s*$)|\b0\.|\d{4}\.")
 def guessed(name: str, only_times: bool = False, has_floats: bool = False) -> Any:
     """Return the field for a column of text whose type is to be decided for the whole table.
 
-    With `only_times`, the column can become a date or a time, but not a number or a boolean, unless
-    other rows have such values. `has_floats` says that some values were stored as floats, so their
-    points are decimal points.
+    `only_times` is for strings of JSON. The column can then become a date or a time, but not a
+    number or a boolean, unless other rows have such values. `has_floats` says that some values were
+    stored as floats, so their points are decimal points.
     """
     if only_times:
         guess = "times"
@@ -179,6 +179,8 @@ def rules_of(name: str, options: Options) -> Rules:
     patterns = [
         each for each in (column_option("timestampformat"), column_option("dateformat")) if each
     ]
+    # A `Calendar` is a notation of dates: an order of day, month and year, and a `strptime`
+    # pattern, which is "" unless a single format is demanded.
     user_calendars = [Calendar(times.order_of(each), each) for each in patterns]
     dates: tuple[Notation, ...] = () if is_used_as_text else notations.DATES
     # If the user's pattern fixes the order of day and month, no other order is guessed. Only the
@@ -202,7 +204,7 @@ class Evidence:
     are ruled out, so the column is text.
     """
     is_text: bool = False
-    """True if some rows came as text that is to be parsed."""
+    """True if some rows came as text that is to be parsed. The column may still get any type."""
     has_markers: bool = False
     """True if some block had nothing but markers of missing values, such as NA."""
     has_huge: bool = False
@@ -404,7 +406,7 @@ def examined_alone(
     ):
         return file_evidence
     # One value such as `2.5` proves that this file uses decimal points too. It can then adopt the
-    # share's evidence, with an example of its own.
+    # task's evidence, with an example of its own.
     is_plain = task_evidence.best == PLAIN and is_guessed(column)
     for text in values[: notations.TRIED_ROWS].to_pylist() if is_plain else ():
         if text and _DECIMAL_POINT.search(text):
@@ -422,7 +424,8 @@ def examined(
     """
     allowed = [each for each in rules.notations if known.kinds is None or each in known.kinds]
     # 1. Values that come with a type, such as JSON's numbers, need no parsing. They fit each
-    # notation in which plain values of that type keep their meaning.
+    # notation that `keeps` their type, which means that their plain spelling has the same meaning
+    # in it. For example, COMMA keeps integers, but not floats.
     if not is_guessed(column):
         if pa.types.is_null(values.type):
             return known, {}
