@@ -79,13 +79,13 @@ def _watch(
     client: Client,
     job: str,
     ask: Callable[[], Stream],
-    text: bytearray | None = None,
+    collected: bytearray | None = None,
     staging: Staging | None = None,
 ) -> Any:
     """Show the output and progress that the request `ask` brings, and return its final reply.
 
     If the peer restarts, the request is repeated, and the output that was shown is left out. If
-    `text` is given, the output is appended to it instead of being printed.
+    `collected` is given, the output is appended to it instead of being printed.
     """
     from cli.display.progress import Progress
 
@@ -102,14 +102,14 @@ def _watch(
     try:
         while True:
             try:
-                for name, data, body in stream:
-                    if name not in shown_bytes:
-                        progress.take(name, data)
+                for event, data, body in stream:
+                    if event not in shown_bytes:
+                        progress.take(event, data)
                         continue
                     offset = typed(Piece, data).offset
-                    if unseen := body[max(bytes_to_skip[name] - offset, 0) :]:
-                        shown_bytes[name] = offset + len(body)
-                        _log(name, shown_bytes[name] - len(unseen), unseen, text)
+                    if unseen := body[max(bytes_to_skip[event] - offset, 0) :]:
+                        shown_bytes[event] = offset + len(body)
+                        _log(event, shown_bytes[event] - len(unseen), unseen, collected)
                 return stream.result
             except ConnectionLost:
                 from cli.follow import reconnect
@@ -123,10 +123,10 @@ def _watch(
         progress.close()
 
 
-def _log(name: str, offset: int, body: bytes, text: bytearray | None) -> None:
-    """Print a piece of the stream `name` ("stdout" or "stderr"), or append it to `text`."""
-    if text is not None:
-        text += body
+def _log(name: str, offset: int, body: bytes, collected: bytearray | None) -> None:
+    """Print a piece of the stream `name` ("stdout" or "stderr"), or append it to `collected`."""
+    if collected is not None:
+        collected += body
     elif console.json:
         console.record(LogPiece(name, offset, body.decode("utf-8", "surrogateescape")))
     elif name == "stdout":
@@ -220,26 +220,26 @@ def folder_name(name: str, job: str) -> str:
     return f"{safe}-{short(job)}"
 
 
-def _result(selection: Selection, output: Path | None, now: bool, json: bool, job_id: str) -> int:
+def _result(selection: Selection, into: Path | None, now: bool, json: bool, job_id: str) -> int:
     """Carry out `grid result` for the job with the id `job_id`, and return its exit status."""
     client = selection.client
-    # With many jobs, each gets a subfolder of `output`. Only then does the JSON name a `folder`.
+    # With many jobs, each gets a subfolder of `into`. Only then does the JSON name a `folder`.
     folder: str | UnsetType = UNSET
     if selection.is_many:
         if not json:
             console.say(f"{selection.label(job_id)}:", "bold")
-        if output:
-            output /= folder_name(client.ask(Description, "show", job=job_id).name, job_id)
-            folder = str(output)
-    if now and output and _download_if_running(client, job_id, output, folder):
+        if into:
+            into /= folder_name(client.ask(Description, "show", job=job_id).name, job_id)
+            folder = str(into)
+    if now and into and _download_if_running(client, job_id, into, folder):
         return 0
     # Wait for the job and show its output. Meanwhile the peer downloads finished files into the
     # staging folder, for as long as the connection lasts. `ask` renews that after a reconnect.
     staging = None
-    if output:
+    if into:
         from cli.staging import Staging
 
-        staging = Staging(job_id, output)
+        staging = Staging(job_id, into)
 
     def ask() -> Stream:
         if staging:
@@ -247,9 +247,9 @@ def _result(selection: Selection, output: Path | None, now: bool, json: bool, jo
         return client.stream("result", job=job_id, stdout=True)
 
     # With `--json`, the output is collected for the record instead of being printed.
-    text = bytearray() if json else None
+    collected = bytearray() if json else None
     try:
-        answer = _watch(client, job_id, ask, text, staging)
+        answer = _watch(client, job_id, ask, collected, staging)
     except Exit:
         if staging:
             staging.mention()
@@ -258,19 +258,19 @@ def _result(selection: Selection, output: Path | None, now: bool, json: bool, jo
     outcome = typed(Result, answer)
     files = outcome.files
     status = status_of_outcome(outcome)
-    if files or json or output:
+    if files or json or into:
         # Imported here because it would take half the time of a job without files.
         from cli.download import FileList, fetch
-    if text is not None:
+    if collected is not None:
         named_files = [NamedFile(file.name, file.size) for file in FileList(client, job_id, files)]
-        stdout = text.decode("utf-8", "surrogateescape")
+        stdout = collected.decode("utf-8", "surrogateescape")
         console.record(OfJob(job_id), answer, Output(named_files, stdout, folder))
     else:
         if status or outcome.error:
             report_end(client, job_id, outcome)
             if not selection.is_many:
                 _point_to_stderr(job_id, outcome)
-        if files and output is None:
+        if files and into is None:
             file_list = FileList(client, job_id, files)
             console.say_line(
                 files_line(
@@ -279,8 +279,8 @@ def _result(selection: Selection, output: Path | None, now: bool, json: bool, jo
                     hint=f". To download: grid result {short(job_id)} -o .",
                 )
             )
-    if output is not None:
-        fetch(client, job_id, files, output)
+    if into is not None:
+        fetch(client, job_id, files, into)
         if not files:
             console.note("The job left no files.")
     if not json:

@@ -167,7 +167,7 @@ class _Client:
                 await _dismiss(self._stream, Error("protocol", text, VERSION_HINT))
                 return
 
-    async def _run(self, call: Call, connection: trio.CancelScope) -> None:
+    async def _run(self, call: Call, connection_scope: trio.CancelScope) -> None:
         try:
             call.params.check()
             await call.finish(await self._handler(call.method)(call))
@@ -179,7 +179,7 @@ class _Client:
         finally:
             self._open_requests -= 1
             if self._is_disconnected:
-                connection.cancel()
+                connection_scope.cancel()
 
     def _handler(self, method: str) -> Handler:
         handler = _release if method == "release" else self._handlers.get(method)

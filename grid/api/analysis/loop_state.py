@@ -143,8 +143,8 @@ class LoopState:
         for caller, line in traceback.walk_stack(frame):
             code = caller.f_code
             first_line, _, column, _ = position_of(code, caller.f_lasti)  # Each may be None.
-            place = first_line or line, column or 0
-            if source := loop_source.find_loop(code.co_filename, place, is_stream):
+            position = first_line or line, column or 0
+            if source := loop_source.find_loop(code.co_filename, position, is_stream):
                 self._state_referrers = _Scope(caller, source, is_stream).referring_to(initial)
                 self._await_loop(caller, source, resumed)
             if source or is_stream or not is_user_code(caller.f_globals.get("__name__")):

@@ -351,15 +351,15 @@ def put(
             for source, path in batch:
                 if path not in parts:
                     shutil.copyfile(source, staging_paths.setdefault(path, link.staging_path()))
-            names = tuple(
+            staged_names = tuple(
                 (path, os.path.basename(staging_path))
                 for path, staging_path in staging_paths.items()
             )
             copy_counts.append(
                 link.ask(
-                    file_requests.WritePacked(names, overwrite, parts)
+                    file_requests.WritePacked(staged_names, overwrite, parts)
                     if parts
-                    else file_requests.Write(names, overwrite)
+                    else file_requests.Write(staged_names, overwrite)
                 )
             )
         finally:

@@ -198,7 +198,7 @@ class MapStage(Stage):
         """Pickle and add one item, and send a page if one is due. Pickling errors propagate."""
         with self._lock:
             writer = self._writer
-            recorded_counts = self._cuts
+            cuts = self._cuts
             old_size = writer.size
             try:
                 writer.add(item)
@@ -209,12 +209,12 @@ class MapStage(Stage):
             if self._inputs is not None:
                 self._input_reads += self._inputs.of(self.sent, item)
             self.sent += 1
-            if not recorded_counts:
+            if not cuts:
                 is_full = writer.size >= SEGMENT_BYTES or writer.count >= SEGMENT_TASKS_MAX
             # In a replay, end the segment where the earlier run did, or sooner if it grows too
             # large: to twice the usual size, or by the usual size through this item alone.
             else:
-                is_full = writer.count >= recorded_counts[0] or writer.size >= min(
+                is_full = writer.count >= cuts[0] or writer.size >= min(
                     2 * SEGMENT_BYTES, old_size + SEGMENT_BYTES
                 )
             if is_full:
@@ -484,11 +484,11 @@ class MapStage(Stage):
                 lo = arrived.lo
                 skip = arrived.skip
                 data = open_results(self.session.requests, arrived.body, arrived.path)
-                files = {} if self._files_written else effects.in_segment(data)
+                effects_by_position = {} if self._files_written else effects.in_segment(data)
                 values = serialize.load_results(data, skip, skip + arrived.tasks)
                 del arrived, data
-                if files:
-                    yield self._with_files(values, files, skip, lo)
+                if effects_by_position:
+                    yield self._with_files(values, effects_by_position, skip, lo)
                 elif type(values) is list and type(values[0]) not in PLAIN:
                     # Popping each result drops our reference to it (see `PLAIN`).
                     values.reverse()
@@ -531,16 +531,20 @@ class MapStage(Stage):
         return arrived
 
     def _with_files(
-        self, values: Sequence[Any], files: dict[int, effects.TaskEffects], skip: int, lo: int
+        self,
+        values: Sequence[Any],
+        effects_by_position: dict[int, effects.TaskEffects],
+        skip: int,
+        lo: int,
     ) -> Iterable[Any]:
         """Yield each result after writing the files and the printed text of its task.
 
-        `files` is keyed by position in the segment. `values[0]` has the position `skip`, and
-        belongs to the task `lo`.
+        Positions count from the start of the batch's data. `values[0]` has the position `skip`,
+        and belongs to the task `lo`.
         """
         for offset, value in enumerate(values):
-            if offset + skip in files:
-                task_output.arrive(files[offset + skip], (self._call, lo + offset))
+            if offset + skip in effects_by_position:
+                task_output.arrive(effects_by_position[offset + skip], (self._call, lo + offset))
                 task_output.show((self._call, lo + offset))
             yield value
 

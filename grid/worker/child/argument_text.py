@@ -83,15 +83,15 @@ class ArgumentText:
         self._secrets = [form for form in forms if len(form) >= SECRET_CHARS_MIN]
         self._margin = max(map(len, forms), default=0)
 
-    def of_task(self, function: Callable[..., Any], kind: int, item: Any) -> str:
+    def of_task(self, function: Callable[..., Any], packing: int, item: Any) -> str:
         """Describe one task's arguments, or return "" if that fails.
 
-        `kind` says what `item` is: a tuple of arguments (`MANY`), a pair of args and kwargs
+        `packing` says what `item` is: a tuple of arguments (`MANY`), a pair of args and kwargs
         (`CALL`), or else the only argument.
         """
         try:
-            args, kwargs = (item, {}) if kind == segment_format.MANY else ((item,), {})
-            if kind == segment_format.CALL:
+            args, kwargs = (item, {}) if packing == segment_format.MANY else ((item,), {})
+            if packing == segment_format.CALL:
                 args, kwargs = item
             # Besides the extra item for "...", keep one for the function that `_apply` takes first.
             text = self._masked(self._call(function, args[: ITEMS_MAX + 2], kwargs or {}))

@@ -66,13 +66,15 @@ class WorkerAttempt(Attempt):
     the case when `--verify` runs a task again in order to watch everything that it does.
     """
 
-    def __init__(self, session: Session, prints: Prints, files: OpenFiles, may_save: bool) -> None:
+    def __init__(
+        self, session: Session, prints: Prints, open_files: OpenFiles, may_save: bool
+    ) -> None:
         super().__init__({})
         self.caller = session.caller
         self._session = session
         self._requests = session.requests
         self._prints = prints
-        self._open_files = files
+        self._open_files = open_files
         self._task = session.task
         self._stdout_at_resume = 0
         """The position in the task's stdout at `grid.resume`."""
@@ -160,17 +162,17 @@ class _File(NamedTuple):
 class _LoopFiles:
     """The files that a task has changed since it called `grid.resume`."""
 
-    def __init__(self, files: OpenFiles) -> None:
-        files.flush()
-        self._open_files = files
+    def __init__(self, open_files: OpenFiles) -> None:
+        open_files.flush()
+        self._open_files = open_files
         self._folder = folder.current
         self._root = self._folder.copy.root if self._folder is not None else ""
-        self._written_paths = files.of_task()
+        self._written_paths = open_files.of_task()
         """Maps each path that the task opens for writing to whether it has emptied the file."""
         self._emptied_before_resume = [
             path for path, empties in self._written_paths.items() if empties
         ]
-        self._streams_before_resume = set(files.files)
+        self._streams_before_resume = set(open_files.files)
         """The streams that were opened before `grid.resume`. The next attempt opens them again."""
         self._states_at_resume = self._changed_states()
         """The states of the files that had already changed at `grid.resume`, by name."""
@@ -184,13 +186,19 @@ class _LoopFiles:
     def _streams(self) -> dict[str, IO[Any]]:
         """Return the open streams that write to the files of a checkpoint, by path."""
         # Streams are matched with paths through their inodes, which a rename doesn't change.
-        paths = {
+        path_by_inode = {
             state.inode: path
             for path in (*self._outside_paths(), *self._open_inside_paths())
             if (state := changes.state_of(path)) is not None
         }
-        inodes = {os.fstat(stream.fileno()).st_ino: stream for stream in self._open_files.files}
-        return {path: inodes[inode] for inode, path in paths.items() if inode in inodes}
+        stream_by_inode = {
+            os.fstat(stream.fileno()).st_ino: stream for stream in self._open_files.files
+        }
+        return {
+            path: stream_by_inode[inode]
+            for inode, path in path_by_inode.items()
+            if inode in stream_by_inode
+        }
 
     def _open_inside_paths(self) -> list[str]:
         """Return the inside files that are open for writing, even without a Python stream."""
@@ -279,16 +287,22 @@ class _LoopFiles:
         }
         return inside, outside, positions
 
-    def _change(self, name: str, path: str, state: State | None, old: State | None) -> Change:
-        """Describe a file. If `old` is given, the task has only appended to that version."""
+    def _change(
+        self, name: str, path: str, state: State | None, appended_to: State | None
+    ) -> Change:
+        """Describe a file. `appended_to` is its earlier state if the task has only appended."""
         if state is None:
             return Change(name, REMOVED)
         if state.is_folder:
             return Change(name, FOLDER, state.mode)
         if state.is_link:
             return Change(name, LINK, state.mode, changes.target_of(path, self._root))
-        if old is not None and old.inode == state.inode and old.size <= state.size:
-            return Change(name, APPENDED, state.mode, changes.read(path, old.size))
+        if (
+            appended_to is not None
+            and appended_to.inode == state.inode
+            and appended_to.size <= state.size
+        ):
+            return Change(name, APPENDED, state.mode, changes.read(path, appended_to.size))
         time_ns = changes.explicit_mtime_ns(path, self._folder.copy.since_ns if self._folder else 0)
         return Change(name, WHOLE, state.mode, changes.read(path), time_ns=time_ns)
 

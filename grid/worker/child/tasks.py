@@ -93,13 +93,13 @@ class TaskLoop:
         channel: Channel,
         setup: wire.Setup,
         cell: memoryview,
-        take: Callable[[Any, Any], None],
+        handle_message: Callable[[Any, Any], None],
     ) -> None:
         """Prepare this process for running tasks.
 
         `cell` is the progress cell. Tasks may make grid calls of their own, such as `grid.map`, and
         `self.session` handles the peer's replies to those calls. The session passes every other
-        message from the peer to `take`.
+        message from the peer to `handle_message`.
         """
         self.loader = Loader()
         self._cell = cell
@@ -127,7 +127,7 @@ class TaskLoop:
         self._has_warned_of_journal = False
         opens.on_reread = self._warn_of_journal
         self.session = current.attach(
-            channel, setup, take, partial(_TaskSession, cell, self._cleanup_reasons)
+            channel, setup, handle_message, partial(_TaskSession, cell, self._cleanup_reasons)
         )
         self._open_files.running, self._open_files.spool = lambda: self.session.task, setup.spool
         self._attempt: WorkerAttempt | None = None
@@ -140,14 +140,14 @@ class TaskLoop:
 
         # Install the hooks through which a task asks for `_after_task`: for its prints, its
         # warnings and its changes to the process's settings.
-        def touched() -> None:
+        def note_process_change() -> None:
             self._cleanup_reasons.append("its process")
 
         self.prints = Prints(
             channel.send,
             lambda: self.session.task,
             lambda: self._cleanup_reasons.append("its prints"),
-            touched,
+            note_process_change,
             setup,
         )
         self.prints.install()
@@ -164,7 +164,7 @@ class TaskLoop:
         self.reporter = _reporter_for(setup)(
             self.session, self.prints, self._job_folder, self.stopwatch
         )
-        self._tidy = Tidy(self.prints, touched)
+        self._tidy = Tidy(self.prints, note_process_change)
         # Tasks run one at a time here, so a task may reuse a `grid.put` object that an earlier one
         # has loaded. The cache tells tasks apart by (bundle, index).
         cache.reuses, cache.running_task = True, lambda: (cell[2], cell[0])
@@ -398,8 +398,8 @@ class TaskLoop:
         if self._attempt is None and self._cell[0] >= 0:
             self._cleanup_reasons.append("its checkpoints")
             # A probe must see all that the task does, so it runs the task from its beginning.
-            is_kept = not self._is_probed
-            self._attempt = WorkerAttempt(self.session, self.prints, self._open_files, is_kept)
+            may_save = not self._is_probed
+            self._attempt = WorkerAttempt(self.session, self.prints, self._open_files, may_save)
         return self._attempt
 
     def _warn_of_journal(self, path: str) -> None:

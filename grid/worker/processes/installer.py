@@ -206,7 +206,7 @@ class Installer:
         if self.members is None:
             await self._from_index(pins, venv, python, {})
             return []
-        initial_listing = await trio.to_thread.run_sync(_entry_states, venv)
+        initial_states = await trio.to_thread.run_sync(_entry_states, venv)
 
         async def from_index(subset: list[Pin], defaults: Variables) -> None:
             try:
@@ -215,7 +215,7 @@ class Installer:
             except IndexFailed as error:
                 # As in `_install_ready_wheels`, uv may run again only if the environment is
                 # untouched.
-                if await trio.to_thread.run_sync(_entry_states, venv) != initial_listing:
+                if await trio.to_thread.run_sync(_entry_states, venv) != initial_states:
                     raise EnvironmentFailed(str(error)) from None
                 raise
 
@@ -265,7 +265,7 @@ class Installer:
         cache = work / (await tools.run([tools.uv_program(), "cache", "dir"], work, env)).strip()
         await trio.Path(cache).mkdir(parents=True, exist_ok=True)
         sandbox_argv = sandbox.read_only(writable=[cache, settings.folder, venv])
-        initial_listing = await trio.to_thread.run_sync(_entry_states, venv)
+        initial_states = await trio.to_thread.run_sync(_entry_states, venv)
         while True:
             if to_build and not self.builds:
                 remedy = (
@@ -277,26 +277,26 @@ class Installer:
                     f"and building it on {self.limits.name} requires network access"
                 )
                 raise EnvironmentFailed(f"{CANT_BUILD}{why}: {remedy}")
-            wheels = [pin for pin in pins if pin not in to_build]
+            to_try = [pin for pin in pins if pin not in to_build]
             try:
-                if wheels:
+                if to_try:
                     command = [
                         *sandbox_argv,
-                        *self._command(wheels, venv, has_credentials=True),
+                        *self._command(to_try, venv, has_credentials=True),
                         "--no-build",
                     ]
                     await tools.run(command, work, env, limits=self.build_limits)
             except EnvironmentFailed as error:
                 # uv names these packages only in its error's text.
                 names = _NO_WHEEL.findall(str(error))
-                without_wheel = [pin for pin in wheels if pin.name in names]
+                without_wheel = [pin for pin in to_try if pin.name in names]
                 # A malicious wheel could fake uv's message that a package has no wheel, and leave
                 # files that would run during the next attempt. Retry only if the environment is
                 # still untouched.
                 if (
                     not without_wheel
                     or len(to_build) >= SOURCES_MAX
-                    or await trio.to_thread.run_sync(_entry_states, venv) != initial_listing
+                    or await trio.to_thread.run_sync(_entry_states, venv) != initial_states
                 ):
                     raise
                 to_build += without_wheel

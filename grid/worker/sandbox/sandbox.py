@@ -188,8 +188,8 @@ class Sandbox:
         mounts += show(
             dict.fromkeys(path for program in programs for path in visible.program(program))
         )
-        gpus = visible.matching(visible.GPU_DEVICES) if gpu else []
-        mounts += show(visible.matching(visible.GPU_FILES) if gpus else ())
+        gpu_devices = visible.matching(visible.GPU_DEVICES) if gpu else []
+        mounts += show(visible.matching(visible.GPU_FILES) if gpu_devices else ())
         if temporary is not None:
             mounts.append(Mount(TMPDIR, Kind.LINK, str(temporary)))
             mounts.append(Mount(overlays.UPPER, Kind.WRITABLE, str(temporary.parent)))
@@ -207,7 +207,7 @@ class Sandbox:
         # A job that runs as root owns the devices, so the launcher must mount them read-only.
         devices: list[str] = []
         if os.geteuid() == 0:
-            devices = [*visible.DEVICES, *gpus]
+            devices = [*visible.DEVICES, *gpu_devices]
         seccomp_fd = anonymous_file("seccomp")
         try:
             refuses_setgid = self.has_writable_shares and not allows_setgid
@@ -217,8 +217,8 @@ class Sandbox:
                 options.append("--share-net")
             options += ["--seccomp", str(seccomp_fd), "--chdir", "/"]
             options += [
-                *_dev_options(gpus),
-                *_proc_options(bool(gpus)),
+                *_dev_options(gpu_devices),
+                *_proc_options(bool(gpu_devices)),
                 *layout.options,
                 "--remount-ro",
                 "/dev",
@@ -263,10 +263,10 @@ class Sandbox:
         system = "--ro-bind", "/", "/", "--dev", "/dev", "--proc", "/proc", "--remount-ro", "/proc"
         return [*_launcher(plan), self._bwrap, *ISOLATION, "--share-net", *system, *binds, "--"]
 
-    def _private_mounts(self, folder: Path, settings: dict[str, str]) -> Iterator[Mount]:
+    def _private_mounts(self, folder: Path, etc_files: dict[str, str]) -> Iterator[Mount]:
         """Yield mounts for new temporary and home folders, startup files and files in /etc.
 
-        `settings` maps the name of each file in /etc to its content.
+        `etc_files` maps the name of each file in /etc to its content.
         """
         (folder / "private").mkdir(parents=True, exist_ok=True)
         private_root = Path(tempfile.mkdtemp(dir=folder / "private"))
@@ -277,7 +277,7 @@ class Sandbox:
         for path in visible.STARTUP_FILES:
             (startup / os.path.basename(path)).touch()
         yield Mount(STARTUP, Kind.WRITABLE, str(startup))
-        for name, text in settings.items():
+        for name, text in etc_files.items():
             (private_root / name).write_bytes(os.fsencode(text))
             yield Mount(f"/etc/{name}", Kind.READ_ONLY, str(private_root / name))
 
@@ -292,14 +292,14 @@ def _launcher(plan: list[str], pid_max: int = 0, devices: Sequence[str] = ()) ->
     return [sys.executable, "-I", "-S", str(LAUNCHER), *numbers, *devices, *plan, "--"]
 
 
-def _dev_options(gpus: list[str]) -> Iterator[str]:
+def _dev_options(gpu_devices: list[str]) -> Iterator[str]:
     size = int(physical_bytes() * SHARED_MEMORY_SHARE)
     yield from ("--dev", "/dev", "--size", str(size), "--tmpfs", "/dev/shm")
-    for device in gpus:
+    for device in gpu_devices:
         yield from ("--dev-bind", device, device)
 
 
-def _proc_options(gpus: bool) -> Iterator[str]:
+def _proc_options(has_gpus: bool) -> Iterator[str]:
     """Yield the options that mount /proc read-only.
 
     It must be read-only because root can change kernel settings there without any capability.
@@ -315,10 +315,10 @@ def _proc_options(gpus: bool) -> Iterator[str]:
             os.geteuid() == 0 and stat.S_ISREG(mode) and not mode & stat.S_IROTH
         ):
             yield from ("--ro-bind", os.devnull, path)
-        elif gpus and not stat.S_ISLNK(mode):
+        elif has_gpus and not stat.S_ISLNK(mode):
             yield from ("--ro-bind", path, path)
     # CUDA must write its threads' names to /proc, so with GPUs /proc can't be read-only as a whole.
     # In that case, the loop above has protected the entries one by one, and has left the processes'
     # own folders writable.
-    if not gpus:
+    if not has_gpus:
         yield from ("--remount-ro", "/proc")
