@@ -70,6 +70,7 @@ def logs(
     with open_job(job) as (home, client, job_id):
         ask = partial(client.stream, "logs", job=job_id, follow=follow, stage=stage, index=index)
         outcome = typed(Logs, _watch(client, job_id, ask)).outcome
+        # `outcome` says how the job has ended. There is none while it runs, or for a task's log.
         if outcome and not json and (follow or outcome.state == "failed"):
             report_end(client, job_id, outcome)
             _offer_rerun(home, client, job_id, outcome)
@@ -85,7 +86,8 @@ def _watch(
     """Show the output and progress that the request `ask` brings, and return its final reply.
 
     If the peer restarts, the request is repeated, and the output that was shown is left out. If
-    `collected` is given, the output is appended to it instead of being printed.
+    `collected` is given, the output is appended to it instead of being printed. `staging` is a
+    download in progress, which the user is told how to continue if the peer stays away.
     """
     from cli.display.progress import Progress
 
@@ -93,6 +95,7 @@ def _watch(
         client.reopen()
         return ask()
 
+    # Draw only the temporary progress display, which leaves no lines among the job's output.
     progress = Progress(lasting=False)
     stream = ask()
     # `shown_bytes` is the offset up to which each stream was shown. A repeated request sends the
@@ -103,6 +106,7 @@ def _watch(
         while True:
             try:
                 for event, data, body in stream:
+                    # An event is a piece of "stdout" or "stderr", or else progress or a note.
                     if event not in shown_bytes:
                         progress.take(event, data)
                         continue
@@ -160,8 +164,9 @@ def wait(
             return client.stream("wait", job=job_id, timeout_s=left_s)
 
         answer = _watch(client, job_id, ask)
-        # All jobs share one deadline. If an earlier job has used up the time, the peer answers
-        # without looking at this one, so the list of jobs must tell whether it has ended.
+        # A `LIVE` state (pending or running) means that the wait has timed out. But all jobs share
+        # one deadline. If an earlier job has used up the time, the peer answers without looking at
+        # this one, so the list of jobs must tell whether it has ended.
         if selection.is_many and answer["state"] in LIVE:
             answer["state"] = states_at_deadline().get(job_id, "running")
             if answer["state"] not in LIVE:
@@ -183,6 +188,9 @@ def wait(
             _offer_rerun(selection.home, client, job_id, outcome)
         return status_of_outcome(outcome)
 
+    # `selection` holds the jobs that the command line names, and `is_many` unless that names
+    # exactly one. `each` calls a function for each job, and keeps its first result other than 0 as
+    # `status`.
     with select("wait", words, every, state) as selection:
         selection.each(wait_for)
     raise Exit(selection.status)
@@ -252,10 +260,12 @@ def _result(selection: Selection, into: Path | None, now: bool, json: bool, job_
         answer = _watch(client, job_id, ask, collected, staging)
     except Exit:
         if staging:
+            # Tell the user where the downloaded files are kept, and how to continue.
             staging.mention()
         raise
     see_files(client, job_id)
     outcome = typed(Result, answer)
+    # A long list of files arrives as references to its pages, which `FileList` downloads.
     files = outcome.files
     status = status_of_outcome(outcome)
     if files or json or into:
@@ -295,11 +305,13 @@ def _download_if_running(client: Client, job: str, into: Path, folder: str | Uns
     description = client.ask(Description, "show", job=job)
     if description.state not in ("pending", "running"):
         return False
+    # `in_place` is the user's folder in which a job with `--in-place` works directly.
     if description.in_place:
         text = f"job {short(job)} works in place, so its files are in {clean(description.in_place)}"
         raise UsageError(text, "open them there")
     named_files = [NamedFile(file.name, file.size) for file in fetch_now(client, job, into)]
     if console.json:
+        # The record has its usual fields, but there is no exit code, signal or error yet.
         console.record(
             OfJob(job), Ending(description.state, None, None, None), Output(named_files, "", folder)
         )
@@ -310,6 +322,7 @@ def _download_if_running(client: Client, job: str, into: Path, folder: str | Uns
 
 
 def _offer_rerun(home: Home, client: Client, job: str, outcome: Ending) -> None:
+    """If the job has not succeeded, print the commands that run it again."""
     if status_of_outcome(outcome):
         from cli.submitting.reruns import offer
 
@@ -352,6 +365,8 @@ def report_end(
             "the job has failed here without most of the machines that keep it, and may still be "
             f"running on those. When they are back, type: grid wait {short(job)}"
         )
+    # `error` is set if the grid has ended the job, as after a timeout. A script that fails by
+    # itself has only an exit code or a signal.
     if error := outcome.error:
         if label:
             error.message = f"{label}: {error.message}"
@@ -360,6 +375,7 @@ def report_end(
     console.say_line(
         end_line(label or description.name or f"job {short(job)}", outcome, description)
     )
+    # There is advice if the job has failed on a path in the user's folder or in a shared one.
     if advice := in_place_hint.hint(client, description):
         console.alert(advice)
     if output:
@@ -372,6 +388,7 @@ def report_end(
 
 def end_line(name: str, outcome: Ending, description: Description) -> Line:
     """Return the line that says how a job ended. `description` is the peer's answer to "show"."""
+    # A `Line` is a list of spans, each a pair of a text and its style.
     elapsed = time_taken(description)
     elapsed_span = (f" after {elapsed}" if elapsed else "", "")
     if outcome.state == "cancelled":

@@ -117,7 +117,9 @@ class Amendments:
 
     def is_revoked(self, chain: Chain) -> bool:
         """Return whether a revoked key or a void certificate invalidates the chain."""
-        # A break passes down the chain until a kept certificate, whose own key must not be revoked.
+        # Walk down from the root. A revoked issuer or a void certificate breaks the chain, and it
+        # stays broken until a `kept` certificate mends it. Being kept does not help a certificate
+        # whose own key is revoked. If nothing is revoked or void, the walk is skipped.
         broken = False
         for certificate in chain if self.revoked or self.void else ():
             broken = (
@@ -155,6 +157,7 @@ class Amendments:
 def _signed(
     grid: bytes, key: bytes, issuer: bytes, roles: int, owner: bytes, expires_s: int
 ) -> bytes:
+    """Return the bytes that a certificate's signature covers."""
     return encode((grid, key, issuer, roles, owner, expires_s))
 
 

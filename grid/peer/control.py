@@ -168,7 +168,9 @@ class _Client:
                 return
 
     async def _run(self, call: Call, connection_scope: trio.CancelScope) -> None:
+        """Serve one request. If a send has failed, end the whole connection afterwards."""
         try:
+            # This raises ControlError if a parameter has the wrong type.
             call.params.check()
             await call.finish(await self._handler(call.method)(call))
         # A fault in one command's handler must not stop the peer.
@@ -267,6 +269,7 @@ class Control:
             return
         self._clients += 1
         try:
+            # `contained` logs any exception instead of letting it stop the server.
             with contained("a command's connection"):
                 await _Client(stream, handlers).serve()
         finally:
@@ -288,6 +291,7 @@ async def _dismiss(stream: trio.SocketStream, error: Error) -> None:
     error. The remaining input is therefore read first.
     """
     with trio.move_on_after(DISMISS_TIMEOUT_S), contextlib.suppress(*UNREACHABLE):
+        # No request has the id 0. It marks an error that ends the whole connection.
         await stream.send_all(frames.encode(Reply(0, None, error)))
         await stream.send_eof()
         while await stream.receive_some(RECEIVE_BYTES):

@@ -111,6 +111,8 @@ class BranchChoice:
         """
         if peer == replica.leader or self._is_announced(peer, replica.job, replica.branch):
             return True
+        # `knows` is true for the peer that has enlisted the replica, and for the group's members
+        # since the last snapshot.
         return replica.knows(peer) and (
             replica.empty or peer == first_leader(replica.spec) or self._is_orphaned(replica)
         )
@@ -137,6 +139,8 @@ class BranchChoice:
 
     def _is_orphaned(self, replica: Replica) -> bool:
         """Return True if the replica has heard no leader yet, or none for `ORPHANED_S`."""
+        # `loop` runs the replica's Raft member. `heard_s` is the time at which that last heard from
+        # a leader, or was the leader.
         return not replica.loop.was_led or self.clock() - replica.loop.heard_s >= ORPHANED_S
 
     def check_first_enlist(
@@ -215,6 +219,7 @@ class BranchChoice:
     def beats(self, announced: Standing, replica: Replica) -> bool:
         """Return whether the `announced` history wins over the replica's history."""
         branch, _, _, has_ended = announced
+        # `has_ended` has three values: False, True and `MINORITY_FAILURE`.
         if branch.name == replica.branch.name or replica.empty or has_ended == MINORITY_FAILURE:
             return False
         if replica.loop.hears_leader():
@@ -222,11 +227,13 @@ class BranchChoice:
             # branch will learn this from the announcements of the group's leader, and will yield.
             must_stay = replica.branch.name in branch.ancestors
         else:
-            # An unconfirmed branch may be lost before it has enlisted this peer. Without its log,
-            # the peer would then help to confirm any other branch.
+            # An unconfirmed branch may be lost before it has enlisted this peer. Had the replica
+            # yielded, this peer would be left without any log. It would then help to confirm any
+            # other branch, even one that lacks entries whose output users have seen.
             must_stay = not branch.is_shown
         if not has_ended and (must_stay or may_lack(branch, replica)):
             return False
+        # `standing` describes the replica's own history in the form of an announcement.
         return wins(announced, standing(replica, self.knowledge))
 
     async def is_overtaken(self, replica: Replica) -> bool:
@@ -255,12 +262,14 @@ class BranchChoice:
             answer = await self.client.survey(
                 leader, Survey(replica.job, winner.name), SURVEY_TIMEOUT_S
             )
-            # If the job was announced as ended, the winner must confirm the end. Otherwise it must
-            # have a leader and a usable replica (an incarnation other than 0).
+            # If the job was announced as ended, the winner must confirm the end (`final`).
+            # Otherwise it must have a leader (`led`) and a usable replica (an incarnation other
+            # than 0).
             winner_exists = answer is not None and (
                 answer.final if has_ended else answer.led and answer.incarnation != 0
             )
-            # The leader of an ended job may be gone. Any peer with the outcome is then proof too.
+            # The leader of an ended job may be gone. It is then proof too if any connected peer
+            # knows that the job has ended (`holders`).
             if has_ended and not winner_exists:
                 winner_exists = bool(await self.client.holders(replica, SURVEY_TIMEOUT_S))
             # Compare again, because the replica may have found a leader during the requests.
@@ -298,6 +307,8 @@ def surveyed(held: Collection[Replica], asked: Survey, final: bool, steady: bool
         and candidate.loop.hears_leader()
         and (candidate is replica or candidate.job_state.outcome is None)
     ]
+    # In `job_state`, `outcome` is None until the job ends, and `provisional` is None unless the
+    # branch is unconfirmed.
     answer = Surveyed(
         0,  # This incarnation means "no usable replica".
         led=any(
@@ -314,8 +325,9 @@ def surveyed(held: Collection[Replica], asked: Survey, final: bool, steady: bool
     )
     if replica is None:
         return answer
-    # A replica that cannot write to its disk can neither vote nor store entries, so it counts as
-    # missing.
+    # A `stuck` replica cannot write to its disk. It can neither vote nor store entries, so it
+    # counts as missing. It still reports `final_end`, its last entry that may have been committed,
+    # because users may have seen the output up to there.
     if replica.stuck:
         term, index = replica.final_end
         return msgspec.structs.replace(answer, stuck=True, last_term=term, last_index=index)
@@ -349,4 +361,5 @@ def _is_preferred(one: Replica, other: Replica) -> bool:
         return not has_leader
     if one.branch.name in other.branch.ancestors:
         return has_leader
+    # `standing_branch` is the branch as other peers see it, with an up-to-date `is_shown`.
     return precedes(one.standing_branch, other.standing_branch)

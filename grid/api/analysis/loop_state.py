@@ -115,6 +115,7 @@ class _Variable(NamedTuple):
         """Return the present value, or `_UNBOUND`. `local` has the loop's local variables."""
         owner = local if self.owner is None else self.owner
         values = owner if type(owner) is dict else attributes_of(owner)
+        # `peek` replaces a lazy import with its target, if that is loaded already.
         return peek(values.get(self.key, _UNBOUND))
 
 
@@ -158,6 +159,7 @@ class LoopState:
         then. If it were saved unchecked, it would also stay the last one for good. We therefore
         trace these few statements, and stop before the loop runs.
         """
+        # `source.before` lists the statements from the one that calls `resume` up to the loop.
         if not source.before or sys.gettrace() is not None:
             # Either the loop's own head resumes, so we are there already, or a debugger owns the
             # trace function. With a debugger we must begin now, so the variables in the statements
@@ -183,7 +185,7 @@ class LoopState:
     def _begin(
         self, frame: FrameType, source: LoopSource, resumed: Any, unknown: Iterable[str] = ()
     ) -> None:
-        """Remember the first values of the loop's variables."""
+        """Remember the first values of the loop's variables, except for those in `unknown`."""
         self._code = frame.f_code
         scope = _Scope(frame, source, self._is_stream)
         self._watches = scope.watches(resumed, unknown)
@@ -245,6 +247,9 @@ class _Scope:
         self._walker = Walker(code)
         self._candidates: dict[tuple[int, str], _Variable] = {}
         """The variables to check, by the `id` of their owner and their key."""
+        # `words` gives the names of all variables and attributes in some code. `named` is similar,
+        # but omits the variables passed to `resume`. `reach` adds the names in the functions that
+        # those names lead to.
         self._reached_names = words(source.loop, *source.before)
         """The names in the loop, the statements before it, and the functions found so far. Of a
         user's module, only the variables with these names become candidates.
@@ -407,6 +412,8 @@ class _Scope:
         for variable in in_scope + candidates:
             value = variable.value(self.local)
             kind: type = type(value)
+            # Only the user's classes of plain data (`is_plain`) are split into attributes. Arrays,
+            # random generators and loggers, for example, are not.
             attributes = attributes_of(value) if is_own(kind) and is_plain(kind) else {}
             parts = [_Variable(f"{variable.name}.{key}", value, key) for key in attributes]
             # An object that is replaced, or loaded through its `__dict__`, is restored in full.
@@ -446,11 +453,13 @@ class _Scope:
         """
         read_paths: set[Path] = set()
         conditionally_assigned: list[Path] = []
+        # `is_certain` is false for a use in a branch that an iteration may skip.
         for path, binds, is_certain in ordered_uses:
             if not binds:
                 # If a branch reads what a branch has assigned, assume that it reads the new value.
                 if is_certain or path not in conditionally_assigned:
                     read_paths.add(path)
+                    # `path[:1]` is the variable that the path starts from, such as `model`.
                     self._add_candidate(self._variable(path[:1]))
             elif not is_certain:
                 conditionally_assigned.append(path)
@@ -489,6 +498,7 @@ class _Scope:
             for name in cloudpickle._extract_code_globals(code):
                 yield _Variable(name, namespace, name)
             for name in code.co_freevars:
+                # Is this closure variable a local variable of the loop's function?
                 if shares(self._code, code, name):
                     yield _Variable(name, None, name)
         elif type(part) is types.ModuleType and is_user_code(part.__name__):
@@ -510,6 +520,7 @@ class _Scope:
         if path[1:]:
             owner = self._value(path[:-1])
             owner = vars(owner) if type(owner) is types.ModuleType else owner
+            # An owner of None would mean a local variable, so `_UNBOUND` replaces it.
             return _Variable(".".join(path), _UNBOUND if owner is None else owner, path[-1])
         is_local = path[0] in code.co_varnames + code.co_cellvars + code.co_freevars
         owner = None if is_local and code.co_flags & OPTIMIZED else self._globals

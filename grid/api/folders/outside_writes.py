@@ -71,19 +71,23 @@ class Outside:
 
     def __init__(self) -> None:
         self.new: TaskEffects | None = None
-        """The notices and leftovers that a worker has yet to send to the caller of its tasks."""
+        """The notices and leftovers that a worker has yet to send to the caller of its tasks, or
+        None. `unsent` returns them for adding to, and `take` removes them.
+        """
         self.has_left_files = False
         """True once a task of this worker has changed a file in a private folder."""
         self.macos_results = 0
         """The number of results with `ON_MACOS` that this process has seen."""
         self._known: dict[tuple[bool, bool], set[Notice]] = {}
-        """The notices reported so far, keyed by (is about a folder, is about a machine)."""
+        """The notices reported so far, in three groups that `_add` tells apart."""
         self._setup: wire.Setup | None = None
         """The settings of this process's job. It is None until `begin`, and so in a program that
         uses `grid.connect()`.
         """
         self._private: Private | None = None
-        """The sandbox's private folders, or None if this process has no sandbox."""
+        """The sandbox's private folders, or None if this process has no sandbox. Its method `name`
+        returns a path's name, or "" for a path outside them. `roots` maps each folder to its name.
+        """
         self._journal: Journal | None = None
         """The watcher of the private folders. Only a worker in a sandbox has one."""
         self._leftovers: Leftovers | None = None
@@ -296,8 +300,8 @@ class Outside:
 
         Files in private folders have such names, which are the same on every machine.
         """
-        # `_private.roots` maps paths to names. Invert it, to find the sandbox's home. Every name
-        # outside the home is simply its path without the leading slash.
+        # Invert `_private.roots`, to find the sandbox's home. Every name outside the home is simply
+        # its path without the leading slash.
         roots = (
             {}
             if self._private is None
@@ -337,12 +341,15 @@ class Outside:
                 self.macos_results += 1
             else:
                 self._add(notice)
+        # `temporaries` are temporary files whose paths the script may have passed to a task. They
+        # are only forwarded here. `merging/temporary.py` handles them in the script.
         if self._is_worker and effects.temporaries:
             self.unsent().temporaries += effects.temporaries
         for leftover in effects.leftovers:
             if self._is_worker:
                 self.unsent().leftovers.append(leftover)
             else:
+                # A file from this process's own sandbox is here already, and needs no copy.
                 sandbox = self._private.sandbox.id if self._private else ""
                 # A leftover without a `version` reports that its file was removed.
                 self.leftovers(leftover.version is not None).arrive(leftover, sandbox, call)
@@ -360,8 +367,11 @@ class Outside:
         """Print a new notice or, in a worker, queue it for the next result."""
         if notice == DROPPED:
             self.note_loss(notice.text)
+        # There are three groups of notices, which are counted apart so that none crowds out the
+        # others. A notice with a `machine` has as its text a folder whose files stay on that
+        # machine. One that `is_about_machine` warns of a machine's configuration. The rest are
+        # plain warnings.
         limit = FOLDERS_MAX if notice.machine else WARNINGS_MAX
-        # Folders, machines and other warnings are counted apart, so that none crowd out others.
         reported = self._known.setdefault((bool(notice.machine), notice.is_about_machine), set())
         if notice in reported or len(reported) >= limit:
             return

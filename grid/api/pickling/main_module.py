@@ -65,6 +65,9 @@ _NAMED_TYPES = (
     typing.TypeVarTuple,
     getattr(typing, "TypeAliasType", typing.TypeVar),  # Python 3.12
 )
+"""The types whose objects carry their own name. `CACHE` is the type of a function with `lru_cache`,
+and `SENTINEL` is the built-in `sentinel`, or None before Python 3.15.
+"""
 
 
 CALLED, DEFINITIONS, DATA = (
@@ -129,6 +132,7 @@ class Script:
         self.rest = rest
         self.code = code
         self.module: TaskMain | None = None
+        """The module that a worker has built from this snapshot. It is not sent."""
 
     def __reduce__(self) -> Reduced:
         return _load_script, (self.attributes, self.names, self.rest, self.code)
@@ -206,8 +210,9 @@ class TaskMain(types.ModuleType):
         return _dict_of(self)
 
     def __getattr__(self, name: str) -> Any:
-        # A probe for a special name, such as `__path__`, loads nothing. The second call matters
-        # only if `load_rest` is already running, and is unpickling a value that needs a definition.
+        # A probe for a special name, such as `__path__`, loads nothing. `load_rest` returns at once
+        # if it is already running. It may then be unpickling a value that needs a definition, which
+        # is why `_load_definitions` is called too.
         if name[:2] != "__":
             self.load_rest()
             self._load_definitions()
@@ -313,8 +318,10 @@ def enter(script: Script) -> None:
 
 @contextlib.contextmanager
 def after_initializer() -> Iterator[None]:
-    """Let the functions and classes that an initializer may have changed keep their state while the
-    block loads further copies of them.
+    """Keep the `with` block's unpickling from resetting the script's functions and classes.
+
+    An executor's initializer may have changed them, and later pickles hold copies with the original
+    state. Setting `existing_ids` protects them in the same way as while the rest is loading.
     """
     module = current()
     if module is None or INITIALIZED not in _dict_of(module):
@@ -372,7 +379,8 @@ def name_of(thing: Any) -> str:
             # A user's `__reduce__` may raise anything.
             return ""
         return reduction if isinstance(reduction, str) and values.get(reduction) is thing else ""
-    # Rule out an object with state outside `__dict__`, and a sentinel that the script has imported.
+    # Rule out an object with state outside `__dict__` (it is not bare), and a sentinel that the
+    # script has only imported (it has a `constant_name` in another module).
     if not is_bare(thing) or constant_name(thing):
         return ""
     return next((name for name, value in values.items() if value is thing), "")
@@ -454,10 +462,10 @@ def explain(error: BaseException) -> None:
 
 
 def must_keep_state(thing: Any) -> bool:
-    """Return True if the `Rest` is being loaded and `thing` existed before that began.
+    """Return True if `thing` existed before the `Rest` or an `after_initializer` block began.
 
-    The `Rest` contains a second copy of such an object. The copy's state must not overwrite the
-    state that tasks are already using.
+    The pickle that is loading contains a second copy of such an object. The copy's state must not
+    overwrite the state that tasks are already using.
     """
     module = current()
     return (
@@ -503,7 +511,9 @@ def complete_if_needed() -> None:
 
 def settle_function(function: types.FunctionType, state: tuple[Namespace, Namespace]) -> None:
     """Restore the state of an unpickled function, unless `must_keep_state` protects it."""
-    _, slots = state  # As from `function_state.state_of`.
+    # The state is the function's `__dict__` and its `slots`, which hold its special attributes and
+    # the globals that were sent with it (see `function_state.state_of`).
+    _, slots = state
     needs_all_globals = slots.pop(NEEDS_ALL_GLOBALS.decode(), False)
     if must_keep_state(function):
         return

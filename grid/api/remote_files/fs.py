@@ -79,6 +79,8 @@ class Info(NamedTuple):
         """The range of a blob that is the file's content."""
         from grid.api.remote_files.extents import IN_CATALOGUE, Extent
 
+        # An extent is (blob, its size, offset, size, holders). `IN_CATALOGUE` stands in for the
+        # holders, because the catalogue knows them.
         return Extent(self.blob, self.pack_size or self.size, self.offset, self.size, IN_CATALOGUE)
 
     def digest(self) -> str:
@@ -120,6 +122,8 @@ class Info(NamedTuple):
 
 @functools.lru_cache(INDEXES_MAX)
 def _hashes(pack: str, size: int) -> dict[tuple[int, int], str]:
+    """Return the hash of each file in the blob `pack`, by the file's (offset, size)."""
+    # An `Info` without a path lets us read the whole pack as if it were one file.
     with Info("", size, pack).open() as file:
         return packs.read_hashes(file)
 
@@ -168,6 +172,7 @@ def error(number: int, path: str) -> OSError:
 
 def stat(path: str) -> Info:
     """Return the metadata of a file or folder. Raises FileNotFoundError if there is none."""
+    # Only the root can have an empty listing. It exists even without any files.
     return next(iter(_list(normal(path), 0)), Info(""))
 
 
@@ -190,6 +195,7 @@ def glob(pattern: str) -> Listing:
         return _list(pattern, -1)
     if has_magic(pattern):
         with contextlib.suppress(FileNotFoundError):
+            # List the folder before the first wildcard, and filter its files.
             listing = _list(split(pattern)[0], -1)
             matches = matcher(pattern)
             listing[:] = [info for info in listing if matches(info.path)]
@@ -207,12 +213,14 @@ def _list(path: str, depth: int) -> Listing:
         listing = Listing()
         cursor = ""
         shared_fields: dict[tuple[Any, ...], list[Any]] = {}
+        # `cursor` says where the next page begins. It is "" before the first page and after the
+        # last. The second argument of `ask` is only the path to name in an error.
         while cursor or not listing:
             rows, cursor, listing.stale = link.ask(file_requests.List(path, depth, cursor), path)
             if not rows:
                 break
-            # The files of a pack share their blob, time and holders, which saves much memory.
-            # These are `row[2:5]`, and rows with the same blob and time reuse the first's objects.
+            # `row[2:5]` is (blob, time, holders), which the files of a pack have in common. Rows
+            # with the same blob and time reuse the first one's objects, to save memory.
             listing.extend(
                 Info(*row[:2], *shared_fields.setdefault(tuple(row[2:4]), row[2:5]), *row[5:])
                 for row in rows
@@ -266,6 +274,7 @@ class Upload(io.BufferedWriter):
         self._handling = sys.exception()
         """The exception that was being handled when the file was opened. `close` ignores it."""
         self._staged = link.staging_path()
+        """The local temporary file that receives the content. The peer takes it from there."""
         # Open by descriptor, so that the file's `name` attribute is not a path. Otherwise pandas
         # would bypass this object and write directly to that path.
         super().__init__(
@@ -278,7 +287,7 @@ class Upload(io.BufferedWriter):
             return
         # A file must be discarded if an exception ends its `with` block, but a wrapper such as
         # TextIOWrapper just calls `close` in that case. We therefore check for an exception that
-        # was raised since the file was opened.
+        # was raised since the file was opened. `sys.exit(0)` and GeneratorExit are no failures.
         raised = sys.exception()
         failed = (
             raised.code
@@ -372,6 +381,7 @@ def put(
 
 def check_packs() -> None:
     """Raise OSError, with advice, unless all the machines concerned can handle packed files."""
+    # A write of no files changes nothing, but fails if a machine's release is too old for packs.
     link.ask(file_requests.WritePacked((), overwrite=True, parts={}))
 
 

@@ -166,6 +166,8 @@ class MapStage(Stage):
         self._files_error: GridError | None = None
         """The error that occurred while the files of unread results were being written, if any."""
         self._first_failure: Outcome | None = None
+        # This sends the function and announces the stage, which gets its `number`. `kind` says how
+        # each item holds its call's arguments (see `segment_format`).
         super().__init__(session, function, iterables, name, ordered, options, kind)
         session.stages.maps.add(self)
         self._cuts = session.stages.recorded_cuts.take(name, ordered)
@@ -206,6 +208,7 @@ class MapStage(Stage):
                 unsendable.note_argument(error, {f"items[{self.sent}]": item})
                 raise
             # Note the input files that the item names, so that its task can run near them.
+            # `_inputs` finds those, and is None if such hints would not help.
             if self._inputs is not None:
                 self._input_reads += self._inputs.of(self.sent, item)
             self.sent += 1
@@ -283,7 +286,8 @@ class MapStage(Stage):
         with self._lock:
             if self.over or not (self._segments or self._writer.count):
                 return
-            # A segment of several buffers may refer to large arguments without copying them.
+            # Each of `_segments` is (buffers, bytes, number of tasks, needed blobs). A segment of
+            # several buffers may refer to large arguments without copying them.
             last_buffers = self._segments[-1][0] if self._segments else ()
             shares_memory = len(last_buffers) > 1
             if self.held and not shares_memory:
@@ -303,10 +307,14 @@ class MapStage(Stage):
         A replayed script fetches the recorded arguments and results of its next small maps in
         advance, to save a round trip for each (see `previews.py`). If this map's first page is also
         its last, and has exactly the recorded arguments, we deliver those results ourselves.
+
+        `final` means that no more tasks will follow. The open segment is normally cut and sent too,
+        but in a replay `cut=False` leaves it open to reach its recorded size.
         """
         session = self.session
         previews = self.session.stages.previews
         # Only the first page of a map in a replayed script can have been prefetched.
+        # `session.worker` means that a task has made this map, and not the script.
         if self.flushed or session.worker or not session.setup.replay:
             super()._send_page(final, cut)
             return
@@ -317,8 +325,9 @@ class MapStage(Stage):
             if len(self._segments) == 1 and self._segment_bytes <= SEGMENT_BYTES:
                 buffers, _, _, _ = self._segments[0]
                 arguments = b"".join(buffers)
-        # `take` is called even without `arguments`, because it must drop its prefetched maps before
-        # the peer handles one itself.
+        # `take` returns the recorded map if it has this function (`_lease`) and these arguments. It
+        # is called even without `arguments`: the peer will then look this map up itself, so the
+        # maps that were prefetched must be dropped.
         with preview.lock:
             if (recorded_map := preview.take(session, self.number, self._lease, arguments)) is None:
                 super()._send_page(final, cut)
@@ -387,7 +396,9 @@ class MapStage(Stage):
         if self.total is not None and self._settled >= self.total and not self.over:
             self.over = True
             self.session.stages.remove(self)
-            # If the caller never reads, `finish` must still report the errors and write the files.
+            # `reading` is true once the caller has asked for a result. If it never does, `finish`
+            # must still report the errors and write the files, so the session remembers the stage
+            # until then. `_batches` makes it forget the stage.
             if (self._first_failure or self._has_files) and not self.reading:
                 self.session.stages.remember(self, self._has_files)
 
@@ -468,6 +479,7 @@ class MapStage(Stage):
                     break
                 if arrived.error is not None:
                     self._write_effects(arrived)
+                    # `load` unpickles the outcome as a pair (value, error).
                     error = arrived.error.load(arrived.lo)[1]
                     assert error is not None
                     if self._return_exceptions and isinstance(error, Exception):
@@ -477,13 +489,15 @@ class MapStage(Stage):
                     if isinstance(error, StopIteration) and not self.may_stop_early:
                         raise RuntimeError("a task raised StopIteration") from error
                     # The error is raised when `Results` iterates over this batch, so the traceback
-                    # doesn't include this generator.
+                    # doesn't include this generator. `adopt` chains it to any exception that the
+                    # caller is handling, as after a local call.
                     yield map(exceptions.throw, (exceptions.adopt(error),))
                     return
                 # Each `del` below keeps this suspended generator from holding on to large results.
                 lo = arrived.lo
                 skip = arrived.skip
                 data = open_results(self.session.requests, arrived.body, arrived.path)
+                # A task's *effects* are the files that it wrote and the text that it printed.
                 effects_by_position = {} if self._files_written else effects.in_segment(data)
                 values = serialize.load_results(data, skip, skip + arrived.tasks)
                 del arrived, data
@@ -544,6 +558,7 @@ class MapStage(Stage):
         """
         for offset, value in enumerate(values):
             if offset + skip in effects_by_position:
+                # `arrive` writes the files and keeps the text, which `show` then prints.
                 task_output.arrive(effects_by_position[offset + skip], (self._call, lo + offset))
                 task_output.show((self._call, lo + offset))
             yield value
@@ -554,7 +569,7 @@ class MapStage(Stage):
             task_output.show(key)
 
     def _arrive_files(self, arrived: Arrived) -> list[changes.Key]:
-        """Write the files of the tasks in `arrived`.
+        """Write the files of the tasks in `arrived`, and keep their text for `task_output.show`.
 
         Return a key for each task that has files or printed text. The key holds this map's position
         among the process's calls to the grid, and the task's index in the map.

@@ -82,6 +82,7 @@ class ArgumentText:
         # These forms are long enough to be masked inside other text too.
         self._secrets = [form for form in forms if len(form) >= SECRET_CHARS_MIN]
         self._margin = max(map(len, forms), default=0)
+        """The longest form's length, and so the farthest that a secret can reach beyond a cut."""
 
     def of_task(self, function: Callable[..., Any], packing: int, item: Any) -> str:
         """Describe one task's arguments, or return "" if that fails.
@@ -93,7 +94,8 @@ class ArgumentText:
             args, kwargs = (item, {}) if packing == segment_format.MANY else ((item,), {})
             if packing == segment_format.CALL:
                 args, kwargs = item
-            # Besides the extra item for "...", keep one for the function that `_apply` takes first.
+            # Keep two more arguments than are shown: one makes `_parts` add "...", and the first
+            # may be the user's function, which `_call` removes with its wrapper.
             text = self._masked(self._call(function, args[: ITEMS_MAX + 2], kwargs or {}))
         # The worker may be out of memory, for example. The task matters more than its description.
         except Exception:
@@ -128,6 +130,7 @@ class ArgumentText:
         if name == "grid.api.actors.serving.serve":
             return "(...)"  # The constructor's arguments are still pickled.
         if name in ("grid.api.commands.task.run", "grid.api.commands.records.run"):
+            # The last argument describes the command. `shown` is its words, for display.
             words = plan.read_call(args[-1]).shown
             command = shlex.join(map(self._ends, words[:CHARS_MAX]))
             return f"({_shortened(command, CHARS_MAX - 2)})"

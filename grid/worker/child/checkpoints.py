@@ -69,6 +69,8 @@ class WorkerAttempt(Attempt):
     def __init__(
         self, session: Session, prints: Prints, open_files: OpenFiles, may_save: bool
     ) -> None:
+        # The base class keeps `saved`, the last checkpoint of each of the task's loops, by the
+        # loop's number. It also saves the counts of the task's grid calls, which `caller` holds.
         super().__init__({})
         self.caller = session.caller
         self._session = session
@@ -76,6 +78,7 @@ class WorkerAttempt(Attempt):
         self._prints = prints
         self._open_files = open_files
         self._task = session.task
+        """The task's (stage, index, attempt)."""
         self._stdout_at_resume = 0
         """The position in the task's stdout at `grid.resume`."""
         self._loop_files: _LoopFiles | None = None
@@ -90,8 +93,9 @@ class WorkerAttempt(Attempt):
             self._is_saving = reply.text == wire.SAVES
             _warn(reply.warning)
             if reply.path:
-                # A recorded result is reused only while the files that its task has read are
-                # unchanged. We haven't seen which the earlier attempt read, so all of them count.
+                # `touches` records which files a task reads, because its result is reused only
+                # while those are unchanged. We haven't seen which the earlier attempt read, so
+                # `give_up` makes all of them count.
                 touches.current.give_up()
                 # The file holds (random bytes, loops), as `_send` wrote it.
                 _, loops = pickle.loads(serialize.map_file(reply.path, private=False))
@@ -99,6 +103,7 @@ class WorkerAttempt(Attempt):
                 session.requests.unlink(reply.path)
 
     def resume(self, place: str, state: Any) -> Any:
+        """Begin a loop. `place` is the function and line that call `grid.resume`."""
         self._stdout_at_resume = self._prints.mark()
         self._loop_files = _LoopFiles(self._open_files) if self._is_saving else None
         return super().resume(place, state)
@@ -112,7 +117,8 @@ class WorkerAttempt(Attempt):
         """Return (printed text, changed files) since `grid.resume`, or None if nothing is kept."""
         if self._loop_files is None:
             return None
-        # The job's folder may have another path in the next attempt, also in the printed text.
+        # The job's folder may have another path in the next attempt. Output that mentions it is
+        # therefore saved as a str, in which the path gets rewritten. Other output stays bytes.
         return paths.relocatable_text(
             self._prints.since(self._stdout_at_resume)
         ), self._loop_files.save()
@@ -270,6 +276,8 @@ class _LoopFiles:
                 appends = all_flags & (os.O_APPEND | os.O_TRUNC | os.O_RDWR) == os.O_APPEND
             else:
                 appends = path in streams and "a" in streams[path].mode
+            # `since_task` has each file's inotify events since the last task's files were
+            # collected. `READ_FIRST` means that the first event was a read.
             was_read = bool(self._folder.copy.since_task.get(name, 0) & watcher.READ_FIRST)
             change = self._change(name, path, state, state_at_resume if appends else None)
             inside.append(tuple(_File(change, flags, path in opens.missing, was_read)))
@@ -303,6 +311,8 @@ class _LoopFiles:
             and appended_to.size <= state.size
         ):
             return Change(name, APPENDED, state.mode, changes.read(path, appended_to.size))
+        # Keep the modification time only if a program has set it, as `shutil.copy2` does. A plain
+        # write gives a time of at least `since_ns`, and `time_ns` is then 0.
         time_ns = changes.explicit_mtime_ns(path, self._folder.copy.since_ns if self._folder else 0)
         return Change(name, WHOLE, state.mode, changes.read(path), time_ns=time_ns)
 

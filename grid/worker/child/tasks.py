@@ -125,10 +125,13 @@ class TaskLoop:
         self._job_folder = folder.current
         """This worker's private copy of the job's folder, or None if it has none."""
         self._has_warned_of_journal = False
+        # `opens` calls this when a task reads a file again after appending to it.
         opens.on_reread = self._warn_of_journal
         self.session = current.attach(
             channel, setup, handle_message, partial(_TaskSession, cell, self._cleanup_reasons)
         )
+        # `_open_files` needs to know which task is running, and to ignore the grid's own files,
+        # which are in the folder `spool`.
         self._open_files.running, self._open_files.spool = lambda: self.session.task, setup.spool
         self._attempt: WorkerAttempt | None = None
         """The running task's access to its checkpoints. It is created on first use."""
@@ -156,7 +159,9 @@ class TaskLoop:
             lambda: cell[0] >= 0, lambda: self._cleanup_reasons.append("its warnings")
         )
         warning_hooks.forward = self._warnings.add
-        # The trace shows the tasks' arguments, and must not show the values of secret variables.
+        # The trace shows the tasks' arguments, and must not show the values of the secret
+        # (`sealed`) variables. `setup.code` is "" unless this worker has its own copy of the job's
+        # files.
         secrets = [setup.env[name] for name in setup.sealed]
         self._argument_text = ArgumentText(secrets, setup.workdir if setup.code else "")
         self.stopwatch = Stopwatch(cell, self._describe_task if setup.traces else None)
@@ -173,7 +178,8 @@ class TaskLoop:
         self._seeder.watch(lambda: self._seeder.of(self.session.seed_stage, self.session.task[1]))
 
     def _describe_task(self, message: wire.Slow) -> None:
-        # The peer needs the description of an ended task only together with the task's report.
+        # The peer needs the description of an ended task only together with the task's report, so
+        # `defer` holds it back until the next message.
         channel = self.session.channel
         (channel.defer if message.has_ended else channel.send)(message)
 
@@ -209,12 +215,14 @@ class TaskLoop:
         reporter.begin(run)
         # A bundle that has been both claimed and recalled runs only its first task.
         if self._recall[1] >= run.bundle:
+            # `give_back` returns the tasks from this index on to the peer.
             reporter.give_back(run.lo + 1)
         # Collect output from threads and programs that earlier tasks have left running.
         if not self.prints.is_quiet():
             reporter.take_prints(run.lo)
         # Unpickling can run user code, which is attributed to the bundle's first task.
         self.session.task = (run.stage, run.lo, run.attempt)
+        # The tasks' seeds derive from the stage's number, unless the peer names another number.
         self.session.seed_stage = run.seed or run.stage
         # The peer may allow tasks to share a `grid.put` object that is checked for changes only
         # after they have run.
@@ -223,6 +231,7 @@ class TaskLoop:
         try:
             loaded = self._load(run)
         except OutdatedWorkerError:
+            # The function needs the job's modules in a state that only a new worker can give it.
             self.session.channel.send(wire.Outdated())
             self._flush_and_exit()
         except BaseException as error:
@@ -236,8 +245,10 @@ class TaskLoop:
         # 2. Load the arguments.
         try:
             # A call with futures as arguments must see the files that their tasks wrote. Unpickling
-            # lists those in `inherited`, and `enter_inherited` puts them over the caller's files.
+            # lists those in `inherited`. `enter_inherited` puts them over the caller's files, which
+            # the function's `states` list under `folder.ASPECT.name`.
             folder.inherited.clear()
+            # `call(item)` runs one task, and `items` has one item for each task.
             call, items, kind = self.loader.arguments(run, body, loaded.function)
             if self._job_folder is not None:
                 folder.enter_inherited(loaded.states.get(folder.ASPECT.name) or ())
@@ -258,14 +269,17 @@ class TaskLoop:
             outside_writes.current.skip()
         initializers.on_end = partial(self._after_initializer, loaded)
         # The guard detects lost updates: a task changes its own copy of some data, and the script
-        # expects to see that change.
+        # expects to see that change. `around` adds that check. `seeding` reseeds the script's own
+        # random generators before each task.
         if loaded.guard is not None:
             call = loaded.guard.around(loaded.guard.seeding(call, self._seed_of), len(items))
-        # Warnings normally travel with a task's files. A worker without a copy of the job's folder
+        # The grid's warnings come from the guard, or already wait in `outside_writes.current.new`.
+        # They normally travel with a task's files. A worker without a copy of the job's folder
         # sends no files, so it must look for warnings after each task.
         may_warn = loaded.guard is not None or outside_writes.current.new is not None
         if may_warn and self._job_folder is None:
             call = partial(self._with_warnings, call)
+        # Clean up if loading has triggered a hook, imported a module or printed (`noted`).
         if self._cleanup_reasons or len(sys.modules) != self._module_count or self.prints.noted:
             self._module_count = len(sys.modules)
             # Discard any text that set-ups and newly imported modules have printed. The script has
@@ -283,8 +297,10 @@ class TaskLoop:
         self._cell[3] = last = reporter.taken_until - 1
         self.session.task = (run.stage, last, run.attempt)
         self._cell[0] = -1
+        # `printed=False` skips another check for text on stdout, which `_run_all` has collected.
         reporter.flush(printed=False)
         # The rest comes after the last result has been sent, so that the result is not delayed.
+        # `_tidy.due` is true if tasks have changed the process's settings.
         self.stopwatch.close()
         if self._tidy.due:
             self._restore_process()
@@ -341,6 +357,7 @@ class TaskLoop:
                     cell[0] = index - 1
                     reporter.give_back(index)
                     break
+                # The seeder is `active` once a module with a random generator is imported.
                 if seeder.active:
                     self._before_task(index)
                 try:
@@ -428,7 +445,7 @@ class TaskLoop:
         return value
 
     def _attach_warnings(self) -> None:
-        """Send new warnings with the running task's result. In a job, `take_files` does that."""
+        """Send new warnings with the running task's result, unless they will go with its files."""
         if self._job_folder is None and outside_writes.current.new:
             self.reporter.attach(self._cell[0], outside_writes.current.take())
 
@@ -464,6 +481,8 @@ class TaskLoop:
         if current.is_forked():
             self._exit_fork(error)
         try:
+            # Wait for the task's threads. With a copy of the job's folder, also warn of
+            # subprocesses that are still running, whose files would come too late.
             tidy.finish(self._job_folder is not None)
             if self.session.nested:
                 self.session.finish_task(error)

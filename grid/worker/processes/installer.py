@@ -137,6 +137,10 @@ class Installer:
         command += ["--no-deps", "--no-compile-bytecode", "--link-mode", "copy"]
         command.append(requirement or f"{OWN_PACKAGE}=={metadata.version(OWN_PACKAGE)}")
 
+        # `members.try_index` passes `defaults`, variables that make uv give up soon, and catches
+        # IndexFailed. `recognized` turns an error of uv into that if it is about the index. The
+        # settings are kept in the cache of environments, two levels above `venv`, which no job may
+        # read.
         async def install(defaults: Variables) -> None:
             async with uv_settings.for_installs(venv.parent.parent) as settings:
                 with IndexFailed.recognized():
@@ -150,9 +154,11 @@ class Installer:
         `wheels` are those that travel with the job. Raises EnvironmentFailed if the installation
         fails or is unsafe, PeerError if a wheel can't be fetched, and OSError if the disk fails.
         """
+        # Only without a sandbox may the lock have URLs of this machine's files.
         pins = requirements(lock_text, local_files=self.sandbox is None)
         if not pins:
             return
+        # This is the interpreter outside `venv`, which a sandbox must show for `venv` to work.
         python = os.readlink(venv / "bin/python")
         # 1. Divide the pins into those that the job's own wheels satisfy on this platform
         # (`target`), and those that must come from the index.
@@ -167,6 +173,7 @@ class Installer:
         try:
             from_members = await self._from_index_or_members(plan.from_index, venv, python)
         except EnvironmentFailed as error:
+            # If a wheel of the job does not fit this machine, the error says that too.
             raise plan.explain(error) from None
         await self._from_wheels(plan.from_wheels, from_members, venv, python)
         if (
@@ -213,8 +220,9 @@ class Installer:
                 with IndexFailed.recognized():
                     await self._from_index(subset, venv, python, defaults)
             except IndexFailed as error:
-                # As in `_install_ready_wheels`, uv may run again only if the environment is
-                # untouched.
+                # After IndexFailed, uv may run again with credentials, and would run any code that
+                # a package has left. If the environment has changed, we therefore raise an error
+                # that ends the installation.
                 if await trio.to_thread.run_sync(_entry_states, venv) != initial_states:
                     raise EnvironmentFailed(str(error)) from None
                 raise
@@ -377,6 +385,7 @@ class Installer:
 
 def _index_variables(machine_indexes: indexes.Indexes) -> dict[str, str]:
     """Return variables that name the machine's indexes, for a sandbox that lacks its files."""
+    # `extra` also has folders of wheels (`links`), which are not indexes.
     extra = [
         url
         for url in machine_indexes.extra

@@ -79,7 +79,10 @@ class Sandbox:
         self._bwrap = bwrap
         self.shares = tuple(shares)
         self._accounts = visible.accounts()
-        # Symbolic links are resolved only once, here, before any job could have changed them.
+        """The texts of a minimal /etc/passwd and /etc/group, by file name."""
+        # `visible` lists paths of this machine. `show` makes mounts of those that exist, which are
+        # read-only unless it is given another `Kind`. It also resolves symbolic links, which for
+        # these paths happens only here, before any job could have changed them.
         self._mounts = [
             *show(
                 dict.fromkeys(
@@ -120,6 +123,8 @@ class Sandbox:
 
     def variables(self, outside: dict[str, str], python: str) -> dict[str, str]:
         """Adapt a job's environment variables to the sandbox. `python` is the job's interpreter."""
+        # The wrapper scripts ("shims") of a version manager such as pyenv don't work in the
+        # sandbox, so the interpreter's folder takes their place in PATH.
         path = [
             os.path.dirname(python) if visible.is_shims(each) else each
             for each in outside["PATH"].split(os.pathsep)
@@ -203,6 +208,8 @@ class Sandbox:
             link = os.path.join(home, name)
             if not any(_is_in_the_way(mount, link) for mount in mounts):
                 mounts.append(Mount(link, Kind.LINK, target))
+        # Order the mounts and drop the redundant ones. `layout.options` has bubblewrap's options
+        # for the rest.
         layout = plan_mounts(mounts, unanswered)
         # A job that runs as root owns the devices, so the launcher must mount them read-only.
         devices: list[str] = []
@@ -223,8 +230,9 @@ class Sandbox:
                 "--remount-ro",
                 "/dev",
             ]
-            # Describe the layout to the job's processes. Files in the `private` folders count as
-            # output, so TMPDIR is not listed. `facades` are the folders that lack their real
+            # Describe the layout to the job's processes. Files in the `private` folders (such as
+            # /tmp and the home) count as output, so TMPDIR is not listed. `layout.mounted` are the
+            # other mounts inside those folders. `facades` are the folders that lack their real
             # contents, because they are hidden or exist only as the parents of mounts.
             private = tuple(path for path in layout.private if path != TMPDIR)
             facades = tuple(
@@ -254,6 +262,8 @@ class Sandbox:
         """
         paths = [*map(os.path.realpath, writable)]
         binds = [word for path in paths for word in ("--bind", path, path)]
+        # `plan` is as in `command`. `OTHER` marks a mount that doesn't show the machine's own
+        # folder.
         plan = [
             f"{mount_guard.READ_ONLY}/",
             f"{mount_guard.OTHER}/dev",
@@ -272,6 +282,7 @@ class Sandbox:
         private_root = Path(tempfile.mkdtemp(dir=folder / "private"))
         for number, path in enumerate((TMPDIR, *visible.TEMPORARY, os.path.expanduser("~"))):
             (private_root / str(number)).mkdir()
+            # The job sees the new, empty folder at `path`.
             yield from resolve(path, Kind.PRIVATE, str(private_root / str(number)))
         (startup := private_root / "startup").mkdir()
         for path in visible.STARTUP_FILES:
@@ -288,6 +299,7 @@ def _is_in_the_way(mount: Mount, link: str) -> bool:
 
 
 def _launcher(plan: list[str], pid_max: int = 0, devices: Sequence[str] = ()) -> list[str]:
+    """Return the command prefix that runs `launcher.py`, which then starts bubblewrap."""
     numbers = str(os.getpid()), str(pid_max)
     return [sys.executable, "-I", "-S", str(LAUNCHER), *numbers, *devices, *plan, "--"]
 
