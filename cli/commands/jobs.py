@@ -201,9 +201,9 @@ def _replica_names(job: Description) -> str:
     candidates = list(job.replicas)
     if job.unreachable_files:
         candidates += job.peers
-    former = dict.fromkeys(candidates)
-    if others := [name_in(job, peer) for peer in former if peer not in job.kept_on]:
-        return f"{names}\nformerly {listed(others, MACHINES_SHOWN_MAX)}".strip()
+    ever_involved = dict.fromkeys(candidates)
+    if former_names := [name_in(job, peer) for peer in ever_involved if peer not in job.kept_on]:
+        return f"{names}\nformerly {listed(former_names, MACHINES_SHOWN_MAX)}".strip()
     return names
 
 

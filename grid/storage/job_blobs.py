@@ -375,8 +375,8 @@ class JobData:
         - Any other file at `path`, which is taken away from the process.
         - The bytes `data`, if there is no `path`.
         """
-        is_file = task is not None and message.file_of >= 0
-        if task is not None and is_file:
+        is_output_file = task is not None and message.file_of >= 0
+        if task is not None and is_output_file:
             task = task[0], message.file_of
             blob = await self._take_output_file(message.path, task)
         else:
@@ -389,7 +389,7 @@ class JobData:
         self._sizes[blob] = size
         self.counts.add(blob, task)
         if task is not None:
-            self.stored(task, blob, size, is_file)
+            self.stored(task, blob, size, is_output_file)
         return blob
 
     async def _take_result(self, path: str) -> bytes:
@@ -513,34 +513,34 @@ class JobData:
         await self.recover(task, bytes.fromhex(request.ref))
         return await self._fetch(request)
 
-    async def _fetch(self, wanted: wire.Fetch) -> Path:
+    async def _fetch(self, request: wire.Fetch) -> Path:
         """Return the file of the whole blob, or a new file with only the requested range."""
-        blob = BlobId(bytes.fromhex(wanted.ref))
-        if blob in self.counts.freed and not wanted.holders and not self.store.has(blob):
+        blob = BlobId(bytes.fromhex(request.ref))
+        if blob in self.counts.freed and not request.holders and not self.store.has(blob):
             raise FileNotFoundError(
-                f"blob {wanted.ref[:12]} was given to grid.discard: "
+                f"blob {request.ref[:12]} was given to grid.discard: "
                 "discard a blob only after its last use"
             )
-        holders = [peer_from_hex(peer) for peer in wanted.holders[: limits.HOLDERS_MAX]]
+        holders = [peer_from_hex(peer) for peer in request.holders[: limits.HOLDERS_MAX]]
         # A request for a range names a file for it in `into`. The whole blob serves as well if it
         # is small, or if it is here anyway.
         wants_whole_blob = (
-            not wanted.into or wanted.length == wanted.size or wanted.size <= CHUNK_BYTES
+            not request.into or request.length == request.size or request.size <= CHUNK_BYTES
         )
         if wants_whole_blob or self._fetcher is None or await self.store.intact(blob):
-            return await self.path(blob, wanted.size, holders)
+            return await self.path(blob, request.size, holders)
         assert self.exchange is not None
         path = self.exchange.private_path()
         try:
-            with self.lane.during(trace.DOWNLOAD, size=wanted.length):
+            with self.lane.during(trace.DOWNLOAD, size=request.length):
                 await self._fetcher.fetch_part(
-                    blob, wanted.size, holders, wanted.offset, wanted.length, path, self._find
+                    blob, request.size, holders, request.offset, request.length, path, self._find
                 )
         except BlobUnavailable as error:
             raise BlobLostError(error.describe(self._fetcher.name)) from error
         except OSError as error:
             raise BlobLostError(str(error)) from error
-        return self.exchange.give(path, wanted.into)
+        return self.exchange.give(path, request.into)
 
     def relay(
         self, token: int, frame: wire.Message, payload: Payload, **more: Any

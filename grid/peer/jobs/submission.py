@@ -128,10 +128,10 @@ class Submissions:
         the others can't fit, the request fails before the client has copied anything.
         """
         store = self.store
-        pins = f"stock:{secrets.token_hex(8)}"
+        pin_owner = f"stock:{secrets.token_hex(8)}"
         try:
             expected_packs = names_in(await trio.Path(str(call.params["hashes"])).read_bytes())
-            stored_packs = [blob for blob in expected_packs if await self._hold(blob, pins)]
+            stored_packs = [blob for blob in expected_packs if await self._hold(blob, pin_owner)]
             new_bytes = call.params["size"] - sum(store.size(blob) or 0 for blob in stored_packs)
             if new_bytes > (room := max(0, store.quota_bytes - store.pins.total_bytes)):
                 text = (
@@ -149,7 +149,7 @@ class Submissions:
         except OSError as error:
             raise _unreadable(error) from None
         finally:
-            store.unpin(pins)
+            store.unpin(pin_owner)
 
     async def flush(self) -> None:
         """Make the adopted packs survive a power cut. This runs for as long as the peer does."""
@@ -163,14 +163,14 @@ class Submissions:
                 with suppress(BlobMissing, StoreFull, OSError):
                     await self.store.secure(blob, "")
 
-    async def _hold(self, blob: BlobId, pins: str) -> bool:
+    async def _hold(self, blob: BlobId, pin_owner: str) -> bool:
         """Pin a blob, and return whether the store has it undamaged."""
         await trio.lowlevel.checkpoint()
         # The pin comes first, so that a blob that is found intact can't be evicted afterwards.
-        self.store.pin(pins, blob)
+        self.store.pin(pin_owner, blob)
         return await self.store.intact(blob)
 
-    async def _adopt_packs(self, index: Path, pins: str) -> list[BlobRef]:
+    async def _adopt_packs(self, index: Path, pin_owner: str) -> list[BlobRef]:
         """Move the staged packs into the store, and return all packs that `index` lists.
 
         The file `index` holds the packs' hashes, one after another. Each pack that the store lacks
@@ -178,8 +178,8 @@ class Submissions:
         """
         packs = []
         for blob in names_in(await trio.Path(index).read_bytes()):
-            if not await self._hold(blob, pins):
-                await self.store.adopt(index.with_name(blob.hex()), owner=pins, blob=blob)
+            if not await self._hold(blob, pin_owner):
+                await self.store.adopt(index.with_name(blob.hex()), owner=pin_owner, blob=blob)
             packs.append(BlobRef(bytes(blob), self.store.size(blob) or 0))
             self._unflushed[blob] = None
         self._adopted.set()
@@ -195,11 +195,11 @@ class Submissions:
             raise ControlError("role", "this machine's membership doesn't let it submit jobs", hint)
 
     async def accept(
-        self, submission: dict[str, Any], pins: str, *, is_detached: bool = False
+        self, submission: dict[str, Any], pin_owner: str, *, is_detached: bool = False
     ) -> tuple[JobSpec, SignedSpec, list[BlobRef], bytes]:
         """Store a submission's files, and return (spec, signed spec, blobs, key).
 
-        The blobs are pinned under the name `pins`. The key decrypts the job's environment
+        The blobs are pinned under the name `pin_owner`. The key decrypts the job's environment
         variables, and is empty if there are none. Raises ControlError if the submission is
         rejected. The pins are then released, as they are on cancellation.
         """
@@ -209,10 +209,10 @@ class Submissions:
             # 1. Build the spec, from an earlier job for `grid retry`, or else from the staged
             # files.
             make = self.retry if self.retry and submission.get("retry") else self._make
-            spec, blobs = await make(submission, pins, key)
+            spec, blobs = await make(submission, pin_owner, key)
             if submission.get("reuse") and self.reuse is not None:
                 # `book` is the blob that lists the earlier results which this job may reuse.
-                spec, book = await self.reuse(spec, submission, pins)
+                spec, book = await self.reuse(spec, submission, pin_owner)
                 blobs.append(book)
             # 2. Choose the replicas, and check that `--verify` has machines of enough owners.
             spec = await self._choose_replicas(
@@ -227,16 +227,16 @@ class Submissions:
             if is_detached and self.place_detached is not None:
                 spec = await self.place_detached(spec, "here" if stays else script_on(submission))
         except (ControlError, trio.Cancelled):
-            self.store.unpin(pins)
+            self.store.unpin(pin_owner)
             raise
         except OSError as error:
-            self.store.unpin(pins)
+            self.store.unpin(pin_owner)
             raise _unreadable(error) from None
         except (KeyError, TypeError, msgspec.ValidationError) as error:
-            self.store.unpin(pins)
+            self.store.unpin(pin_owner)
             raise bad_request(f"the submission is malformed ({error!r})") from None
         except StoreFull as error:
-            self.store.unpin(pins)
+            self.store.unpin(pin_owner)
             raise ControlError("disk-full", str(error), MORE_ROOM) from None
         return spec, sign_spec(spec, self.membership.identity, self.membership.chain), blobs, key
 
@@ -350,7 +350,7 @@ class Submissions:
         return all(supports(peer, features.RECORDS) for peer in eligible_peers)
 
     async def _make(
-        self, submission: dict[str, Any], pins: str, key: bytes
+        self, submission: dict[str, Any], pin_owner: str, key: bytes
     ) -> tuple[JobSpec, list[BlobRef]]:
         """Move the submission's files into the store. Return the unsigned spec and its blobs."""
         store = self.store
@@ -382,23 +382,23 @@ class Submissions:
         async def adopt(path: str) -> BlobRef:
             size = os.stat(path).st_size
             return needed(
-                BlobRef(bytes(await store.adopt(Path(path), owner=pins, durable=True)), size)
+                BlobRef(bytes(await store.adopt(Path(path), owner=pin_owner, durable=True)), size)
             )
 
         async def put(data: bytes) -> BlobRef:
             return needed(
-                BlobRef(bytes(await store.put(data, owner=pins, durable=True)), len(data))
+                BlobRef(bytes(await store.put(data, owner=pin_owner, durable=True)), len(data))
             )
 
         if submission.get("packs"):
-            blobs += await self._adopt_packs(Path(submission["packs"]), pins)
+            blobs += await self._adopt_packs(Path(submission["packs"]), pin_owner)
         # Only the commands of earlier releases send "pack_paths" and "cached_files". The latter
         # maps the hashes of models' files to their paths, and those files are copied, not moved.
         for pack in submission.get("pack_paths") or ():
             await adopt(str(pack))
         for name, path in dict(submission.get("cached_files") or {}).items():
             try:
-                await store.copy_in(Path(path), blob := blob_id_from_hex(name), pins)
+                await store.copy_in(Path(path), blob := blob_id_from_hex(name), pin_owner)
             except ValueError as error:
                 raise ControlError(
                     "staging", f"{path} changed during the submission: {error}", "submit again"

@@ -342,8 +342,8 @@ class JobQueue:
         now_s = trio.current_time()
         match = self._matches.pop(held.job, None)
         # A match expires when the machines change, or at an age that grows with the queue.
-        stale_s = max(self._offers.resized_s, now_s - MATCH_S_PER_JOB * len(self._matches))
-        if match is None or match.at_s <= stale_s:
+        cutoff_s = max(self._offers.resized_s, now_s - MATCH_S_PER_JOB * len(self._matches))
+        if match is None or match.at_s <= cutoff_s:
             fitting = self._placer.fitting(held.spec)
             match = _Match(self._placer.preferred(fitting, held.spec), now_s)
             # `preferred` leaves out machines that have recently failed to start such a job. They

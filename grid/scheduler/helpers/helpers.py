@@ -515,10 +515,10 @@ class Helpers:
                     self.scheduler.gate.declined(TaskRange(stage, lo, hi))
                 self._referrals.heard(peer)
             case GrantTaken(number=number):
-                works = self.granter.taken(peer, number)
-                self.scheduler.claims.grant(peer, works, trio.current_time())
+                task_ranges = self.granter.taken(peer, number)
+                self.scheduler.claims.grant(peer, task_ranges, trio.current_time())
                 self._referrals.heard(peer)
-                self.scheduler.tallies[peer].stolen += sum(work.size for work in works)
+                self.scheduler.tallies[peer].stolen += sum(work.size for work in task_ranges)
             case Claims() if peer == self.scheduler.me:
                 self._on_own_heartbeat(message)
             case Claims():
@@ -716,11 +716,11 @@ class Helpers:
         if (
             self._speculator.late
             and runner.has_no_backlog
-            and (spare := slots.open_to(runner.party)) > 0
+            and (free_slots := slots.open_to(runner.party)) > 0
         ):
             # Offer this machine's resources, but only the slots that this job may take now.
             for work in self._speculator.copies(
-                self.scheduler.me, slots.offer._replace(cpus=spare)
+                self.scheduler.me, slots.offer._replace(cpus=free_slots)
             ):
                 self.scheduler.run_again(work)
 
@@ -747,8 +747,8 @@ class Helpers:
             for peer in dict.fromkeys([*peers, *self._placement.discard(blob)]):
                 by_peer.setdefault(peer, []).append(blob)
         by_peer.pop(self.scheduler.me, None)
-        for peer, names in by_peer.items():
-            self._outgoing.post(peer, Discard(self.scheduler.job, tuple(names)))
+        for peer, peer_blobs in by_peer.items():
+            self._outgoing.post(peer, Discard(self.scheduler.job, tuple(peer_blobs)))
 
     # ---- housekeeping ----
 

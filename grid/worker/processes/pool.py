@@ -177,12 +177,12 @@ class WorkerPool:
             raise
         return job
 
-    def reconfigure(self, memory_bytes: int, worker_bytes_max: int, keeps_spares: bool) -> None:
+    def reconfigure(self, offer_bytes: int, share_bytes: int, keeps_spares: bool) -> None:
         """Follow a change of the machine's settings. See `JobProcesses.allow_memory`."""
         self.spares.renew(keeps_spares)
-        self.offer_bytes = memory_bytes or capacity.memory_bytes()
+        self.offer_bytes = offer_bytes or capacity.memory_bytes()
         for job in self._jobs:
-            job.allow_memory(memory_bytes, worker_bytes_max)
+            job.allow_memory(offer_bytes, share_bytes)
 
     def children(self) -> list[Child]:
         """Return the running children of all jobs."""
@@ -292,7 +292,7 @@ class JobProcesses:
         pool: WorkerPool,
         setup: wire.Setup,
         environment: Environment,
-        memory_bytes_max: int,
+        share_bytes: int,
         sandbox_spec: SandboxSpec | None,
         spare: ForkServer | None,
         gpu_variables: GpuVariables,
@@ -336,7 +336,7 @@ class JobProcesses:
         self._started_children = 0
         self._removals = trio.CapacityLimiter(1)
         """Lets one thread at a time delete the folders of workers that have exited."""
-        self._memory_bytes_max = memory_bytes_max
+        self._memory_bytes_max = share_bytes
         self._servers: dict[bool, ForkServer] = {}
         """The job's normal fork server (key False), and its GPU server (key True) if it has one."""
         self._server_lock = trio.Lock()
@@ -401,14 +401,14 @@ class JobProcesses:
         """
         return [server.pid for server in self._servers.values() if not server.gone.is_set()]
 
-    def allow_memory(self, memory_bytes: int, worker_bytes_max: int) -> None:
+    def allow_memory(self, offer_bytes: int, share_bytes: int) -> None:
         """Set the memory limit of the job, and one slot's share of it. Zero means none.
 
         A lower limit applies only to new workers, because it could kill what is already running.
         """
-        self._memory_bytes_max = worker_bytes_max
+        self._memory_bytes_max = share_bytes
         if self._watch is not None:
-            self._watch.raise_memory(memory_bytes)
+            self._watch.raise_memory(offer_bytes)
         for child in self.children:
             if child.role == "worker":
                 child.offer_bytes = max(child.offer_bytes, self._pool.offer_bytes)
@@ -525,7 +525,7 @@ class JobProcesses:
         role: str,
         setup: wire.Setup,
         fds: Mapping[str, int],
-        memory_bytes_max: int,
+        share_bytes: int,
         gpu: bool = False,
         devices: tuple[str, ...] = (),
     ) -> Child:
@@ -554,7 +554,7 @@ class JobProcesses:
             number, pid = await server.fork(
                 role,
                 child_fds,
-                memory_bytes_max,
+                share_bytes,
                 functools.partial(self._on_exit, child),
             )
             # The job was closed during the fork. The new child is killed with its fork server.
@@ -562,7 +562,7 @@ class JobProcesses:
                 raise WorkerStartError("the job's processes are closed")
             child.root = setup.code
             child.machine = setup.name
-            child.share_bytes = memory_bytes_max
+            child.share_bytes = share_bytes
             child.on_fork(pid, functools.partial(server.kill, number))
             # Drop the closed ones, so that the list doesn't grow with every worker that ever ran.
             self._children_to_close = [

@@ -44,8 +44,8 @@ def is_whole(node: exp.Expr) -> bool:
         return is_a(node, "integer")
     for field, parts in _sources(node):
         # A column that no SELECT computes, and that no other column supplies, belongs to a table.
-        is_stored = not field.item and not field.inputs and field.name
-        if is_stored and "decimal" in str(field.type):
+        is_table_column = not field.item and not field.inputs and field.name
+        if is_table_column and "decimal" in str(field.type):
             return False
         if any(each.meta.get("is_decimal") for each in parts):
             return False

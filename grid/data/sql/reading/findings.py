@@ -58,8 +58,8 @@ _NOT_REPEATED = (
 
 
 def explained(
-    name: str,
-    kind: str,
+    table: str,
+    file_format: str,
     evidence: TableEvidence,
     readings: Readings,
     rules: Mapping[str, Rules],
@@ -67,16 +67,16 @@ def explained(
     options: Options,
     files: Sequence[TableEvidence],
 ) -> tuple[dict[str, str], tuple[Remark, ...]]:
-    """Return why columns of the table `name` stayed text, and the remarks about the table.
+    """Return why columns of `table` stayed text, and the remarks about the table.
 
-    `kind` is the files' format, and `files` has the evidence of each file by itself. Raises
-    SqlError if a column's values don't fit the type that the user has given it.
+    `files` has the evidence of each file by itself. Raises SqlError if a column's values don't fit
+    the type that the user has given it.
 
     A column that was parsed gets a remark if its values could also mean something else. A column
     that stayed text gets a reason, which is shown below a type error. It also gets a remark if a
     query could silently go wrong, for example by sorting numbers alphabetically.
     """
-    function = FUNCTIONS.get(kind, f"read_{kind}")
+    function = FUNCTIONS.get(file_format, f"read_{file_format}")
     why_text = {}
     remarks = [*warnings(notes)]
     # Semicolons between fields suggest a country with decimal commas. We look for the delimiter in
@@ -120,7 +120,7 @@ def explained(
                 ),
             )
             remarks += [Remark(next(filter(None, doubts), ""), "used", column)]
-            remarks += _lossy_number_warnings(column, name, column_evidence, reading, function)
+            remarks += _lossy_number_warnings(column, table, column_evidence, reading, function)
         elif rules[column].is_used_as_text and (
             why := _why_kept_as_text(column, column_evidence, function)
         ):
@@ -146,18 +146,18 @@ def explained(
                 remarks.append(
                     Remark(_invisible_warning(column, column_evidence.invisible), "matched", column)
                 )
-    calls = _explicit_calls(function, name, evidence, readings, notes, options)
+    calls = _explicit_calls(function, table, evidence, readings, notes, options)
     remarks += [Remark(call, "described") for call in calls]
     return why_text, tuple(remark for remark in remarks if remark.text)
 
 
 def warnings(notes: Sequence[Note]) -> Iterator[Remark]:
     """Yield one warning for each kind of note, however many files have it."""
-    for kind in dict.fromkeys(note.kind for note in notes if note.kind != "layout"):
-        first, *others = (note for note in notes if note.kind == kind)
+    for note_kind in dict.fromkeys(note.kind for note in notes if note.kind != "layout"):
+        first, *others = (note for note in notes if note.kind == note_kind)
         more = " (like other files)" if any(note.file != first.file for note in others) else ""
         # A kind such as "column price" concerns only the queries that use that column.
-        yield Remark(f"{first.file}{more} {first.text}", "used", kind.partition(" ")[2])
+        yield Remark(f"{first.file}{more} {first.text}", "used", note_kind.partition(" ")[2])
 
 
 def of_folders(partitions: Partitions, spelled: Mapping[str, list[str]]) -> Iterator[Remark]:
@@ -174,15 +174,15 @@ def of_folders(partitions: Partitions, spelled: Mapping[str, list[str]]) -> Iter
         # At least half look like numbers or dates. Codes of one length sort correctly as text.
         if 2 * len(value_like) >= len(values) and not notations.are_codes(value_like):
             time_type = "TIME" if ":" in value_like[0][:3] else "TIMESTAMP"
-            kind = time_type if times.resembles(value_like[0]) else "DOUBLE"
+            cast_type = time_type if times.resembles(value_like[0]) else "DOUBLE"
             advice = (
                 f"the column {key} is text, because it comes from folders such as "
                 f"{key}={value_like[0]}"
-                f". To order or compare its values, write try_cast({_as_name(key)} AS {kind})"
+                f". To order or compare its values, write try_cast({_as_name(key)} AS {cast_type})"
             )
             yield Remark(advice, "compared", key)
             # Nobody would spell such a time exactly as its folder does.
-            if kind == "TIMESTAMP" and ":" in value_like[0]:
+            if cast_type == "TIMESTAMP" and ":" in value_like[0]:
                 yield Remark(advice, "matched", key)
         # Two spellings, such as month=1 and month=01, may have become the same integer.
         last_spelling = {value: text for text, value in values.items()}
@@ -445,8 +445,8 @@ def _why_no_type(column: str, evidence: Evidence, function: str) -> str:
         digits = f"regexp_replace({_as_name(column)}, '[^{kept_chars}]', '', 'g')"
         digits = f"replace({digits}, ',', '.')" if has_comma else digits
         return f"{finding}. To drop such symbols, write {digits}::DOUBLE"
-    kind = "TIMESTAMP" if times.resembles(example.text) else "DOUBLE"
-    cast = f"try_cast({_as_name(column)} AS {kind})"
+    cast_type = "TIMESTAMP" if times.resembles(example.text) else "DOUBLE"
+    cast = f"try_cast({_as_name(column)} AS {cast_type})"
     remedy = f"{finding}. Correct such cells, or write {cast} to make them null"
     words = [each.text for each in (culprit, example) if not re.search(r"\d", each.text)]
     if words and function == "read_csv":
@@ -456,7 +456,7 @@ def _why_no_type(column: str, evidence: Evidence, function: str) -> str:
 
 def _explicit_calls(
     function: str,
-    name: str,
+    table: str,
     evidence: TableEvidence,
     readings: Readings,
     notes: Sequence[Note],
@@ -487,7 +487,7 @@ def _explicit_calls(
         if is_used and all(notation in kinds for kinds in numbers):
             explicit_options |= {"decimal_separator": notation.decimal, "thousands": thousands}
     explicit_options["types"] = {
-        column: kind for column, each in parsed.items() if (kind := sql_type(each.kind))
+        column: type_name for column, each in parsed.items() if (type_name := sql_type(each.kind))
     }
     explicit_options |= {key: value for key, value in options.items() if key not in _NOT_REPEATED}
     options_text = "".join(
@@ -498,7 +498,7 @@ def _explicit_calls(
     if len(layouts) == 1:
         yield (
             f"the table was read as: "
-            f"{function}({literal(name)}, {next(iter(layouts))}{options_text})"
+            f"{function}({literal(table)}, {next(iter(layouts))}{options_text})"
         )
         return
     for layout, file in [*layouts.items()][-LAYOUTS_SHOWN:]:

@@ -82,8 +82,10 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     try:
         for piece in itertools.chain(pieces, [b""]):
             table = parser.table(piece)
-            for kind, text in warning_examples.items():
-                yield Note(kind, chunk.file.name, WARNINGS[kind].format(csv_text.shown(text)))
+            for warning, example in warning_examples.items():
+                yield Note(
+                    warning, chunk.file.name, WARNINGS[warning].format(csv_text.shown(example))
+                )
             if table is not None:
                 yield table
     except RecursionError:
@@ -137,11 +139,11 @@ class _Parser:
         if (table := self._by_arrow(piece)) is not None:
             if self._counts_lines:
                 self.scanner.line += piece.count(b"\n") or piece.count(b"\r")
-            count = len(table)
+            row_count = len(table)
             names = self._output_names(table.schema.names)
             fields_and_values = [self._column(name, table[name].chunk(0), {str}) for name in names]
         elif rows := [*self.scanner.rows(piece.decode(), is_last=not piece)]:
-            count = len(rows)
+            row_count = len(rows)
             # This turns the rows into a list of values for each column.
             values = json_records.members(rows, self._fixed_names)
             fields_and_values = [
@@ -151,7 +153,7 @@ class _Parser:
             return None
         if not fields_and_values:
             # Rows such as `{}` still count, so return a table with a length but no columns.
-            return pa.table({"": pa.nulls(count)}).select([])
+            return pa.table({"": pa.nulls(row_count)}).select([])
         return pa.table(
             [each for _, each in fields_and_values],
             pa.schema(field for field, _ in fields_and_values),

@@ -246,7 +246,7 @@ def _time_bucket(call: Call) -> Replacement:
     DuckDB's name. `date_bin` is DataFusion's (`is_builtin`), which has another default origin and
     returns a timestamp even for a date.
     """
-    width, value, *rest = call.plain(2, 3)
+    width, value, *given_origin = call.plain(2, 3)
     # `INTERVAL '5 minutes'` gives (5, "minute"). The count is 0 if the width is no such constant.
     count, unit = written(width) or (0, "")
     is_builtin = call.name == "date_bin"
@@ -254,7 +254,7 @@ def _time_bucket(call: Call) -> Replacement:
     # constant, months from a given origin, and values such as text or nanoseconds.
     if is_builtin and (
         count <= 0
-        or (unit in MONTHS and rest)
+        or (unit in MONTHS and given_origin)
         or not (is_a(value, "date") or unit_of(value) in ("s", "ms", "us"))
     ):
         return None
@@ -268,19 +268,19 @@ def _time_bucket(call: Call) -> Replacement:
     else:
         # DuckDB counts from a Monday, so that weeks begin on Mondays.
         default_origin = "2000-01-03"
-    origin = rest[0] if rest else exp.Literal.string(default_origin)
+    origin = given_origin[0] if given_origin else exp.Literal.string(default_origin)
     if is_a(origin, "interval"):
         raise call.error(
             f"the third argument of {call.name} must be the start of some bucket, "
             "such as TIMESTAMP '2024-01-01 00:00:00'"
         )
     if unit in MONTHS:
-        start = _first_day(_floor(_months("$1"), count * MONTHS[unit], _months("$2")))
+        start_sql = _first_day(_floor(_months("$1"), count * MONTHS[unit], _months("$2")))
     else:
-        start = _floor(_micros("$1"), count * MICROSECONDS[unit], _micros("$2"))
+        start_sql = _floor(_micros("$1"), count * MICROSECONDS[unit], _micros("$2"))
     # The result is in UTC, but has no zone. The rest gives it the value's type again. It must be
     # labelled as UTC first, or the last cast would take it for a local time.
-    result = timestamp(build(start, timestamp(value), timestamp(origin)))
+    result = timestamp(build(start_sql, timestamp(value), timestamp(origin)))
     if is_a(value, "date"):
         return result if is_builtin else cast(result, "DATE")
     if zone := zone_of(value):
@@ -295,7 +295,7 @@ def _date_diff(call: Call) -> exp.Expr:
     From January 31 to February 1 is thus one month. Weeks are the exception: they are whole spans
     of seven days.
     """
-    *name, first, second = call.plain(2, 3)
+    *given_unit, first, second = call.plain(2, 3)
     if is_a(first, "time") or is_a(second, "time"):
         raise call.error(
             f"{call.name} takes dates or timestamps. "
@@ -304,18 +304,22 @@ def _date_diff(call: Call) -> exp.Expr:
     first = moment(call, first)
     second = moment(call, second)
     # Spark's form has no unit, and has the later date first.
-    unit, start, end = (_unit(call, *name), first, second) if name else ("day", second, first)
+    unit, start, end = (
+        (_unit(call, *given_unit), first, second) if given_unit else ("day", second, first)
+    )
     if unit in MONTHS:
-        count = f"{_months('$2')} / $3 - {_months('$1')} / $3"
-        return build(count, start, end, MONTHS[unit])
+        count_sql = f"{_months('$2')} / $3 - {_months('$1')} / $3"
+        return build(count_sql, start, end, MONTHS[unit])
     unit_micros = MICROSECONDS[unit]
     # Days and weeks are counted between dates, and shorter units between microseconds.
     if unit_days := unit_micros // MICROSECONDS["day"]:
         # DataFusion fails if it estimates a filter on a difference of dates.
-        count = f"(CAST(CAST($2 AS DATE) AS BIGINT) - CAST({_AS_DATE} AS BIGINT)) / $3"
-        return build(count, start, end, unit_days)
-    count = f"({_floor(_micros('$2'), unit_micros)} - {_floor(_micros('$1'), unit_micros)}) / $3"
-    return build(count, *in_one_zone(start, end), unit_micros)
+        count_sql = f"(CAST(CAST($2 AS DATE) AS BIGINT) - CAST({_AS_DATE} AS BIGINT)) / $3"
+        return build(count_sql, start, end, unit_days)
+    count_sql = (
+        f"({_floor(_micros('$2'), unit_micros)} - {_floor(_micros('$1'), unit_micros)}) / $3"
+    )
+    return build(count_sql, *in_one_zone(start, end), unit_micros)
 
 
 @function("timestampdiff")
@@ -330,13 +334,13 @@ def _whole_units(call: Call) -> exp.Expr:
 
     def months(early: str, late: str) -> str:
         """Return SQL that counts month boundaries, less one if the last month is incomplete."""
-        count = f"({_months(late)} - {_months(early)})"
-        reached = f"{early} + CAST({count} || ' months' AS INTERVAL)"
-        return f"({count} - CAST({reached} > {late} AS INT))"
+        count_sql = f"({_months(late)} - {_months(early)})"
+        reached = f"{early} + CAST({count_sql} || ' months' AS INTERVAL)"
+        return f"({count_sql} - CAST({reached} > {late} AS INT))"
 
     start, end = (build("to_local_time($1)", timestamp(x, "us", zone_of(x))) for x in (start, end))
-    count = f"CASE WHEN $1 <= $2 THEN {months('$1', '$2')} ELSE -{months('$2', '$1')} END / $3"
-    return build(count, start, end, MONTHS[unit])
+    count_sql = f"CASE WHEN $1 <= $2 THEN {months('$1', '$2')} ELSE -{months('$2', '$1')} END / $3"
+    return build(count_sql, start, end, MONTHS[unit])
 
 
 @function("date_add", "dateadd", "timestampadd", "date_sub", "datesub", "add_months")
