@@ -68,6 +68,8 @@ def jobs(
     """List the grid's jobs or the selected ones, with unfinished jobs first and then the newest."""
     from grid.replication import aside
 
+    # `words` are ids, names or patterns, and `every` is `--all`. Both branches leave `rows` as
+    # plain dicts, newest first, which is the form that `--json` prints.
     if words or every or state:
         from cli.selection import STATES, select
 
@@ -78,6 +80,7 @@ def jobs(
                 selection.rows.values(),
             )
         rows = plain([row for row in reversed(all_rows) if row.id in selected_ids])
+        # A plain name selects only its newest job, so mention the other jobs of that name.
         selection.mention_namesakes(all_rows, STATES, "not shown")
         if not (selected_ids or json):
             return
@@ -85,6 +88,7 @@ def jobs(
         home, client = open_client()
         with client:
             rows = listed_jobs(client)
+    # These are the stored items that this machine's peer could not read, and has set aside.
     unreadable = aside.unreadable(home.path)
     if json:
         console.record(JobList(rows, [UnreadableItem(*item) for item in unreadable]))
@@ -106,6 +110,8 @@ def jobs(
 def show(job: str = LAST_JOB, json: bool = JSON) -> None:
     """Show a job's progress, the machines that keep it, and the work that each did."""
     with open_job(job) as (_, client, job_id):
+        # With `reach`, the peer also finds out which machines still have an ended job and its
+        # files. That fills in `kept_on` and `unreachable_files`, which are otherwise UNSET.
         answer = client.call("show", job=job_id, reach=True)
         findings, remarks, _ = findings_of(client, job_id)
     if json:
@@ -193,7 +199,9 @@ def _machines(job: Description) -> str:
 def _replica_names(job: Description) -> str:
     """Name the machines that have a copy of a job, and on a second line its former replicas.
 
-    If output files are unreachable, that line also names the machines that ran the job's tasks.
+    `replicas` are the machines that keep the job's log. For an ended job, `kept_on` says which
+    reachable machines really have its results. If output files are unreachable, the second line
+    also names the machines that ran the job's tasks (`peers`).
     """
     if job.kept_on is UNSET:
         return ", ".join(name_in(job, peer) for peer in job.replicas)
@@ -262,6 +270,7 @@ def cancel(
         selection.jobs.reverse()
         selection.jobs.sort(key=lambda job: job not in queued)
         selection.each(cancel_one)
+        # A plain name has selected only its newest job. Mention others of that name that go on.
         if selection.names:
             with suppress(ControlError):
                 rows = job_rows(selection.client.call("jobs"))

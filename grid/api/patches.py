@@ -125,7 +125,8 @@ class _Patch:
     def resolve(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> Any:
         """Return the callable that receives the arguments of one call."""
         # During shutdown, `__del__` methods may still call the wrapper although the grid's modules
-        # are gone, so no hooks are run.
+        # are gone, so no hooks are run. `is_finalizing` is a default argument because the global
+        # `sys` may be gone too.
         if is_finalizing():
             return self.target
         for listener in self.listeners:
@@ -143,6 +144,7 @@ class _Patch:
         forward = FunctionType(
             _forwarder(caller.f_code.co_filename, caller.f_lineno or 1), caller.f_globals
         )
+        # `caller` may be this very frame, which would then refer to itself and outlive the call.
         del caller
         try:
             with call.context:
@@ -202,6 +204,8 @@ class _Wrapper:
         return object.__getattribute__(self, "_patch").resolve()
 
     def __getattribute__(self, name: str) -> Any:
+        # Merely reading `wrapper.__call__` must not reach the property, which runs the listeners. A
+        # real call looks the property up on the class, and doesn't come through here.
         if name == "__call__":
             return functools.partial(cast(Any, self))
         if name in ("_patch", "__get__", "__reduce__", "__reduce_ex__"):

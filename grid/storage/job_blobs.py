@@ -328,6 +328,7 @@ class JobData:
         RefusedError, and the worker then sends the file as a part of the task's result instead.
         """
         assert self.exchange is not None
+        # `taking` moves the file out of the process's reach, and back if it isn't stored.
         with self.exchange.taking(path) as private_file:
             size = private_file.lstat().st_size
             if self.quota and self._stored_bytes + size > (self.quota.size or math.inf):
@@ -397,6 +398,8 @@ class JobData:
         process keeps the file. Raises PeerError, StoreFull or OSError.
         """
         assert self.exchange is not None
+        # The store takes a second hard link to the file. `shared` promises that the process only
+        # reads its own link, so that the store need not copy the file for that reason.
         link = self.exchange.link(path)
         try:
             with self._room_for(link.lstat().st_size):
@@ -414,6 +417,7 @@ class JobData:
         """Reserve `size` bytes of the job's quota for a `with` block, or raise RefusedError."""
         if self.quota is not None:
             stored_bytes = self._stored_bytes
+            # `room` is what is left of the job's share of the blob store.
             room = self.store.pins.room_bytes(self.owner, self.store.quota_bytes)
             allowed_bytes = min(self.quota.size or math.inf, stored_bytes + max(0, room))
             if stored_bytes + self._reserved_bytes + size > allowed_bytes:
@@ -430,8 +434,8 @@ class JobData:
                     f"or {remedy} on that machine"
                 )
                 # If the limit comes from this disk and not from --scratch, another machine may do
-                # better. `disk_health.blame_disk` looks for the texts of `refusals` in a failure's
-                # message, so that the work can move elsewhere.
+                # better. `refusals` lists the messages that mean a full disk. If a failure quotes
+                # one, `disk_health.blame_disk` blames this machine, and the work can move.
                 if allowed_bytes != self.quota.size:
                     self.store.refusals.append(message)
                 raise RefusedError(message)
@@ -522,8 +526,8 @@ class JobData:
                 "discard a blob only after its last use"
             )
         holders = [peer_from_hex(peer) for peer in request.holders[: limits.HOLDERS_MAX]]
-        # A request for a range names a file for it in `into`. The whole blob serves as well if it
-        # is small, or if it is here anyway.
+        # `into` is the file that should receive a range of the blob, and is empty if the whole blob
+        # is wanted. The whole blob also serves for a range if it is small, or is here anyway.
         wants_whole_blob = (
             not request.into or request.length == request.size or request.size <= CHUNK_BYTES
         )
@@ -540,6 +544,7 @@ class JobData:
             raise BlobLostError(error.describe(self._fetcher.name)) from error
         except OSError as error:
             raise BlobLostError(str(error)) from error
+        # Move the finished file to where the process can read it.
         return self.exchange.give(path, request.into)
 
     def relay(
@@ -577,6 +582,8 @@ class JobData:
         This is called after the job has saved a checkpoint, the state from which its script resumes
         after a failure. A checkpoint makes most earlier blobs unnecessary.
         """
+        # `trim` unpins and deletes the other blobs in the store. `links.release` returns those that
+        # still have links under their original file names, which `delete` removes.
         self.store.trim(self.owner, needed)
         self.delete(self.links.release(needed) if self.links is not None else ())
         self.fetched = [blob for blob in self.fetched if blob in needed]
@@ -598,11 +605,12 @@ class JobData:
             blob: tasks for blob in blobs if (tasks := self.counts.discard(blob)) is not None
         }:
             # `freed` has the blobs whose last reference is gone, with the tasks that stored each.
+            # The callback `discarded` returns those that are safe to delete.
             for blob in self.discarded(freed):
                 del freed[blob]
                 self.delete([blob])
-            # The remaining blobs are still needed for another purpose, so they must not count as
-            # freed.
+            # The rest are still needed for another purpose. Take them off `counts.freed`, the
+            # record by which `_fetch` refuses a discarded blob.
             for blob in freed:
                 self.counts.freed.pop(blob, None)
 

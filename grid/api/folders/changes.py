@@ -269,6 +269,8 @@ def scan(
         if entering is not None:
             entering(folder)
         with skipping_unreadable(), os.scandir(os.path.join(root, folder)) as entries:
+            # An overlay keeps all that was written in its upper layer. Any name that is absent
+            # there is unchanged, so `lower` has its state.
             upper_names = large_files.upper_names(os.path.join(root, folder)) if lower else ()
             for entry in entries:
                 name = os.path.join(folder, entry.name)
@@ -417,7 +419,8 @@ def make(root: str, change: Change | FileChange) -> None:
     """Apply one change to the folder `root`. Raises GridError or OSError."""
     path = path_of(root, change.name)
     if change.kind == REMOVED:
-        # A SQLite log that a connection may have open is truncated instead of removed.
+        # A SQLite log that a connection may have open is truncated instead of removed. `empty` does
+        # that, and returns False for any other file.
         if not sqlite_wal.empty(path):
             remove(path)
         return
@@ -436,7 +439,8 @@ def make(root: str, change: Change | FileChange) -> None:
         remove(path)
         os.symlink(change.data, path)
     elif isinstance(change.data, tuple) and can_defer(path):
-        # A tuple names a blob. It becomes a stub here, or is downloaded in the next branch.
+        # A tuple is a blob's hash and size. The file becomes a stub here, or is downloaded in the
+        # next branch. `table` records the stubs, and `can_defer` is False without one.
         assert large_files.table is not None
         remove(path)
         blob, size = change.data
@@ -446,6 +450,7 @@ def make(root: str, change: Change | FileChange) -> None:
     elif isinstance(change.data, tuple):
         make(root, change._replace(kind=WHOLE, data=read_blob(change.data)))
     else:
+        # Writing would follow a link, and would fail on a read-only file, so replace those.
         if os.path.islink(path) or (os.path.exists(path) and not os.access(path, os.W_OK)):
             remove(path)
         descriptor = os.open(path, _FLAGS[change.kind] | os.O_CREAT | os.O_CLOEXEC, 0o666)
@@ -466,6 +471,7 @@ def can_defer(path: str) -> bool:
     A file that is open or has another name must instead be overwritten, as the task did.
     """
     old = state_of(path)
+    # The hard links by which the grid shares a file among processes don't count as other names.
     if old and stat.S_ISREG(old.mode) and not large_files.is_shared(old.inode):
         is_open = any(inode == old.inode for _, inode, _ in open_files(path))
         if is_open or os.stat(path).st_nlink > 1:
@@ -473,6 +479,7 @@ def can_defer(path: str) -> bool:
     return large_files.may_defer()
 
 
+# This is the modification time of the last file that `_keep_order` got without a `time_ns`.
 _made_ns = 0
 
 
@@ -500,5 +507,6 @@ def remove(path: str) -> None:
 
             shutil.rmtree(path, ignore_errors=True)
         else:
+            # If this is a stub's last name, drop its record in the table of stubs.
             large_files.forget(path)
             os.unlink(path)

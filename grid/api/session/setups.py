@@ -116,12 +116,14 @@ class Setups:
 
         Raises TypeError before the call if the function can't be pickled.
         """
-        # Pickle first, so that workers get the function's globals as they were before the call. A
-        # global that belongs to another module, such as a library's registry, is pickled as an
-        # import. The set-up then changes the worker's real object, and not a copy.
+        # Pickle first, so that workers get the function's globals as they were before the call.
+        # Within `importing`, a global that belongs to another module, such as a library's registry,
+        # is pickled as an import and listed in `imported_variables`. The set-up then changes the
+        # worker's real object, and not a copy.
         with own_variables.importing() as imported_variables:
             pickled = dump_function(function)
         digest = hashlib.blake2b(pickled, digest_size=16).hexdigest()
+        # The first set-up with this pickle gets the key "HASH/0", and each repeat the next number.
         earlier_keys = [step.key for step in self._own() if _digest(step) == digest]
         key = f"{digest}/{int(earlier_keys[-1].partition('/')[2]) + 1 if earlier_keys else 0}"
         step, snapshot = self._begin(key, name, "", pickled)
@@ -163,10 +165,13 @@ class Setups:
                 f"grid.setup was called over {SETUPS_MAX} times, and each new worker must repeat "
                 "all these calls: pass values that keep changing to the tasks as arguments"
             )
+        # `DEFINITIONS` stands for the globals of `__main__`, and `MODULES` for those of the job's
+        # own modules. `check_tracked` makes the latter notice large values that changed in place.
         MODULES.check_tracked()
         states: dict[str, Any] = {
             aspect.name: aspect.capture() for aspect in (DEFINITIONS, MODULES)
         }
+        # The history lets a worker order these modules' imports and changes as the script did.
         states[HISTORY] = MODULES.history()
         return Step(key, name, module, wrap(pickled, states)), PROCESS.snapshot()
 
@@ -204,10 +209,15 @@ class Setups:
 
     def _call(self, key: str, function: _SetUp) -> None:
         """Call a set-up, and record its threads and its effect on the process's settings."""
+        # Workers run this function too, so don't warn that they won't see the attributes it
+        # assigns.
         attributes.note_run_by_workers(uses_of(function).codes)
         old_threads = set(threading.enumerate())
         self._thread.is_running = True
         try:
+            # `setting_up` records the changed settings as this set-up's effect.
+            # `repeated_by_workers` silences the warning that a changed variable won't reach the
+            # workers.
             with PROCESS.setting_up(key), MODULES.unsent.repeated_by_workers():
                 function()
         finally:
@@ -270,16 +280,19 @@ class Setups:
 
     def _repeat(self, step: Step) -> None:
         """In a worker, recreate the state that the script had before a set-up, and call it."""
+        # `unwrap` separates the states that `_begin` captured from the function. Each `enter` makes
+        # one part of this process match the script's.
         states = load_states(unwrap(step.data)[0])
         PROCESS.enter(step.settings)
         DEFINITIONS.enter(states[DEFINITIONS.name])
         MODULES.enter(states[MODULES.name], states.get(HISTORY))
+        # Imports may change settings. `PROCESS.adopt` keeps those changes, except to settings that
+        # the script has chosen.
         if step.module:
             importlib.import_module(step.module)
             PROCESS.adopt()
             return
-        # Loading the function imports modules, which may change settings. `adopt` keeps those
-        # changes, except to settings that the script has chosen, and `restore` puts these back.
+        # Loading the function imports modules too. `restore` then puts the script's settings back.
         function = load_function(step.data)
         main_module.import_submodules()
         PROCESS.adopt()
@@ -314,6 +327,7 @@ def _namespace(module: str) -> main_module.Namespace:
 
 def _record_variables(step: Step) -> None:
     """Tell `own_variables` which values the set-up has left in this process's globals."""
+    # Without `commit`, the next `MODULES.enter` would undo the set-up's changes to these values.
     MODULES.commit(step.variables)
     for module, name in step.variables:
         if name in (values := _namespace(module)):
@@ -332,9 +346,11 @@ class _Globals:
         self._checksums = {
             variable: own_variables.checksum(value)
             for variable, value in self._values.items()
+            # A variable is the pair (module, name).
             if variable[1] in mentioned_names
         }
-        # The set-up may also change a large value indirectly, as `lib.load_model()` does.
+        # The set-up may also change a large value without naming it, as `lib.load_model()` does.
+        # `MODULES.tracked` has such values with their checksums, which `check_tracked` renews.
         self._tracked = {tracked: tracked.checksum for tracked in list(MODULES.tracked.values())}
         # An assignment may leave the script's value as it was, and still differ in a worker.
         self._assigned = {

@@ -141,6 +141,7 @@ class Submissions:
                 raise ControlError(
                     "disk-full", text, f"{MORE_ROOM}, and restart the peer: grid set --restart"
                 )
+            # `leave_free` evicts unpinned blobs until the disk has this many free bytes, if it can.
             store.leave_free(new_bytes + limits.FREE_BYTES_MIN)
             await call.event("held", body=b"".join(stored_packs))
             await call.reply()
@@ -159,7 +160,8 @@ class Submissions:
             packs, self._unflushed, self._adopted = self._unflushed, {}, trio.Event()
             for blob in packs:
                 await trio.lowlevel.checkpoint()
-                # A pack that the disk has lost is fetched from other machines when it is needed.
+                # `secure` flushes a blob, and "" means that it adds no pin. Errors are ignored,
+                # because a lost pack is fetched from other machines when it is needed.
                 with suppress(BlobMissing, StoreFull, OSError):
                     await self.store.secure(blob, "")
 
@@ -242,6 +244,7 @@ class Submissions:
 
     def notes(self, spec: JobSpec, submission: dict[str, Any]) -> list[str]:
         """Return notes for the submitter about lowered options and risks to the job."""
+        # `explain` says which machines won't run the job, and how to change that.
         notes = [reason.text for reason in self.access.explain(spec)]
         replicas = job_options(submission.get("options") or {}).replicas
         if replicas > REPLICAS_MAX:
@@ -257,6 +260,7 @@ class Submissions:
             )
         if problem := too_little_memory(spec.options.memory_bytes):
             notes.append(problem)
+        # A peer's *hello* is its greeting on a connection, with its name and its features.
         hellos = filter(None, map(self.mesh.hello, self.mesh.connected()))
         if outdated_names := sorted(
             hello.name for hello in hellos if features.MINIMUM_VERSION not in hello.features
@@ -284,13 +288,14 @@ class Submissions:
             )
         if spec.options.replicas > REPLICAS_MAX:
             spec = replace(spec, options=replace(spec.options, replicas=REPLICAS_MAX))
-        # Connect to more peers if `choose` would have too few to choose from.
+        # Connect to more peers if `choose` would have too few candidates. `access.runners` returns
+        # the candidates among the given peers.
         candidate_shortfall = CANDIDATES_ASKED * spec.options.replicas - len(
             self.access.runners(self.mesh.connected(), spec)
         )
         await self._connect(self.node.contacts(), candidate_shortfall, CANDIDATES_S)
-        # A peer refuses its own job for only one reason: the job asks for the network, and the peer
-        # forbids that.
+        # `refusal` is this peer's reason not to run the job, or None. For its own job, only one
+        # reason is left here: the job asks for the network, and this peer forbids that.
         if self.access.refusal(spec):
             if here:  # Only `grid sql` sets this, for a query that reads from a database server.
                 text = (
@@ -363,6 +368,7 @@ class Submissions:
             *msgspec.convert(submission.get("needs") or (), features.Names),
         }
         # Earlier releases would use Python 3.15 if it is installed, and give wrong results on it.
+        # `COMMANDS` marks a batch job, which runs shell commands and no Python script.
         if submission["python"] == "3.15" and features.COMMANDS not in needs:
             needs.add(features.PYTHON_315)
         # A batch job with `--in-place` can record its finished commands. It does so only if that
@@ -428,6 +434,9 @@ class Submissions:
             sealed_env=env_encryption.encrypt_env(submission.get("env") or {}, key),
             owner_name=user(),
             cwd=str(submission.get("cwd") or ""),
+            # `left` has the folders that the script may read but that were not sent, and `unsent`
+            # lists the files that stayed behind. With `lay_out`, a peer downloads all input files
+            # before its first task.
             left=tuple(submission.get("left") or ()),
             lay_out=bool(submission.get("lay_out")),
             unsent=await adopt(str(submission["unsent"])) if submission.get("unsent") else None,

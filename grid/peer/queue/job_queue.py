@@ -256,10 +256,12 @@ class JobQueue:
         """
         job = held.job
         placer = self._placer
+        # This machine has granted the job a reservation if it has set CPUs aside for it.
         is_reserved = placer.services.slots.reservations.held_by(job).cpus > 0
         if not is_reserved or job not in self.starts.waiters or job in self._entries:
             return False
         self._offers.renew(self._jobs.me)
+        # This machine must fit the job, and must not have lately failed to start such a job.
         if self._jobs.me not in placer.preferred(placer.fitting(held.spec), held.spec):
             return False
         self.starts.begin(held, self._jobs.me)
@@ -273,17 +275,21 @@ class JobQueue:
         """
         if waiter := self.starts.waiters.get(held.job):
             return not waiter.run.is_ending
+        # After this machine was off, others may have run or cancelled the job. It stays out of the
+        # queue until one of them is heard from (`awaits_other_replicas`).
         if held.life.phase not in WAITING or self._replicas.awaits_other_replicas(held.job):
             return False
         if held.life.role is Role.LEADER:
-            # The run is on its way to `admit`, unless something else holds it up.
+            # The run is on its way to `admit`, and keeps the entry that it has. It loses that entry
+            # if it is ending, or if `why_waiting` names an obstacle such as a failing disk.
             run = self._jobs.running(held.job)
             is_held_up = isinstance(run, ReplicatedRun) and (run.is_ending or run.why_waiting())
             return held.job in self._entries and not is_held_up
         # The job is not led here. One with `--strict` never sleeps, so it is left to its leader.
         if held.spec.options.strict:
             return False
-        # A job keeps its place during an election.
+        # `queued_on` is the job's last known leader, or the member with the lowest id if that
+        # leader is unreachable. A job that is already queued here also stays during an election.
         is_electing = held.replica is not None and held.replica.leader is None
         is_mine = self._dormancy.queued_on(held) == self._jobs.me
         return is_mine or (is_electing and held.job in self._entries)
@@ -302,7 +308,8 @@ class JobQueue:
         job = held.job
         spec = held.spec
         any_machine_fits, machines = self._machines_for(held)
-        # A missing offer could change where a detached job goes, or whether any machine fits.
+        # A missing offer could change whether any machine fits, or where a detached job goes. Only
+        # such a job has a `placement`.
         if (spec.placement or not machines) and not self._offers.are_complete:
             # Restart the sweep from the front, so that later jobs don't enter before this one.
             self._unswept.clear()
@@ -332,6 +339,7 @@ class JobQueue:
         The job must then not be placed again yet. That machine's offer will show whether it still
         has the job's reservation, and is awaited for up to `LEASE_S`.
         """
+        # `since_s` is the time at which this peer got its present role in the job.
         if held.life.phase not in BEGUN or trio.current_time() > held.life.since_s + LEASE_S:
             return False
         machine = PeerId(queueing.read_note(held.notes).machine)
@@ -341,7 +349,8 @@ class JobQueue:
         """Return whether any machine fits the job, and those that could start it."""
         now_s = trio.current_time()
         match = self._matches.pop(held.job, None)
-        # A match expires when the machines change, or at an age that grows with the queue.
+        # A match is stale if it was made before machines last came or went (`resized_s`), or if it
+        # has reached an age that grows with the queue.
         cutoff_s = max(self._offers.resized_s, now_s - MATCH_S_PER_JOB * len(self._matches))
         if match is None or match.at_s <= cutoff_s:
             fitting = self._placer.fitting(held.spec)
@@ -360,6 +369,7 @@ class JobQueue:
         for job in [JobId(job) for offer in offers.values() for job in offer.granted]:
             if job not in self._entries or job not in hosted or self.starts.budget <= 0:
                 continue
+            # A dormant job has no open replica, so this may be None.
             replica = hosted[job].replica
             # If the replica still hears another leader, which may only just have gone, `Starts`
             # would give the start up at once. The grant is left for a later round.
@@ -467,6 +477,7 @@ class JobQueue:
         if held is None or run.job in self.starts.detaching or run.job in self.starts.under_way:
             return False
         if held.life.phase is Phase.AWAITING_DEPENDENCIES:
+            # `held_up` is a reason why the run can't reach its dependencies or their files, or "".
             return not (run.held_up or self._dormancy.has_news_of_dependencies(held))
         # The log must have the job's current phase before the group is closed.
         is_noted = queueing.read_note(held.notes).phase is held.life.phase

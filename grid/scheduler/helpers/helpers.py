@@ -313,6 +313,7 @@ class Helpers:
                 self._policy.on_blocked(thief, self.reasons[thief])
             return Nothing()
         self.resting.pop(thief, None)
+        # This enters the request into `_placement.asked`.
         self._placement.heard(thief, steal)
         # This is the number of further tasks that the thief may hold, for each stage in which it
         # has a quota.
@@ -384,6 +385,7 @@ class Helpers:
         """Return some helpers that have queued tasks, so that `thief` can ask them for work."""
         if not self.scheduler.gate.allows_referrals:
             return ()
+        # A helper is `suspect` if it is silent, or if its queued tasks are being duplicated.
         return self._referrals.choose(
             thief, trio.current_time(), lambda peer: not self._speculator.suspect(peer)
         )
@@ -424,7 +426,8 @@ class Helpers:
         queue = self.scheduler.runner.queue
         for peer in self._idle.unpark_oldest(max(1, queue.total)):
             self._wake_peer(peer)
-        # `placed` has the stages whose tasks should run where their data is.
+        # `placed` has the stages whose tasks should run where their data is. `wants` is true for a
+        # peer that is among the best places for one of those tasks.
         if queue.placed:
             for peer in self._idle.unpark_if(self._placement.locality.wants):
                 self._wake_peer(peer)
@@ -455,6 +458,7 @@ class Helpers:
     def _working_slots(self, peer: PeerId) -> int:
         """Return the slots that a forecast counts on: 0 for a lost, resting or blocked helper."""
         if peer == self.scheduler.me:
+            # `width` is the number of the job's tasks that this machine runs at once just now.
             return self.scheduler.runner.width
         return self._slots_of(peer) if peer in self._placement.asked else 0
 
@@ -465,7 +469,8 @@ class Helpers:
     def _quotas(self) -> Iterator[tuple[int, dict[PeerId, int]]]:
         """Yield each stage that has open tasks, with the quotas of the machines that are slow."""
         ledger = self.scheduler.ledger
-        # This value changes when the job gets new tasks, which makes a forecast renew its quotas.
+        # The number of stages and their number of tasks (`declared`) change when the job gets new
+        # tasks. A forecast renews its quotas when this value changes.
         version = ledger.next_stage, sum(stage.declared for stage in ledger.live)
         open_task_count = ledger.unsettled
         now_s = trio.current_time()
@@ -484,6 +489,7 @@ class Helpers:
         claims = self.scheduler.claims
         for stage, quotas in self._quotas():
             holders = [peer for peer in self._slots_and_interval if claims.table(peer).get(stage)]
+            # A holder that has sent no result yet is judged by how long it has held its tasks.
             self._forecast(stage).held_by(holders, trio.current_time())
             for peer, quota in quotas.items():
                 excess = claims.held(peer, stage).count - quota
@@ -505,7 +511,8 @@ class Helpers:
             # The peer has got tasks from another peer, and proves that they stem from a leader.
             case GrantChain(chain=chain):
                 granted.show(peer, chain)
-                # After a takeover, wait for the peer's claims before running its tasks again.
+                # A `replayer` exists after a takeover. It queues again the tasks that nobody claims
+                # in time, so make it wait for the heartbeat that follows this proof.
                 if self.scheduler.replayer is not None:
                     self.scheduler.replayer.expect_claim()
             # The peer answers our grant with this number. It has either declined or accepted it.
@@ -527,6 +534,7 @@ class Helpers:
                 if not self._policy.may_lead():
                     raise FencedError("this peer has stopped leading the job")
                 self._policy.on_completed(peer)
+                # `exposure` flags the outside data that the tasks could read, for `--reuse`.
                 self._completions.take(peer, signed, message.exposure)
             case Printed(lines=lines, dropped_bytes=dropped):
                 lines = tuple(
@@ -548,6 +556,7 @@ class Helpers:
             # `sizes` and `tasks` are empty, so the loop does nothing.
             case Have(blobs=blobs, sizes=sizes, tasks=tasks):
                 for blob, size, task in zip(blobs[: limits.HAVE_MAX], sizes, tasks, strict=False):
+                    # `counts` has the reference counts that `grid.discard` lowers.
                     self._data.counts.add(blob, task)
                     if granted.allows(peer, *task, task[1] + 1):
                         self.scheduler.recorder.stored(
@@ -718,7 +727,7 @@ class Helpers:
             and runner.has_no_backlog
             and (free_slots := slots.open_to(runner.party)) > 0
         ):
-            # Offer this machine's resources, but only the slots that this job may take now.
+            # Offer this machine's resources, but only the slots that this job (`party`) may take.
             for work in self._speculator.copies(
                 self.scheduler.me, slots.offer._replace(cpus=free_slots)
             ):
@@ -730,6 +739,7 @@ class Helpers:
         """
         for blob in blobs:
             self._placement.holds(peer, blob)
+        # The peer is now a known holder, so `discard` needs no further peers to tell.
         self.discard({blob: () for blob in blobs if blob in self._data.counts.freed})
 
     def holders(self, blob: bytes) -> list[PeerId]:
@@ -811,7 +821,8 @@ class Helpers:
             # 4. Wake idle peers if there are tasks for them, here or on other helpers.
             if self.scheduler.runner.queue:
                 self.wake_idle_peers()
-            # Peers that steal only from their neighbours may miss the last spare tasks.
+            # Peers that steal only from their neighbours may miss the last spare tasks. Wake one
+            # for each such task, so that it asks the leader and gets a referral.
             self._spare_task_count = (
                 self._referrals.spare(self._speculator.suspect) if self._sheds_requests else 0
             )

@@ -237,12 +237,15 @@ class WorkerPool:
                     child.kill("memory")
             now = trio.current_time()
             children = self.children()
+            # `charged_bytes` is the part of a child's measured memory that counts against limits.
+            # `machine_bytes` returns the machine's total and available memory.
             previous_bytes = used_bytes
             used_bytes = sum(child.charged_bytes for child in children)
             available_bytes = min(resources.machine_bytes()[1], total_bytes - used_bytes)
             room_bytes = min(available_bytes, self.offer_bytes - used_bytes)
-            # The job's trace needs many samples of memory that grows. A task that has declared its
-            # memory is sampled often too, because `room_bytes` doesn't reflect its own limit.
+            # Setting `room_bytes` to 0 brings the next round forward. The job's trace needs many
+            # samples of memory that grows. A task with a declared limit (`memory_bytes_max`) needs
+            # them too, because `room_bytes` doesn't reflect that limit.
             if used_bytes - previous_bytes > GROWTH_BYTES_MIN or any(
                 each.memory_bytes_max for each in children
             ):
@@ -275,6 +278,8 @@ class WorkerPool:
             for child in children:
                 child.overcount_bytes = 0
         used_bytes = sum(child.charged_bytes for child in children)
+        # `memory.AVAILABLE_SHARE_MIN` is the level at which tasks are stopped. It is reached before
+        # this module's `AVAILABLE_SHARE_MIN`, at which a child is killed.
         is_short = used_bytes > min(
             self.offer_bytes, (1 - memory.AVAILABLE_SHARE_MIN) * total_bytes
         )
@@ -336,6 +341,7 @@ class JobProcesses:
         self._started_children = 0
         self._removals = trio.CapacityLimiter(1)
         """Lets one thread at a time delete the folders of workers that have exited."""
+        # This is one slot's share of the machine's `--memory`, or 0 without that option.
         self._memory_bytes_max = share_bytes
         self._servers: dict[bool, ForkServer] = {}
         """The job's normal fork server (key False), and its GPU server (key True) if it has one."""
@@ -392,6 +398,7 @@ class JobProcesses:
                 await self._watch.run(exceeded)
         if self._exceeded:
             await self._closed.wait()
+            # The job may have made the peer itself grow, so return freed memory to the system.
             await shrink()
 
     @property
@@ -402,7 +409,7 @@ class JobProcesses:
         return [server.pid for server in self._servers.values() if not server.gone.is_set()]
 
     def allow_memory(self, offer_bytes: int, share_bytes: int) -> None:
-        """Set the memory limit of the job, and one slot's share of it. Zero means none.
+        """Set the memory that the machine offers the job, and one slot's share. Zero means none.
 
         A lower limit applies only to new workers, because it could kill what is already running.
         """
@@ -560,6 +567,7 @@ class JobProcesses:
             # The job was closed during the fork. The new child is killed with its fork server.
             if self._closing.is_set():
                 raise WorkerStartError("the job's processes are closed")
+            # `setup.code` is the child's own folder by now, and `self._setup.code` is the original.
             child.root = setup.code
             child.machine = setup.name
             child.share_bytes = share_bytes
@@ -619,7 +627,8 @@ class JobProcesses:
     def _on_exit(self, child: Child, status: int | None) -> None:
         with contextlib.suppress(ValueError):
             self.children.remove(child)
-        # A SIGKILL that the peer didn't order may come from the kernel's out-of-memory killer.
+        # `why` is empty unless the peer has killed the child. Any other SIGKILL may come from the
+        # memory limit of the job's cgroup, and `take_oom_kill` tells whether it does.
         is_unexplained = child.role == "worker" and status == -signal.SIGKILL and not child.why
         if is_unexplained and self._watch is not None and self._watch.take_oom_kill():
             child.why = "memory"
@@ -650,7 +659,9 @@ def _why_missing(program: str, path: str) -> str:
 def with_root(setup: wire.Setup, name: str) -> wire.Setup:
     """Return a setup that makes a child work in its own copy of the job's files, in `work/<name>`.
 
-    The child creates that copy from the original folder, which `Setup.base_snapshot` names.
+    `Setup.code` is the folder in which a child works. It becomes the copy, which the child creates
+    from the original folder, `Setup.base_snapshot`. If `code` is "", the child works directly in
+    the user's folders, and the setup stays as it is.
     """
     base_snapshot = setup.code
     if not base_snapshot:

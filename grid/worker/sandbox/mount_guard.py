@@ -249,12 +249,13 @@ class MountGuard:
         Without FUSE, an access fails until then, because bubblewrap's folder has no permissions.
         The job is then warned (see `shares.job_warnings`).
         """
-        # The FUSE device is opened outside, and mounted inside.
+        # The FUSE device is opened outside, and mounted inside. Neither call is `checked`, because
+        # the share must still be copied on a machine without FUSE.
         checked(libc.setns(self._outside_ns, CLONE_NEWNS))
         fuse = libc.open(b"/dev/fuse", os.O_RDWR)
         checked(libc.setns(self._inside_ns, CLONE_NEWNS))
-        # A share within another share needs no placeholder. The job reaches the silent server
-        # through the outer share, and so waits anyway.
+        # A share needs a placeholder only if its parent folder isn't the machine's own. Within
+        # another share, the job reaches the silent server through that one, and so waits anyway.
         if self._kind_at(os.path.dirname(share)) == OTHER:
             options = f"fd={fuse},rootmode=40000,user_id={os.getuid()},group_id={os.getgid()}"
             # With `default_permissions`, an access waits in the permission check, before it locks
@@ -316,7 +317,7 @@ def _restrict(path: str, row: list[bytes], kind: str) -> None:
     # These errors mean that this process can't reach the mount, or that another mount covers it.
     # They are harmless, because the job can't reach it either.
     if mount(path, flags) < 0 and ctypes.get_errno() not in (ENOENT, EACCES, EINVAL):
-        checked(-1)
+        checked(-1)  # This raises the OSError for the current errno.
 
 
 def _send_back(fuse: int) -> None:
@@ -335,7 +336,11 @@ def _send_back(fuse: int) -> None:
 
 
 def _close_all_but(*kept: int) -> None:
-    """Close the inherited descriptors, because the peer waits for the ends of some of them."""
+    """Close all descriptors except `kept`.
+
+    The peer waits for end-of-file on some that this process has inherited, and would not get it
+    while they are open here.
+    """
     lowest = 0
     for each in [*sorted(kept), os.sysconf("SC_OPEN_MAX")]:
         if each > lowest:

@@ -43,7 +43,9 @@ def is_whole(node: exp.Expr) -> bool:
     if not is_a(node, "decimal"):
         return is_a(node, "integer")
     for field, parts in _sources(node):
-        # A column that no SELECT computes, and that no other column supplies, belongs to a table.
+        # A field with no defining expression (`item`) and no source fields (`inputs`) is a table's
+        # own column, unless it has no name. `type_of` makes such nameless fields just to cache the
+        # type of an expression.
         is_table_column = not field.item and not field.inputs and field.name
         if is_table_column and "decimal" in str(field.type):
             return False
@@ -62,8 +64,11 @@ def has_literal_fraction(node: exp.Expr) -> bool:
 def _sources(node: exp.Expr) -> Iterator[tuple[Field, list[exp.Expr]]]:
     """Yield each column from which the decimal `node` is computed.
 
-    Each comes with the nodes of the SELECT expression that defines it, which is its `item`.
+    A column is a `Field`. Its `item` is the SELECT expression that computes it, if any. Its
+    `inputs` are the fields whose values it passes on, such as both sides of a UNION. Each field is
+    yielded with those nodes of its `item` that can contribute a fraction.
     """
+    # Start from a made-up column that `node` computes.
     waiting = [Field("", item=node)]
     seen = set()
     while waiting:
@@ -73,6 +78,7 @@ def _sources(node: exp.Expr) -> Iterator[tuple[Field, list[exp.Expr]]]:
         nodes = field.item.walk(prune=_adds_no_fraction) if field.item else ()
         parts = [each for each in nodes if not _adds_no_fraction(each)]
         yield field, parts
+        # A reference to a column has the field that it reads in `meta["field"]`.
         waiting += [*field.inputs, *(each.meta["field"] for each in parts if "field" in each.meta)]
 
 
@@ -83,6 +89,7 @@ def _adds_no_fraction(node: exp.Expr) -> bool:
     """
     is_choice = node.arg_key == "this" and isinstance(node.parent, exp.Case | exp.If)
     is_clause = node.arg_key in ("where", "joins", "group", "having", "order", "partition_by")
-    # `is_a` keeps its answer in the node, which would be wrong for a part such as a window's call.
+    # `is_a` caches the type in the node. That type would be wrong for a fragment, such as a window
+    # function's call without its OVER. So only these classes are tested, and on a copy.
     is_value = isinstance(node, exp.Column | exp.Cast | exp.Predicate | exp.Anonymous)
     return is_choice or is_clause or (is_value and is_a(node.copy(), "integer", "boolean"))

@@ -88,6 +88,7 @@ def explained(
     )
     for column, column_evidence in evidence.items():
         reading = readings[column]
+        # The `kind` of a `Rules` or a `Reading` is an Arrow type. Here it is the user's, or None.
         declared_type = rules[column].kind
         # The column did not get the type that the user demanded, so some cell does not fit it.
         if declared_type not in (None, reading.kind):
@@ -95,7 +96,8 @@ def explained(
             raise SqlError(
                 f"the column {column} can't be {sql_type(declared_type)}, because {reason}"
             )
-        # Nothing was guessed if the user chose the type, or if the values came with one.
+        # Nothing was guessed if the user chose the type, or if the values came with one. `is_text`
+        # means that some arrived as text to be parsed, whatever their type is now.
         if declared_type is not None or not column_evidence.is_text:
             continue
         if reading.kind != pa.string():
@@ -135,13 +137,15 @@ def explained(
             )
             why_text[column] = why
             # An ambiguous column deserves a warning on any use. One that merely looks like numbers
-            # or dates does so only where comparing it as text would mislead.
+            # or dates does so only where comparing it as text would mislead. That excludes codes of
+            # one length, such as 01234 (`sorts_as_text`).
             if column_evidence.rivals or (
                 column_evidence.resembles_values and not column_evidence.sorts_as_text
             ):
                 remarks.append(
                     Remark(why, "used" if column_evidence.rivals else "compared", column)
                 )
+            # `invisible` is a cell with characters that can't be seen, such as trailing spaces.
             if column_evidence.invisible:
                 remarks.append(
                     Remark(_invisible_warning(column, column_evidence.invisible), "matched", column)
@@ -219,12 +223,14 @@ def _doubt_about_file(
     `25/12/2024`, but it may come from another country.
     """
     evidence = file[column]
+    # The column is ambiguous in this file, and the file's other columns don't settle it this way.
     if evidence.rivals and columns.decided(file, rules)[column].notation != reading.notation:
         return (
             f"the column {column} was read as the table's other files suggest, but "
             f"{_why_no_type(column, evidence, function)}. If the files differ, give each kind "
             "its own call and join the calls with UNION ALL"
         )
+    # `best` is the first of the notations that fit.
     if evidence.best == EITHER and evidence.example:
         return (
             f"the column {column} has both points and commas in one file, as in "
@@ -237,7 +243,10 @@ def _doubt_about_file(
 def _lossy_number_warnings(
     column: str, table: str, evidence: Evidence, reading: Reading, function: str
 ) -> Iterator[Remark]:
-    """Yield a warning if `reading` makes one number of distinct cells, or numbers of months."""
+    """Yield a warning if `reading` makes one number of distinct cells, or numbers of months.
+
+    It goes by `evidence.cells`, a sample of the column's distinct texts.
+    """
     if (
         reading.kind == pa.float64()
         and evidence.cells
@@ -302,6 +311,7 @@ def _doubt_about_notation(
     notation = reading.notation
     example = evidence.example
     keep = _keep_text_advice(column, function)
+    # `old_year` is a cell whose two-digit year may belong to the previous century.
     if evidence.old_year:
         return (
             f"the column {column} has two-digit years, such as {_cited(evidence.old_year)}. "
@@ -309,6 +319,8 @@ def _doubt_about_notation(
         )
     if example is None:
         return ""
+    # A `Calendar` is a notation of dates. Those in `ORDERS` assume an order of day, month and year.
+    # `has_year_last` means that some cell, such as 12/25/23, can't begin with the year.
     if isinstance(notation, Calendar) and notation in ORDERS:
         pattern = times.pattern_of(example.text, notation.order)
         year_first_pattern = (
@@ -375,6 +387,7 @@ def _why_kept_as_text(column: str, evidence: Evidence, function: str) -> str:
     cell = evidence.culprit or evidence.example
     if cell is None or evidence.is_quoted or not evidence.resembles_values:
         return ""
+    # `has_unquoted` is False if all values are JSON strings, which may be dates but not numbers.
     candidates = notations.DATES + (notations.NUMBERS if evidence.has_unquoted else ())
     if not (parses := notations.parsed(pa.array([cell.text]), candidates)):
         return ""
@@ -393,7 +406,7 @@ def _why_no_type(column: str, evidence: Evidence, function: str) -> str:
     culprit = evidence.culprit
     typed_call = f"{function}(…, types = {literal({column: 'DOUBLE'})})"
     # Only text that was parsed leaves an example. Without one, either the values came with types
-    # that conflict, or there were no values.
+    # that conflict, or there were no values, in which case `kinds` is None.
     if evidence.kinds is not None and example is None:
         return (
             "its values have different types. Give them one type in the files, "
@@ -467,6 +480,7 @@ def _explicit_calls(
     DESCRIBE prints it. It has the files' layout, followed by the date formats, separators and types
     that were chosen. Files with different layouts get a call for each layout.
     """
+    # Only the columns that arrived as text were guessed, so only they need options.
     parsed = {column: each for column, each in readings.items() if evidence[column].is_text}
     explicit_options: dict[str, Any] = {}
     patterns = {
@@ -476,7 +490,8 @@ def _explicit_calls(
     }
     if any(patterns.values()):
         explicit_options["dateformat"] = {column: each for column, each in patterns.items() if each}
-    # The separators hold for all columns, so they are given only if they suit all.
+    # The separators hold for all columns, so they are given only if they suit all columns of
+    # numbers. Those are the columns that some `Digits` notation fits.
     numbers = [
         column_evidence.kinds or {}
         for column_evidence in evidence.values()

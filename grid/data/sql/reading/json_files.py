@@ -73,8 +73,10 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     if chunk.options is None:
         yield from _blocks_as_in_0_1_0(chunk, data, schema)
         return
+    # Its `setdefault` serves as `tell`, and so keeps the first example of each warning.
     warning_examples: dict[str, Any] = {}
     encoding = chunk.options.get("encoding") or csv_text.encoding_of(data.peek(200)[:200])
+    # Pieces end at line ends. With `splits`, a very long line is cut instead of being refused.
     pieces = csv_text.lines(
         data, chunk.options.get("encoding", ""), warning_examples.setdefault, splits=True
     )
@@ -128,6 +130,7 @@ class _Parser:
         """The columns to yield. If there are none, the rows tell."""
         self._query_names = {*map(folded, self._fixed_names or chunk.columns)}
         """The names that the query may need, `folded` to match in any case. Empty means all."""
+        # These are the columns that the option `types` names.
         self._user_typed = {*map(folded, self._options.get("types", ()))}
         self._expected_fields = (
             _without_times([*self._final_fields.values()]) if self._is_second_pass else None
@@ -141,6 +144,7 @@ class _Parser:
                 self.scanner.line += piece.count(b"\n") or piece.count(b"\r")
             row_count = len(table)
             names = self._output_names(table.schema.names)
+            # Each column is one array, `chunk(0)`. Arrow makes text only of strings, hence `{str}`.
             fields_and_values = [self._column(name, table[name].chunk(0), {str}) for name in names]
         elif rows := [*self.scanner.rows(piece.decode(), is_last=not piece)]:
             row_count = len(rows)
@@ -236,9 +240,10 @@ class _Parser:
             calendars = (each for each in allowed if isinstance(each, notations.Calendar))
             notation = next(calendars, notations.DATES[0])
             values = _with_times(values, None if field is None else field.type, notation)
-        # In the second pass, the field is given. In the first, `guessed` marks text whose type
-        # `columns.py` is to decide. Typed values and the JSON text of objects or arrays are not
-        # parsed further.
+        # In the second pass, the field is given. In the first, it carries a mark for `columns.py`.
+        # `any_case` marks final values, namely typed ones and the JSON text of objects or arrays,
+        # and lets their members' names match in any case. `guessed` marks text whose type is still
+        # to be decided. If that came from strings alone, it may become only a date or a time.
         if field is not None:
             return field, values
         if values.type != pa.string() or (classes & {dict, list} and not self._is_user_typed(name)):
@@ -306,6 +311,7 @@ def _with_times(values: Any, kind: Any, notation: notations.Calendar) -> Any:
     time if all its strings fit `notation`.
     """
     if pa.types.is_struct(values.type):
+        # Parquet can't store an empty struct, so `{}` gets the dummy member `NO_MEMBER`.
         members = {
             each.name: _with_times(inner, None if kind is None else kind[each.name].type, notation)
             for each, inner in zip(values.type, values.flatten(), strict=True)
@@ -318,10 +324,12 @@ def _with_times(values: Any, kind: Any, notation: notations.Calendar) -> Any:
         return values
     if values.null_count == len(values):
         return pa.nulls(len(values), kind)
-    # The first string that is not null rules out ordinary text cheaply.
+    # The first string that is not null rules out ordinary text cheaply. That test knows only the
+    # usual spellings, so it is skipped if the user has given a format (`pattern`).
     first = values[pc.index(values.is_valid(), True).as_py()].as_py()
     if not notation.pattern and not times.resembles(first):
         return values
+    # `parsed` returns the parsed values by notation, and leaves out a notation that doesn't fit.
     return notations.parsed(values, [notation], kind).get(notation, values)
 
 

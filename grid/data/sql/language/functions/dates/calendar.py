@@ -196,8 +196,9 @@ def _date_trunc(call: Call) -> Replacement:
         return None
     unit = _unit(call, name)
     value = moment(call, value)
-    # DataFusion would return nanoseconds for a date or text, and we return microseconds. The flag
-    # makes a later cast to a number count nanoseconds all the same (see `timestamps.py`).
+    # For a date or text, DataFusion would return nanoseconds, but we return microseconds. If the
+    # query casts the result to a number, this flag makes that number nanoseconds all the same, as
+    # in DataFusion (see `timestamps.py`).
     was_nanoseconds = not is_a(call.arguments[1], "timestamp")
     result = _truncated(timestamp(value) if is_a(value, "date") else value, unit)
     result.meta["was_nanoseconds"] = was_nanoseconds
@@ -212,6 +213,7 @@ def _truncated(value: exp.Expr, unit: str) -> exp.Expr:
     the clocks. Where both problems can arise, a CASE chooses for each row.
     """
     zone = zone_of(value)
+    # `unit_of` is the resolution of the timestamp's type, such as "us". It is unrelated to `unit`.
     precision = unit_of(value)
     builtin = build("date_trunc($1, $2)", unit, value.copy())
     if unit in _DAY_NUMBER_FIELDS:
@@ -231,7 +233,8 @@ def _truncated(value: exp.Expr, unit: str) -> exp.Expr:
     # Our arithmetic alone serves for UTC or no zone, for constants, and for units beyond a year.
     if zone in UTC_NAMES or is_constant(value) or MONTHS.get(unit, 0) > MONTHS["year"]:
         return computed
-    # Only the builtin copes with a local time that a change of the clocks skips or repeats.
+    # Only the builtin copes with a local time that a change of the clocks skips or repeats, so use
+    # it in the years that are safe for it. `NANOSECOND_YEARS` is a range of years.
     fits_nanoseconds = (
         f"date_part('year', $1) BETWEEN {NANOSECOND_YEARS[1]} AND {NANOSECOND_YEARS[-1]}"
     )
@@ -311,9 +314,11 @@ def _date_diff(call: Call) -> exp.Expr:
         count_sql = f"{_months('$2')} / $3 - {_months('$1')} / $3"
         return build(count_sql, start, end, MONTHS[unit])
     unit_micros = MICROSECONDS[unit]
-    # Days and weeks are counted between dates, and shorter units between microseconds.
+    # Days and weeks are counted between dates. Shorter units are counted between microseconds,
+    # after `in_one_zone` has converted both times to a common zone.
     if unit_days := unit_micros // MICROSECONDS["day"]:
-        # DataFusion fails if it estimates a filter on a difference of dates.
+        # Subtract integers, because DataFusion fails when it estimates how many rows pass a filter
+        # on a difference of dates.
         count_sql = f"(CAST(CAST($2 AS DATE) AS BIGINT) - CAST({_AS_DATE} AS BIGINT)) / $3"
         return build(count_sql, start, end, unit_days)
     count_sql = (
@@ -338,6 +343,7 @@ def _whole_units(call: Call) -> exp.Expr:
         reached = f"{early} + CAST({count_sql} || ' months' AS INTERVAL)"
         return f"({count_sql} - CAST({reached} > {late} AS INT))"
 
+    # Months are counted on each time's local calendar, so drop the zones.
     start, end = (build("to_local_time($1)", timestamp(x, "us", zone_of(x))) for x in (start, end))
     count_sql = f"CASE WHEN $1 <= $2 THEN {months('$1', '$2')} ELSE -{months('$2', '$1')} END / $3"
     return build(count_sql, start, end, MONTHS[unit])
@@ -350,6 +356,7 @@ def _date_add(call: Call) -> Replacement:
     With three arguments, `date_sub(unit, start, end)` is DuckDB's count of complete units instead.
     """
     sign = "-" if "sub" in call.name else "+"
+    # `plain` also refuses a wrong number of arguments. `add_months` has no form with three.
     if len(call.plain(2) if call.name == "add_months" else call.plain(2, 3)) == 2:
         value, count = call.arguments
         unit = "month" if call.name == "add_months" else "day"
