@@ -398,13 +398,13 @@ class Node:
                 nursery.start_soon(store, place)
         return max(counts)
 
-    async def _store_once(self, record: Record, target: Target) -> int:
-        """Store `record` at the contacts nearest to `target`, and return how many acknowledged it.
+    async def _store_once(self, record: Record, place: Target) -> int:
+        """Store `record` at the contacts nearest to `place`, and return how many acknowledged it.
         If a contact does not answer, the next candidate is tried instead.
         """
         protocol = self._protocol
-        table_neighbours = protocol.router.find_neighbors(target)
-        crawl = Crawl(protocol, target, REPLICAS, table_neighbours)
+        table_neighbours = protocol.router.find_neighbors(place)
+        crawl = Crawl(protocol, place, REPLICAS, table_neighbours)
         await crawl.find()
         # The tasks below share this iterator, so that no two of them ask the same contact.
         candidates = iter(
@@ -416,11 +416,11 @@ class Node:
             nonlocal acknowledged
             for contact in candidates:
                 try:
-                    holds = await protocol.call_store(contact, record)
+                    is_stored = await protocol.call_store(contact, record)
                 except Unanswered:
                     protocol.rpc.counters["store_unanswered"] += 1
                 else:
-                    acknowledged += holds
+                    acknowledged += is_stored
                     return
 
         async with trio.open_nursery() as nursery:
@@ -431,9 +431,9 @@ class Node:
     async def _republish(self) -> None:
         now_s = self.clock()
         renewals = 0
-        for name, published in list(self._published.items()):
+        for key_and_kind, published in list(self._published.items()):
             if published.until_s <= now_s:
-                del self._published[name]
+                del self._published[key_and_kind]
             elif published.due_s <= trio.current_time() and renewals < REPUBLISHED_PER_TICK:
                 renewals += 1
                 await self._renew(published)

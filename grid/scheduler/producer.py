@@ -124,8 +124,8 @@ class Producer(StageOwner):
     def handle(self, message: wire.Message, body: Payload) -> None:
         """Handle a frame from the process. Raises RefusedError if it breaks the protocol.
 
-        In the patterns below, `stage` is the process's number for a stage, and `number` is the id
-        that pairs a request with its answer.
+        In the patterns below, `stage` is the process's number for a stage, and `request_id`
+        pairs a request with its answer.
         """
         if self._replayer is not None and self._replayer.stopped:
             self._replayer = None
@@ -162,21 +162,21 @@ class Producer(StageOwner):
                     # Later results must not wait for these tasks' places in the recorded order.
                     self._replayer.strike(index, lo, hi)
             # A progress bar asks for "DONE FAILED", and for the seconds left if it knows the total.
-            case wire.CountEnded(number, stage) if self._lacks(stage):
-                self._post(wire.Reply(number, error=f"stage {stage} is not open"), b"")
-            case wire.CountEnded(number, stage, total):
+            case wire.CountEnded(request_id, stage) if self._lacks(stage):
+                self._post(wire.Reply(request_id, error=f"stage {stage} is not open"), b"")
+            case wire.CountEnded(request_id, stage, total):
                 state = self._stage(stage)
                 text = f"{state.done} {state.failed}"
                 if total and (left_s := self._scheduler.left_s(state.index, total)):
                     text += f" {left_s:.0f}"
-                self._post(wire.Reply(number, text=text), b"")
+                self._post(wire.Reply(request_id, text=text), b"")
             # A job that runs a batch of shell commands reports their total and their failures.
             case wire.CommandCounts() if not self._nested:
                 self._scheduler.count_commands(message)
             # A replayed script prefetches the results of its next maps, to save round trips. It
             # sends `Repeated` for a stage that has used them, and that stage is never opened here.
-            case wire.Preview(number, stage, count):
-                self._post(wire.Reply(number, text=self._preview(stage, count)), b"")
+            case wire.Preview(request_id, stage, count):
+                self._post(wire.Reply(request_id, text=self._preview(stage, count)), b"")
             case wire.Repeated(stage, fn, index) if fn in self._functions and not self._nested:
                 self._unopened.pop(stage, None)
                 self._removed = max(self._removed, stage)
@@ -203,9 +203,9 @@ class Producer(StageOwner):
             case wire.Need():
                 self._scheduler.hooks.need(message, self._post)
             # This is the script's answer to `compare`.
-            case wire.Same(number, ranges, difference) if not self._nested:
+            case wire.Same(request_id, ranges, difference) if not self._nested:
                 if self._replayer is not None:
-                    self._replayer.same(number, ranges, difference)
+                    self._replayer.same(request_id, ranges, difference)
             # The process has read `size` bytes of results, so that many more may be sent.
             case wire.Consumed(stage, size):
                 index = self._stage(stage).index
@@ -248,13 +248,13 @@ class Producer(StageOwner):
         """Return True if the stage `number` is neither open nor waiting for its first page."""
         return number not in self._stages and number not in self._unopened
 
-    def _stage(self, number: int, first: First = None) -> StageState:
+    def _stage(self, number: int, first_segment: First = None) -> StageState:
         """Return the stage that the process calls `number`. Open it if opening was deferred."""
         if number in self._stages:
             return self._stages[number]
         if number not in self._unopened:
             raise RefusedError(f"stage {number} was never opened")
-        return self._begin(self._unopened.pop(number), first)
+        return self._begin(self._unopened.pop(number), first_segment)
 
     def _open(self, message: wire.Stage) -> None:
         """Handle the frame that announces a stage. Raises RefusedError if it is invalid."""
@@ -494,28 +494,28 @@ class Producer(StageOwner):
         """Move waiting results into one file, until the results that remain in memory take less
         than half of the limit.
         """
-        data: list[bytes] = []
+        bodies: list[bytes] = []
         items: list[Item] = []
-        total = 0
+        spilled_bytes = 0
         for item in (
             item for delivery in reversed(self._deliveries.values()) for item in delivery.waiting()
         ):
             if isinstance(item.body, bytes) and item.body:
                 items.append(item)
-                data.append(item.body)
-                total += len(item.body)
-                if self._result_bytes - total < limits.RESULT_MEMORY_BYTES_MAX // 2:
+                bodies.append(item.body)
+                spilled_bytes += len(item.body)
+                if self._result_bytes - spilled_bytes < limits.RESULT_MEMORY_BYTES_MAX // 2:
                     break
         if not items:
             return
-        file: SpoolFile = self._scheduler.spool.write("results", b"".join(data))
+        file: SpoolFile = self._scheduler.spool.write("results", b"".join(bodies))
         # `owners` is the file's reference count, and each slice holds one reference.
         file.owners = len(items)
         offset = 0
-        for item, piece in zip(items, data, strict=True):
-            item.body = FileSlice(file, offset, len(piece))
-            offset += len(piece)
-        self._result_bytes -= total
+        for item, body in zip(items, bodies, strict=True):
+            item.body = FileSlice(file, offset, len(body))
+            offset += len(body)
+        self._result_bytes -= spilled_bytes
 
     def close(self) -> None:
         """Cancel the unfinished tasks of the process, which is gone."""

@@ -328,7 +328,7 @@ class JobOutput:
         err = self.stderr.read(
             err_offset, min(room - len(out), max(self.end(2, params) - err_offset, 0))
         )
-        lines, next_print = (
+        prints, next_print = (
             self.prints.after(first_print, room - len(out) - len(err))
             if first_print >= 0
             else ([], first_print)
@@ -342,11 +342,11 @@ class JobOutput:
             stdout=(out_offset, len(out)),
             stderr=(err_offset, len(err)),
             prints=[
-                (stage, index, fd, peer.hex(), len(data)) for peer, stage, index, fd, data in lines
+                (stage, index, fd, peer.hex(), len(data)) for peer, stage, index, fd, data in prints
             ],
             print_next=next_print,
             final=self.state in FINAL and has_all_out and has_all_err and has_all_prints,
         )
         if self.outcome is not None:
             answer.exit_code, answer.error = self.outcome.exit_code, self.outcome.error
-        return answer, out + err + b"".join(data for *_, data in lines)
+        return answer, out + err + b"".join(data for *_, data in prints)

@@ -221,8 +221,8 @@ class Guard:
         """
 
         def seeded(item: Any) -> Any:
-            for get, number in self._generators:
-                _reseed(get(), seed_of(number))
+            for get, state_hash in self._generators:
+                _reseed(get(), seed_of(state_hash))
             return call(item)
 
         return seeded if self._generators else call
@@ -327,10 +327,10 @@ class Guard:
 def _variable_check(get: Callable[[], Any], view: View) -> _Check:
     """Return a check that warns if the value of `get()` changes in the parts that `view` covers."""
     changed = view.watch(get)
-    first = get()
-    if is_iterator(first):
+    original = get()
+    if is_iterator(original):
         # A task is allowed to replace the script's iterator with a new one of its own.
-        return _Check(lambda: get() is first and changed(), _ADVANCED)
+        return _Check(lambda: get() is original and changed(), _ADVANCED)
     return _Check(changed)
 
 
@@ -338,10 +338,10 @@ def _state_hash(generator: Any) -> int:
     return int.from_bytes(hashlib.blake2b(pickle.dumps(generator, 5), digest_size=8).digest())
 
 
-def _reseed(generator: Any, number: int) -> None:
-    """Reseed a random number generator from `random` or numpy with `number`."""
+def _reseed(generator: Any, seed: int) -> None:
+    """Reseed a random number generator from `random` or numpy with `seed`."""
     if hasattr(generator, "bit_generator"):
-        generator.bit_generator.state = type(generator.bit_generator)(number).state
+        generator.bit_generator.state = type(generator.bit_generator)(seed).state
     else:
         # numpy's RandomState takes only 32 bits.
-        generator.seed(number if hasattr(generator, "getstate") else number & 0xFFFFFFFF)
+        generator.seed(seed if hasattr(generator, "getstate") else seed & 0xFFFFFFFF)

@@ -170,19 +170,19 @@ class _Wait:
         Raises DependencyFailed, or OSError or StoreFull if this machine's disk fails.
         """
         run = self._run
-        if (start := await self._logged_result()) is None:
+        if (result := await self._logged_result()) is None:
             # No earlier leader has finished the wait. The watcher ends ours by raising an error.
             try:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._watch_for_removals)
-                    start = await self._wait_for_dependencies()
+                    result = await self._wait_for_dependencies()
                     nursery.cancel_scope.cancel()
             except ExceptionGroup as failures:
                 raise cause_of(failures) from None
-            await run.commit([Noted(NOTE, codec.encode(start))])
-        elif start.inherited is not None:
-            await self._copy_inherited_blobs(start.inherited, is_first=False)
-        run.began_s, run.inherited = start
+            await run.commit([Noted(NOTE, codec.encode(result))])
+        elif result.inherited is not None:
+            await self._copy_inherited_blobs(result.inherited, is_first=False)
+        run.began_s, run.inherited = result
 
     async def _wait_for_dependencies(self) -> _WaitResult:
         """Wait for the dependencies, and for machines that have their files."""
@@ -210,14 +210,14 @@ class _Wait:
     async def _logged_result(self) -> _WaitResult | None:
         """Return what an earlier leader has noted, unless the lists that it names are lost."""
         try:
-            start = codec.decode(self._run.replica.job_state.notes[NOTE], _WaitResult)
+            result = codec.decode(self._run.replica.job_state.notes[NOTE], _WaitResult)
         except (KeyError, codec.CodecError):
             return None
-        for ref in (start.inherited.inputs, start.inherited.layout) if start.inherited else ():
+        for ref in (result.inherited.inputs, result.inherited.layout) if result.inherited else ():
             # Asking for one byte at offset 0 downloads the whole blob, if any peer has it.
             if await self._copies.fetch(Stored(ref.id, ref.size, 0, 1)) is None:
                 return None
-        return start
+        return result
 
     # ---- the dependencies' outcomes ----
 
@@ -225,13 +225,13 @@ class _Wait:
         """Return the dependencies in order, once all have ended. Raises DependencyFailed."""
         run = self._run
         outcomes = dict[Step, tuple[Description, Outcome]]()
-        held = self._holdings.jobs.hosted[run.job]
+        hosted_job = self._holdings.jobs.hosted[run.job]
         # Users see the start of this list in the job's status, with the latest dependency first.
-        held.waits_for = list(reversed(run.spec.after))
+        hosted_job.waits_for = list(reversed(run.spec.after))
 
         async def watch(dependency: Step) -> None:
             outcomes[dependency] = await self._outcome(dependency)
-            held.waits_for.remove(dependency)
+            hosted_job.waits_for.remove(dependency)
 
         await for_each(watch, run.spec.after)
         return [
@@ -385,8 +385,8 @@ class _Wait:
 
     async def _target_of(self, link: File) -> str:
         """Return a symbolic link's target, which is stored as its content."""
-        place = Stored(bytes.fromhex(link.blob), link.whole, link.start, link.size)
-        return os.fsdecode(await self._read(place))
+        stored = Stored(bytes.fromhex(link.blob), link.whole, link.start, link.size)
+        return os.fsdecode(await self._read(stored))
 
     async def _read(self, stored: Stored) -> bytes:
         """Return a range of a blob, and wait for a machine that has it if necessary."""

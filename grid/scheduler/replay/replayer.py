@@ -129,17 +129,17 @@ class Replayer:
         recorder: EventRecorder,
         copies: CopyManager | None,
         nursery: trio.Nursery,
-        counts: StoredBlobs | None = None,
+        stored_blobs: StoredBlobs | None = None,
         require_fingerprints: Callable[[], object] | None = None,
     ) -> None:
         """Begin the replay and its grace period.
 
         `recorder` appends events to the job's log. Its method `again` takes a ready-made event.
-        `copies` fetches blobs from other peers. `counts` tracks which tasks have stored which
+        `copies` fetches blobs from other peers. `stored_blobs` tracks which tasks have stored which
         blobs. `require_fingerprints` bars releases that can't check results against changed files
         from leading the job. If it is None, no stage is matched across changed files (see `open`).
         """
-        self._stored_blobs = counts or StoredBlobs()
+        self._stored_blobs = stored_blobs or StoredBlobs()
         self._needs_discarded = recorded.needs_discarded
         """True if an earlier run has turned out to need a blob that the script had discarded."""
         self._comparisons: dict[int, _Comparison] = {}
@@ -206,16 +206,20 @@ class Replayer:
         function: bytes,
         ordered: bool,
         parent: Task | None,
-        first: First,
+        first_segment: First,
         message: wire.Stage | None = None,
     ) -> int | None:
         """Return the index of the recorded stage that a new stage continues, or None.
 
-        `first` describes the stage's first segment as (number of tasks, hash). It is None if the
-        stage has no segment. `message` is given if the script itself opens the stage.
+        `first_segment` is (number of tasks, hash), or None if the stage has no segment.
+        `message` is given if the script itself opens the stage.
         """
-        first_segment = (first[0], first[1][:DIGEST_BYTES]) if first is not None else None
-        index = self._replay.open(function, ordered, parent, first_segment)
+        first_as_logged = (
+            (first_segment[0], first_segment[1][:DIGEST_BYTES])
+            if first_segment is not None
+            else None
+        )
+        index = self._replay.open(function, ordered, parent, first_as_logged)
         if message is None:
             return index
         # A function's id can depend on files that the script has written. If no stage has this id,
@@ -227,7 +231,7 @@ class Replayer:
         is_mixed = index is None
         loose_id = key_tail.loose or function
         if is_mixed and self.files.require is not None:
-            index = self._replay.open_alike(loose_id, ordered, first_segment)
+            index = self._replay.open_alike(loose_id, ordered, first_as_logged)
         if index is None:
             self._causes.unmatched(message.name, key_tail.parts)
         else:
@@ -298,14 +302,14 @@ class Replayer:
         segment = stage_data.segments.at(task)
         if segment is None or segment.size > REGROUPED_BYTES_MAX:
             return False
-        held = stage_data.held[segment.first]
-        data = payloads.read(held.body or b"")
-        return self._replay.has_same_call(stage, task, name, segment, held.digest, data)
+        arguments = stage_data.held[segment.first]
+        data = payloads.read(arguments.body or b"")
+        return self._replay.has_same_call(stage, task, name, segment, arguments.digest, data)
 
     def is_closed(self, stage: int, total: int) -> bool:
         """Return True if the record says that the stage was closed with `total` tasks."""
-        record = self.record.view(stage)
-        return record is not None and record.total == total
+        stage_record = self.record.view(stage)
+        return stage_record is not None and stage_record.total == total
 
     def declare(
         self, stage: StageState, lo: int, table: Table, data: bytes | None
@@ -405,29 +409,29 @@ class Replayer:
         offsets = [0, *accumulate(size for _, size, _ in table)]
         # Group by the position in `table` minus the position in `differing`, which is constant for
         # adjacent segments: positions 2, 3 and 7 give 2, 2 and 5. A group is then `table[lo:hi]`.
-        shifted = [(number - n, task, number) for n, (task, number) in enumerate(differing)]
+        shifted = [(position - n, task, position) for n, (task, position) in enumerate(differing)]
         for _, group in groupby(shifted, lambda each: each[0]):
             adjacent = list(group)
-            _, first, lo = adjacent[0]
+            _, first_task, lo = adjacent[0]
             hi = lo + len(adjacent)
             part = data[offsets[lo] : offsets[hi]] if data is not None else None
             task_count = sum(count for count, _, _ in table[lo:hi])
-            self._restorer.make_way(stage, first, first + task_count)
-            self._recorder.segments(stage, first, table[lo:hi], part)
+            self._restorer.make_way(stage, first_task, first_task + task_count)
+            self._recorder.segments(stage, first_task, table[lo:hi], part)
 
     # ---- taking from the record ----
 
     def _reuse_outcome(self, stage: StageState, reuse: Reuse) -> None:
         """Settle tasks with their recorded result or failure, or start to fetch the result."""
-        result = reuse.result
-        if isinstance(result, TaskFailed):
+        outcome = reuse.result
+        if isinstance(outcome, TaskFailed):
             # A large exception is stored in a blob, which is listed after the task's files.
-            stored = (each for each in result.files if not each.is_file)
-            location: Where = next(stored, result.exception)
-            blobs: TaskBlobs = ((0, result.files),) if result.files else ()
+            exception_blobs = (each for each in outcome.files if not each.is_file)
+            location: Where = next(exception_blobs, outcome.exception)
+            blobs: TaskBlobs = ((0, outcome.files),) if outcome.files else ()
         else:
-            location = result.result
-            blobs = result.blobs
+            location = outcome.result
+            blobs = outcome.blobs
         # Even an inline outcome goes through `_fetch_result` if its tasks have stored blobs, which
         # must still exist. So does one for which `objection` names a file that differs in this run.
         # In that second case, `_fetch_result` withdraws the outcome and runs the tasks again.
@@ -443,16 +447,16 @@ class Replayer:
 
     def _settle(self, stage: StageState, reuse: Reuse, body: Payload) -> None:
         """Settle tasks with their recorded outcome. `body` is the result or the exception."""
-        result = reuse.result
-        if isinstance(result, TaskFailed):
-            texts = result.kind, result.type_name, result.message, result.traceback
+        outcome = reuse.result
+        if isinstance(outcome, TaskFailed):
+            texts = outcome.kind, outcome.type_name, outcome.message, outcome.traceback
             failure = wire.Failed(0, reuse.lo, *texts, elapsed_us=0, final=False)
-            self._scheduler.recorded_failure(stage, failure, payloads.read(body), result.peer)
+            self._scheduler.recorded_failure(stage, failure, payloads.read(body), outcome.peer)
             payloads.release(body)
         else:
             # `body` may begin with the values of earlier tasks, which must be skipped.
-            skip = reuse.source_first - result.first
-            self._scheduler.recorded(stage, reuse.lo, reuse.hi, skip, body, result.peer)
+            skip = reuse.source_first - outcome.first
+            self._scheduler.recorded(stage, reuse.lo, reuse.hi, skip, body, outcome.peer)
 
     async def _fetch_result(
         self,
@@ -470,15 +474,19 @@ class Replayer:
         this run. Each entry of `task_blobs` has a task's offset from `reuse.lo`, and its blobs.
         """
         body: Payload | None = None
-        stored = [(task_offset, blob) for task_offset, blobs in task_blobs for blob in blobs]
+        offsets_and_blobs = [
+            (task_offset, blob) for task_offset, blobs in task_blobs for blob in blobs
+        ]
         # A `size` of 0 with a positive `blob_size` marks a blob that the script has discarded. It
         # may be missing, unless an earlier run has turned out to need a discarded blob.
         needed_blobs = [
-            blob for _, blob in stored if blob.size or (blob.blob_size and self._needs_discarded)
+            blob
+            for _, blob in offsets_and_blobs
+            if blob.size or (blob.blob_size and self._needs_discarded)
         ]
         # Register the tasks' references to the blobs before checking that the blobs exist.
         # Otherwise a blob could be deleted as unused right after the check.
-        for task_offset, blob in stored:
+        for task_offset, blob in offsets_and_blobs:
             self._stored_blobs.add(blob.blob, (stage.index, reuse.lo + task_offset))
         try:
             async with self._fetch_limit:
@@ -506,7 +514,7 @@ class Replayer:
             self._settle(stage, reuse, body)
             return
         # The result is unusable. Undo the references above, withdraw it from the log, and rerun.
-        for _, blob in stored:
+        for _, blob in offsets_and_blobs:
             self._stored_blobs.withdraw(blob.blob)
         self._restorer.restore(*work)
         self._recorder.again(Redo(*work))

@@ -133,10 +133,10 @@ class ForkServerLoop:
                 # An event may also be for a listener that was closed earlier in this round.
                 if fd != self._control.fileno():
                     continue
-                orders = self._orders.read()
-                if orders is None:
+                received = self._orders.read()
+                if received is None:
                     return None
-                for order, fds in orders:
+                for order, fds in received:
                     child_main = self._execute(order, fds)
                     # A new child has closed the descriptors of the fork server's sockets, and may
                     # reuse their numbers for other files. Detach the socket objects, so that their

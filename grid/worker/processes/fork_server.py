@@ -405,7 +405,7 @@ class ForkServer:
 
 
 async def while_progressing(
-    pid: int, wait: Callable[[], Awaitable[object]], counted: int = progress.PROCESSES_MAX
+    pid: int, wait: Callable[[], Awaitable[object]], processes_max: int = progress.PROCESSES_MAX
 ) -> bool:
     """Return True once `wait` has returned, or cancel it and return False if `pid` is stuck."""
     async with trio.open_nursery() as nursery:
@@ -415,7 +415,7 @@ async def while_progressing(
             nursery.cancel_scope.cancel()
 
         nursery.start_soon(finish)
-        for wait_s in progress.waits(pid, processes=counted):
+        for wait_s in progress.waits(pid, processes=processes_max):
             await trio.sleep(wait_s)
         nursery.cancel_scope.cancel()
         return False

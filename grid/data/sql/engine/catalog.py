@@ -455,7 +455,7 @@ def _rewrite_request(
     """
     read_columns = _read_columns(queries)
     # For `SELECT * FROM t LIMIT n`, the rewrite can stop after n rows.
-    rows = text.rows(queries[0]) if len(queries) == 1 else None
+    row_limit = text.rows(queries[0]) if len(queries) == 1 else None
     orders = {}
     for name in dict.fromkeys(name for name, _ in used):
         table_layout = layouts[name]
@@ -467,7 +467,7 @@ def _rewrite_request(
             )
         # A rewritten file replaces the original, so it also needs the other columns that the query
         # may read.
-        fit_columns = [
+        other_columns = [
             column
             for column in table_layout.schema.names
             if (not read_columns or column.lower() in read_columns)
@@ -475,7 +475,10 @@ def _rewrite_request(
             not in {*table_layout.unfit, *table_layout.conflicts, *tables[name].partitions}
         ]
         order = refit.Order(
-            table_layout.schema, [*unfit_columns, *fit_columns], rows, table_layout.differences
+            table_layout.schema,
+            [*unfit_columns, *other_columns],
+            row_limit,
+            table_layout.differences,
         )
         orders[name] = (
             order,

@@ -105,17 +105,17 @@ def read_iceberg_metadata(
         trimmed_metadata = metadata.model_copy(
             update={"snapshots": [], "snapshot_log": [], "metadata_log": []}
         )
-        # A `task` here is PyIceberg's `FileScanTask`: a data file together with its delete files.
-        file_scans = sorted(scan.plan_files(), key=lambda task: task.file.file_path)
+        # A file scan is PyIceberg's `FileScanTask`: a data file together with its delete files.
+        file_scans = sorted(scan.plan_files(), key=lambda file_scan: file_scan.file.file_path)
         schema = _arrow(columns, marks_uuids)
         ready_files = []
         stored_names = {}
         other_files: list[Any] = []
         in_metadata = _kept_in_metadata(metadata, columns)
 
-        def names_of(file: grid.File, task: Any) -> list[str] | None:
+        def names_of(file: grid.File, file_scan: Any) -> list[str] | None:
             """Return the file's names for the table's columns, or None if it needs rewriting."""
-            if task.delete_files or task.file.file_format.name != "PARQUET":
+            if file_scan.delete_files or file_scan.file.file_format.name != "PARQUET":
                 return None
             # The table's history may prove that the names match, which saves opening the file.
             if is_read_by_name and not in_metadata:
@@ -126,15 +126,19 @@ def read_iceberg_metadata(
             """Return the relative path and the `grid.File` of a file that the metadata lists."""
             return (path := _within(file.file_path, metadata.location)), file_of(files, path)
 
-        calls = [(find(task.file)[1], task) for task in file_scans]
-        for (file, task), names in zip(calls, local.call_each(names_of, calls), strict=True):
+        files_and_scans = [(find(file_scan.file)[1], file_scan) for file_scan in file_scans]
+        for (file, file_scan), names in zip(
+            files_and_scans, local.call_each(names_of, files_and_scans), strict=True
+        ):
             if names == schema.names:
                 ready_files.append(file)
                 continue
             if names:
                 stored_names[len(other_files)] = names
-            work = grid.put((trimmed_metadata, columns, task.file, list(task.delete_files)))
-            other_files.append((dict(map(find, (task.file, *task.delete_files))), work))
+            work = grid.put(
+                (trimmed_metadata, columns, file_scan.file, list(file_scan.delete_files))
+            )
+            other_files.append((dict(map(find, (file_scan.file, *file_scan.delete_files))), work))
         # A table without rows gets one empty file.
         ready_files = ready_files if ready_files or other_files else [store(schema, [])]
         return schema.with_metadata({_RENAMED: json.dumps(stored_names)}), ready_files, other_files
@@ -206,9 +210,9 @@ def rewrite_iceberg_file(
         from pyiceberg.io.pyarrow import ArrowScan
         from pyiceberg.table import FileScanTask
 
-        metadata, columns, data, deletes = work
-        if data.file_format.name == "PARQUET":
-            path = _within(data.file_path, metadata.location)
+        metadata, columns, data_file, delete_files = work
+        if data_file.file_format.name == "PARQUET":
+            path = _within(data_file.file_path, metadata.location)
             files = {**files, path: _without_int96(files[path], folder)}
         scan = ArrowScan(metadata, _io(files, metadata.location), columns, AlwaysTrue())
         schema = _arrow(columns)
@@ -216,7 +220,7 @@ def rewrite_iceberg_file(
             schema,
             (
                 batch.cast(schema)
-                for batch in scan.to_record_batches([FileScanTask(data, set(deletes))])
+                for batch in scan.to_record_batches([FileScanTask(data_file, set(delete_files))])
             ),
         )
 
@@ -323,9 +327,9 @@ def _is_read_by_name(metadata: Any) -> bool:
         and metadata.name_mapping() is None
         # A name that is not an ASCII identifier is escaped in the data files, so it wouldn't match.
         and all(
-            re.fullmatch(r"[A-Za-z_]\w*", schema.find_field(number).name, re.ASCII)
+            re.fullmatch(r"[A-Za-z_]\w*", schema.find_field(field_id).name, re.ASCII)
             for schema in metadata.schemas
-            for number in schema.field_ids
+            for field_id in schema.field_ids
         )
     )
 
