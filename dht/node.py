@@ -224,6 +224,8 @@ class Node:
         contact = Contact(key, address)
         protocol = self._running
         if protocol is not None and protocol.router.get(contact) is None:
+            # Queue a ping, even if this contact has lately failed to answer (`is_fresh`).
+            # `attention` wakes the background task that sends the pings.
             protocol.meet(contact, is_fresh=True)
             protocol.attention.set()
 
@@ -258,10 +260,14 @@ class Node:
         protocol = self._protocol
         target = Target(peer)
         table_entry = protocol.router.get(target)
+        # A contact is "missing" if it has left a request unanswered since it was last heard from.
         if table_entry is not None and not protocol.is_missing(table_entry):
             return table_entry
+        # A crawl is Kademlia's iterative lookup. This one seeks only the single nearest contact.
         crawl = ContactCrawl(protocol, target, 1)
         contact = await crawl.locate()
+        # A wider search can't help if the peer itself was asked and didn't answer. It is also
+        # skipped in a small grid, with no more contacts than a record has copies (`REPLICAS`).
         if contact or peer in crawl.nearest.contacted or len(protocol.router) <= REPLICAS:
             return contact
         # No peer reported the target. Its nearest neighbours may be hiding it, so ask more peers.
@@ -341,6 +347,7 @@ class Node:
             trio.current_time() + REPUBLISH_S_MIN,
             Backoff(2 * REPUBLISH_S_MIN, self._tuning.republish_s_max),
         )
+        # Store the record locally, with the certificate chain that proves its issuer's membership.
         protocol.keep(record, self.membership.chain)
         return await self._store(record)
 
@@ -353,6 +360,7 @@ class Node:
             for _ in range(LOOKUP_TRIES):
                 crawl = ValueCrawl(protocol, place, REPLICAS, key, kind)
                 crawls.append(crawl)
+                # If this place has records, limit the wait for the other place.
                 if await crawl.collect():
                     nursery.cancel_scope.deadline = trio.current_time() + OTHER_PLACE_S
                 if crawl.answered:
@@ -365,7 +373,10 @@ class Node:
         return newest([*remote_records, *self.held(key, kind)])
 
     def held(self, key: bytes, kind: str) -> list[Record]:
-        """Return the records under `key` from this peer's own storage."""
+        """Return the records under `key` from this peer's own storage.
+
+        A record is left out unless its issuer's certificate chain is known and verified.
+        """
         return [
             record
             for record in self._storage.records(key, kind)

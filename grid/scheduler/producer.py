@@ -149,6 +149,8 @@ class Producer(StageOwner):
                         "an argument"
                     )
                 digest = payloads.hash_of(body)
+                # `digest` identifies the pickle, which may differ between runs. It also stands in
+                # for `same` if the process has sent none.
                 self._functions[fn] = Function(same or digest, digest, body, name, code=code)
             case wire.Stage():
                 self._open(message)
@@ -157,6 +159,7 @@ class Producer(StageOwner):
                 # A negative `hi` cancels the whole rest of the stage.
                 if hi < 0:
                     self._abandon(index)
+                # `record` writes the cancellation to the job's log.
                 self._scheduler.cancel(index, lo, hi, record=True)
                 if self._replayer is not None:
                     # Later results must not wait for these tasks' places in the recorded order.
@@ -196,10 +199,11 @@ class Producer(StageOwner):
                     scheduler.defaults, message.options, nested=True, gpus_max=scheduler.gpus_max
                 )
                 self._actors.create(self.link, message, function, options)
-            # With `--reuse`, this precedes each page, and has the script's verdict on its tasks.
+            # With `--reuse`, this says which calls of the next page equal those of the earlier job.
             case wire.Reusable(stage) if self._reuser is not None:
                 self._reuser.expect(stage, payloads.read(body))
-            # The process asks to use an optional feature of the protocol.
+            # The process asks to use an optional feature of the protocol. The hook replies once the
+            # job is allowed to use it.
             case wire.Need():
                 self._scheduler.hooks.need(message, self._post)
             # This is the script's answer to `compare`.
@@ -279,7 +283,9 @@ class Producer(StageOwner):
 
         `first_segment` is the number of tasks and the hash of its first segment, if it has one.
         """
+        # The log keeps `key`, the hashes by which a replay or `--reuse` recognises the stage.
         function = self._functions[message.fn]._replace(key=message.key)
+        # `parent` is the task that opens the stage, or None if the script does.
         parent = (message.parent_stage, message.parent_index) if self._nested else None
         options = merged(
             self._scheduler.defaults, message.options, self._nested, self._scheduler.gpus_max
@@ -318,7 +324,8 @@ class Producer(StageOwner):
         self._actors.opened(stage)
         self._stages[message.stage] = stage
         self._numbers[stage.index] = message.stage
-        # The script of a batch job (`commands`) takes results as they come, and orders them itself.
+        # The argument says whether results are sent in task order. `commands` is set only in a
+        # batch job, whose script takes results as they come and orders them itself.
         self._deliveries[stage.index] = Delivery(message.ordered and not self._scheduler.commands)
         return stage
 
@@ -341,9 +348,10 @@ class Producer(StageOwner):
         segments = list(zip(message.counts, message.lengths, refs, strict=True))
         digests = self._digests(message.lengths, body)
         first_segment = (segments[0][0], digests[0]) if digests else None
-        # In a replay, the first page opens the stage, which is matched by its first segment. That
-        # page may begin after task 0, if that task still waits for the futures in its arguments.
-        # (0, b"") then stands for an unknown first segment, whereas None means an empty stage.
+        # In a replay, the first page opens the stage, which is matched by its first segment.
+        # `message.first` is the page's first task. It is above 0 if task 0 still waits for the
+        # futures in its arguments. (0, b"") then stands for an unknown first segment, whereas None
+        # means an empty stage.
         stage = self._stage(message.stage, (0, b"") if message.first else first_segment)
         # `declare` lets the replayer or the reuser answer tasks, and returns those that must run.
         declare: Declare | None = self._replayer.declare if self._replayer is not None else None
@@ -368,8 +376,9 @@ class Producer(StageOwner):
     def _digests(self, lengths: Sequence[int], body: Payload) -> list[bytes]:
         """Return the BLAKE3 hash of each segment of a page, or an empty list if none is needed yet.
 
-        A job without a log needs no hashes. Unless it may match a recorded one, a single large
-        segment is hashed later, in the background.
+        A job without a log (`recorder.keeps` is false) needs no hashes. A single segment that is in
+        a file (a `FileSlice`) is large, so it is hashed later, in the background. A replay and
+        `--reuse` can't wait for that, because they match the segment by its hash.
         """
         is_single_segment = len(lengths) == 1
         if not self._scheduler.recorder.keeps or (
@@ -399,6 +408,7 @@ class Producer(StageOwner):
         is_over_limit = tasks > limits.TASKS_AHEAD_MAX or size > limits.ARGUMENT_BYTES_AHEAD_MAX
         if is_over_limit and stage.index not in self._throttled:
             self._throttled.add(stage.index)
+            # This dict serves as an ordered set. The scheduler calls `relax` on its members.
             self._scheduler.throttled[self] = None
             self._post(wire.Throttle(self._numbers[stage.index], hold=True), b"")
         elif (
@@ -469,6 +479,8 @@ class Producer(StageOwner):
         for lo, hi, item in delivery.ready():
             if item.body is not None:
                 self._result_bytes -= payloads.memory_of(item.body)
+                # "" means that no file path is passed. The body's first `skip` values belong to
+                # earlier tasks.
                 self._post(wire.Result(number, lo, hi, "", item.skip), item.body)
             elif item.failure is not None:
                 failure = item.failure
@@ -589,8 +601,8 @@ def post_body(
         payloads.release(body)
         return
     if isinstance(body, FileSlice) and body.whole:
-        # The file can be handed over only if nothing else uses it. Otherwise the process gets a
-        # link to the file.
+        # The file can be handed over only if it isn't borrowed (`owned`), and this slice holds the
+        # only reference to it (`owners`). Otherwise the process gets a link to the file.
         is_sole_owner = body.file.owned and body.file.owners <= 1
         path = body.file.path if is_sole_owner else spool.link(body.file.path)
         if not is_sole_owner:

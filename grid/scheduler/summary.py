@@ -202,7 +202,8 @@ def logged_progress(job_state: JobState) -> Description:
     """Return a description with only the stages and the peers, computed from a job's log."""
     # A stage's `total` is its final number of tasks, or None while more may be added. `declared`
     # has the tasks that the log lists now. The compacted part of a stage is already counted in
-    # `dropped`, so after a compaction `total` would count that part twice.
+    # `dropped`, so after a compaction `total` would count that part twice. Each compaction leaves
+    # a blob, which is called a volume.
     dropped = job_state.dropped
     is_compacted = bool(job_state.compacted_history.volumes)
     stages = _removed_stages(dropped.first, dropped.done, dropped.failed, job_state.has_retired) + [
@@ -230,6 +231,8 @@ def progress_of(scheduler: Dispatcher, stages_max: int | None = None) -> Descrip
 
     If `stages_max` is given, only that many of the latest stages are listed.
     """
+    # The ledger is the scheduler's table of stages. Its `dropped` is (first, done, failed). Unlike
+    # in the log, a stage's `declared` is a plain count here.
     latest = [*islice(reversed(scheduler.ledger.stages), stages_max)]
     stages = _removed_stages(*scheduler.ledger.dropped, scheduler.ledger.has_retired) + [
         Stage(
@@ -255,6 +258,8 @@ def add_time_left(known: Description, scheduler: Scheduler) -> None:
     The job gets the longest of them, but only if each such stage has one. A stage to which the
     script may still add tasks has none.
     """
+    # These are the script's own unfinished stages. Those of actors are left out, because they last
+    # until the job ends.
     awaited = scheduler.awaited_stages()
     times_s = []
     for stage in known.stages:

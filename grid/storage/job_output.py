@@ -205,8 +205,10 @@ class JobOutput:
         self.stderr = JobLog(folder / "stderr")
         self.prints = Prints()
         self.updated = trio.lowlevel.ParkingLot()
+        """The polls that wait for new output or progress."""
         self._life = Life()
         self.outcome: Outcome | None = None
+        """The record of how the job has ended, or None until then."""
         self.held_from: tuple[int, int] | None = None
         """A position in stdout and one in stderr. Output beyond them is withheld from users. The
         value is None if all output is shown. Output is withheld while it comes from a branch that
@@ -226,7 +228,10 @@ class JobOutput:
 
     @property
     def state(self) -> str:
-        """The job's state, as announcements and JSON have it."""
+        """The job's state for users and other peers: pending, running, or how it has ended.
+
+        This is coarser than the phase in `life`. All the phases in `BEGUN` count as running.
+        """
         if self.outcome is not None:
             return self.outcome.state
         return RUNNING if self._life.phase in BEGUN else PENDING
@@ -293,6 +298,7 @@ class JobOutput:
         )
 
     def _has_more(self, params: dict[str, Any]) -> bool:
+        """Return True if there is output to read at one of the positions of a `poll`."""
         positions = ((1, params.get("stdout", -1)), (2, params.get("stderr", -1)))
         return 0 <= params.get("print", -1) < self.prints.next or any(
             position < self.end(fd, params) and self.log(fd).readable(position)
@@ -320,6 +326,7 @@ class JobOutput:
         return self._answer(params)
 
     def _answer(self, params: dict[str, Any]) -> tuple[Poll, bytes]:
+        """Return the answer to a poll, and a body of stdout, stderr and prints, in that order."""
         room = CHUNK_BYTES_MAX
         out_offset, err_offset, first_print = (
             int(params.get(name, -1)) for name in ("stdout", "stderr", "print")
@@ -333,6 +340,7 @@ class JobOutput:
             if first_print >= 0
             else ([], first_print)
         )
+        # A stream that the client skips (position -1) counts as read to its end.
         has_all_out = out_offset + len(out) >= (self.stdout.length if out_offset >= 0 else -1)
         has_all_err = err_offset + len(err) >= (self.stderr.length if err_offset >= 0 else -1)
         has_all_prints = first_print < 0 or next_print >= self.prints.next

@@ -87,7 +87,8 @@ def serve(
     assert session.slot is not None, "an actor runs outside a worker"
     server = session.actor_server = _Server(session, stateless)
     try:
-        # Even an actor that keeps its slot must not count as a task when memory is short.
+        # `keeps_memory` marks this task as an actor, which the peer doesn't count as a task when
+        # memory is short. `slot.free` reports that too, but isn't called with `keeps_slot`.
         session.send(wire.Waiting(blocked=False, keeps_memory=True))
         start = server.begin()
         with contextlib.nullcontext() if keeps_slot else session.slot.free(keeps_memory=True):
@@ -156,6 +157,8 @@ class _Server(open_stages.Stage):
         session = self._session
         if not is_ready():
             self.flush()
+            # Here `keeps_slot` only means that the wait leaves the slot alone. `serve` has already
+            # freed it, if it is to be freed.
             session.wait(self._arrived, lambda: is_ready() or session.error, keeps_slot=True)
         if session.error is not None:
             raise session.error
@@ -164,6 +167,7 @@ class _Server(open_stages.Stage):
         """Announce this worker to the leader, and return the state to start from."""
         # `nested` means that the running task exchanges calls with the leader.
         self._session.nested = True
+        # `begin_call` returns this task's identity as a caller, including its stage and index.
         self._session.send(wire.ActorServe(self._session.begin_call()))
         # Work may still arrive for an earlier attempt in this process.
         while not isinstance(start := self._next(), wire.ActorStart):
@@ -188,7 +192,8 @@ class _Server(open_stages.Stage):
         while True:
             work: wire.ActorWork = self._next()
             for arguments, recorded in work.calls:
-                # Wait for more credit if it is used up.
+                # Wait for more credit if it is used up. A leader that gives no credit sets no
+                # limit.
                 if 0 < self._credit_bytes < self._sent_bytes:
                     self._wait(lambda: self._sent_bytes <= self._credit_bytes)
                 began_s = time.monotonic()
@@ -211,6 +216,7 @@ class _Server(open_stages.Stage):
                     or self._stored_bytes > max(SAVE_AFTER_STORED_BYTES, self._snapshot_bytes)
                 ):
                     self._save()
+            # The leader has asked for a snapshot.
             if work.save:
                 self._save()
 
@@ -228,6 +234,8 @@ class _Server(open_stages.Stage):
             session.cancel_all("the method that made the call failed")
             raise
         finally:
+            # If the method has called actors or started tasks, wait for them. Then forget the
+            # stages that `submit` was adding to, so that the next method opens its own.
             if session.caller.calls or session.caller.stages:
                 session.finish()
                 session.open_functions = None
@@ -253,6 +261,7 @@ class _Server(open_stages.Stage):
             error = raised
         limit = parcels.ANSWER_BYTES_MAX if self._credit_bytes else UNPACED_ANSWER_BYTES_MAX
         answer = _pack_error(error, limit) if error is not None else _pack_value(value, limit)
+        # The method's printed text travels with its answer. That of a repeated call is dropped.
         printed = task_output.take_own()
         if recorded is None:
             return _with_text(answer, printed, limit) if printed else answer
@@ -382,6 +391,7 @@ def _is_alike(answer: wire.Parcel, recorded: wire.Parcel) -> bool:
     # Equal bytes settle it, unless they are only the marker for a value that is in a blob.
     if answer.data == recorded.data != parcels.STORED:
         return True
+    # `error` is empty, or starts with the kind and the name of the type (see `_pack_error`).
     if answer.error or recorded.error:
         return answer.error[:2] == recorded.error[:2]
     return compare.same_values(parcels.fetch(recorded), parcels.fetch(answer), parcels.load)

@@ -124,7 +124,9 @@ class Guard:
         possible_paths, sure_paths, argument_paths, read_attributes = states.get(
             lost_updates.PATHS, (whole_paths, {}, {}, ())
         )
-        # The ways in which the script reads the objects of libraries, which have no paths.
+        # The objects of libraries have no paths, but only *ways* of being read, such as by length
+        # or as text (see `ways.py`). The plan lists those by variable (`variables`), by the class
+        # of an argument (`arguments`), and by the name of an attribute or method (`members`).
         self._library_plan = library_updates.GuardPlan(
             *states.get(library_updates.NAME, ({}, {}, {}))
         )
@@ -137,7 +139,9 @@ class Guard:
         self._lazy_reads = states.get(lost_updates.LAZY_READS, ())
         self._lazy_modules: list[str] = []
         # 2. Find this worker's copies of the variables. `uses` has a getter for each, so that a
-        # check also notices when a task binds the name to another object.
+        # check also notices when a task binds the name to another object. `uses.variables` covers
+        # globals, closure variables and attributes. `uses.values` adds the other objects that a
+        # call gets, such as defaults and the object of a bound method.
         uses = uses_of(function, self._script_modules)
         self._codes = uses.codes
         self._mentioned_names = {self._name} | mentioned(uses.codes)
@@ -164,6 +168,8 @@ class Guard:
         for name, get_value in uses.values.items():
             with warning_on_failure():
                 checks = list(self._hidden_state_checks(get_value()))
+                # `is_plain` leaves out pandas objects and the length of a defaultdict. Tasks often
+                # change those harmlessly, so they must not cause an error.
                 if name in sure_paths:
                     checks.append(
                         _Check(View(sure_paths[name], ()).watch(get_value, is_plain=True), _LOST)
@@ -173,6 +179,7 @@ class Guard:
                         _variable_check(get_value, View(possible_paths[name], read_attributes))
                     )
                 if ways := self._library_plan.variables.get(name):
+                    # Search containers, but not the attributes of the script's own objects.
                     for thing in library_updates.objects_in(get_value(), attributes=False):
                         checks += self._library_object_checks(thing, ways)
                 if checks and type(get_value()) is not LazyImport:
@@ -197,6 +204,8 @@ class Guard:
 
         self._lazy_modules = modules
         with warning_on_failure():
+            # The script's reads may name functions in the tasks' source files, so add what those
+            # functions read. `reads` maps each name to its paths.
             reads = reads_through(self._lazy_reads, uses_of(self._function).codes)
             read_names = sorted(set(map(plain, reads)))
             for module, name in itertools.product(modules, read_names):
@@ -209,6 +218,7 @@ class Guard:
                 ):
                     # A module's global may be read as `name` or as `module.name`.
                     paths = {*reads.get(name, ()), *reads.get(f".{name}", ())}
+                    # `distinct` keeps only the paths that read something of the value.
                     view = View(lost_updates.distinct(value, paths), read_names)
                     get = functools.partial(module_globals.get, name)
                     self._checks_by_variable[f"{module}.{name}"] = [_variable_check(get, view)]
@@ -237,6 +247,7 @@ class Guard:
             )
         if self._lazy_reads:
             self._watch_lazy_modules()
+            # Run it again whenever a task has imported one of the job's own modules.
             MODULES.on_own_import = self._watch_lazy_modules
         positions = itertools.count()
 
@@ -273,6 +284,8 @@ class Guard:
         for part in flattened(item):
             if view := self._argument_views.get(sort_of(part)):
                 yield _Check(view.watch(lambda part=part: part), thing=part)  # type: ignore[misc]
+        # With `libraries`, the search also enters library objects. One may hold another that the
+        # script reads, as an Optuna trial holds its study.
         for thing in library_updates.objects_in(item, libraries=bool(self._library_plan.arguments)):
             yield from self._library_object_checks(
                 thing, self._library_plan.arguments.get(type_name(type(thing)), [])
@@ -284,6 +297,7 @@ class Guard:
         Only those are checked that the script's process has marked (see `hidden_state.py`).
         """
         for kind, part in hidden_state.holders_in(value) if self._marks else ():
+            # An object has the same mark in the script as its unchanged copy has here.
             if kind.mark(part) in self._marks:
                 yield _Check(kind.watch(part), kind.warning)
 
@@ -320,6 +334,7 @@ class Guard:
             text = f"{self._name} {finding.format(shown)}. {_TURN_OFF}"
             if finding is _LOST:
                 raise GridError(text)
+            # This sends the warning to the script, which prints it.
             outside_writes.current.warn(text)
             self._has_warned_of_loss |= finding is _MAY_BE_LOST
 

@@ -96,6 +96,7 @@ class SavedFiles:
 
     def __init__(self, folder: Folder) -> None:
         self._copy = folder.copy
+        """The job's folder on this machine. Its `first` has the states of the submitted files."""
         self._layer_builder = folder.layer_builder
         """Tracks the script's changes to the job's folder (`_copy`), to send them to workers."""
         self._private_names_before_loop = list(outside_writes.current.own())
@@ -155,11 +156,14 @@ class SavedFiles:
         # changes for its workers, and `capture` brings it up to date. Its `version_of` is nonzero
         # for each name that it has seen change, even if the size and the mtime were preserved.
         self._layer_builder.capture()
-        # Files from later tasks are applied on top of the saved ones, as they are after a restart.
+        # `arrivals` remembers how the tasks' writes to each file were merged. A restarted script
+        # won't know that, and applies later writes on top of the saved files. Forget it here too,
+        # so that both runs get the same files.
         self._copy.arrivals.forget()
         now_ns = changes.now_ns()
         states = changes.scan(self._copy.root)
         submitted_states = self._copy.first
+        # A state of None means that the file has been removed.
         changed = {
             name: states.get(name)
             for name in sorted(submitted_states.keys() | states.keys())
@@ -167,6 +171,7 @@ class SavedFiles:
             or self._layer_builder.version_of(name)
         }
         origins = opens.origins()
+        # The list starts with the removals. Step 2 adds the files that exist.
         folder_changes = removals(changed, submitted_states)
         blobs: list[str] = []
         # `store_file` fills a new cache, so the entries of changed and removed files drop out.
@@ -214,11 +219,13 @@ class SavedFiles:
             # files after the faster one has finished. A listed file can therefore disappear.
             with contextlib.suppress(FileNotFoundError):
                 private[name] = store_file(path)
+        # `left` lists the private files and the leftovers. Without any, there is nothing to save.
         leftovers = (
             outside_writes.current.leftovers().save(store_file)
             if outside_writes.current.left()
             else []
         )
+        # The layer builder's `own` is `Snapshot.own`, and has nothing to do with the private files.
         return Snapshot(
             folder_changes, positions, self._layer_builder.own, private, leftovers
         ), blobs
@@ -291,6 +298,7 @@ def _restore_outside(snapshot: Snapshot) -> None:
     private_files = outside_writes.current.own()
     for name, change in snapshot.private.items():
         if change is not None:
+            # Files under hidden names, such as ~/.cache, count as the job's only once claimed.
             outside_writes.current.claim(path := outside_writes.current.path(name))
             _write(path, change)
         elif name in private_files:

@@ -136,7 +136,8 @@ class Dependencies:
             run.end(FAILED, None, f"the job did not start, because {error}", error.code)
             await trio.sleep_forever()
         except (OSError, StoreFull) as error:
-            # Another machine may have room for the lists of files.
+            # Show the reason for a while, and then give up the lead, because another machine may
+            # have room for the lists of files.
             run.held_up = (
                 f"the earlier jobs' files can't be listed on this machine: {error}. "
                 "The job will try again. Check the disk of its leader with: grid doctor"
@@ -182,6 +183,7 @@ class _Wait:
             await run.commit([Noted(NOTE, codec.encode(result))])
         elif result.inherited is not None:
             await self._copy_inherited_blobs(result.inherited, is_first=False)
+        # The job's `--timeout` counts from `began_s`, so the wait doesn't use it up.
         run.began_s, run.inherited = result
 
     async def _wait_for_dependencies(self) -> _WaitResult:
@@ -214,7 +216,8 @@ class _Wait:
         except (KeyError, codec.CodecError):
             return None
         for ref in (result.inherited.inputs, result.inherited.layout) if result.inherited else ():
-            # Asking for one byte at offset 0 downloads the whole blob, if any peer has it.
+            # `Stored` is (blob, blob's size, offset, length). Asking for one byte downloads the
+            # whole blob, if any peer has it.
             if await self._copies.fetch(Stored(ref.id, ref.size, 0, 1)) is None:
                 return None
         return result
@@ -225,6 +228,7 @@ class _Wait:
         """Return the dependencies in order, once all have ended. Raises DependencyFailed."""
         run = self._run
         outcomes = dict[Step, tuple[Description, Outcome]]()
+        # `hosted` has this peer's entry for each job, from which it answers `grid status`.
         hosted_job = self._holdings.jobs.hosted[run.job]
         # Users see the start of this list in the job's status, with the latest dependency first.
         hosted_job.waits_for = list(reversed(run.spec.after))
@@ -316,6 +320,8 @@ class _Wait:
                 "Download them with grid result JOB -o DIR, and submit the job without --after"
             ) from None
         rerun_warnings = await self._partial_rerun_warnings(dependencies, merged)
+        # `notice` makes the event that adds the warnings to the job's stderr. It makes none if an
+        # earlier leader has logged them.
         if notice := self._run.notice(NOTE, [*merged.warnings(), *rerun_warnings]):
             await self._run.commit(notice)
         return Inherited(inputs, await self._store(merged.layout()))
@@ -385,6 +391,8 @@ class _Wait:
 
     async def _target_of(self, link: File) -> str:
         """Return a symbolic link's target, which is stored as its content."""
+        # Several files can share a blob. `whole` is that blob's size, and `start` the link's
+        # offset.
         stored = Stored(bytes.fromhex(link.blob), link.whole, link.start, link.size)
         return os.fsdecode(await self._read(stored))
 
@@ -392,6 +400,7 @@ class _Wait:
         """Return a range of a blob, and wait for a machine that has it if necessary."""
         while (body := await self._copies.fetch(stored)) is None:
             self._report_missing_files()
+            # Connect to all known machines. The empty argument names no further ones to try.
             await self._holdings.connect(())
             await trio.sleep(AGAIN_S)
         return payloads.read(body)
@@ -420,6 +429,7 @@ class _Wait:
         copies = self._copies
         job = self._run.job
         for ref in (inherited.inputs, inherited.layout):
+            # A vital blob can't be computed again, so it is copied before the others.
             copies.add(ref.id, ref.size, vital=True)
         manifest = await trio.to_thread.run_sync(Manifest.read, await self._path(inherited.inputs))
         # Packs are the blobs with the files' content. `missing` has the sizes of those that are not
@@ -428,15 +438,17 @@ class _Wait:
         missing = {blob: pack.size for blob, pack in manifest.packs.items() if blob not in copies}
         while missing:
             parts = [(job, blob) for blob in missing]
-            # A census asks machines which of these blobs they have. `states` has the holders of
-            # each. It begins with the connected machines, and goes on to all known ones unless the
-            # lambda says that every blob has a holder. Earlier releases are asked separately.
+            # A census asks the connected machines which of these blobs they have, and its `states`
+            # has the holders of each. Unless the lambda finds that every blob has a holder, all
+            # known machines are asked next.
             census = await self._holdings.census(parts, lambda each: all(each.states.values()), ())
             holders = {blob: [*peers] for (_, blob), peers in census.states.items() if peers}
             unseen = [blob for blob in missing if blob not in holders]
+            # Machines that run an earlier release are asked separately.
             for blob, peer in (await self._holdings.on_earlier_peers(unseen)).items():
                 holders[blob] = [peer]
-            # A later leader doesn't wait, so it also registers the blobs without a known holder.
+            # Once the result is logged, there is no more waiting. All blobs are then registered in
+            # the first round, even those without a known holder.
             for blob in [*(holders if is_first else missing)]:
                 copies.spread(blob, missing.pop(BlobId(blob)), holders.get(blob, ()))
             if missing:

@@ -115,9 +115,9 @@ class RangeDone(Event, tag=4, frozen=True):
     peer: bytes
     elapsed_us: int = 0
     turn: int = -1
-    """The position of task `lo` in the order in which the script receives results. The other tasks
-    of the range take the following positions. A replay sets this field in order to reuse a position
-    from the earlier run. The default, -1, means the next free position.
+    """The *turn* of task `lo`, which is its rank in the order in which the script receives results.
+    The other tasks of the range take the following turns. A replay sets this field in order to
+    reuse a turn from the earlier run. The default, -1, means the next free turn.
     """
     blobs: TaskBlobs = ()
     """The blobs that these tasks stored. The tasks' results may refer to them. Each entry pairs a
@@ -137,9 +137,13 @@ class TaskFailed(Event, tag=5, frozen=True):
     exception: bytes
     peer: bytes = b""
     turn: int = -1
-    """The failure's place in the order of delivery, as in `RangeDone.turn`."""
+    """The failure's turn in the order of delivery, as in `RangeDone.turn`."""
     files: tuple[Stored, ...] = ()
-    """The large files that the task has written, to which `exception` refers."""
+    """The large files that the task has written, to which `exception` refers.
+
+    A large exception is itself stored in a blob. That blob is then the last entry, and the only one
+    without `is_file`, and `exception` is empty.
+    """
 
 
 class RangeCancelled(Event, tag=6, frozen=True):
@@ -188,9 +192,9 @@ class Ended(Event, tag=9, frozen=True):
     """The job has ended. If the log has several of these events, the first one counts."""
 
     outcome: bytes
-    """An encoded `grid.protocol.job.Outcome`."""
+    """An encoded `grid.protocol.job.Outcome`, compressed with zlib."""
     shown: bytes = b""
-    """The leader's summary of the job's stages and peers for `grid show`, as JSON."""
+    """The leader's summary of the job's stages and peers for `grid show`, as compressed JSON."""
 
 
 class Told(Event, tag=10, frozen=True):
@@ -298,7 +302,9 @@ class Sealed(Event, tag=42, frozen=True):
     finished: tuple[int, ...]
     """The stages that leave the state altogether."""
     is_merged: bool = False
-    """True if the volume also contains and replaces the latest few (`SealedWork.unmerged`)."""
+    """True if this volume also contains the latest few volumes, and replaces them. The job's state
+    knows how many those are (`unmerged` in `history.py`).
+    """
 
 
 class Unsealed(Event, tag=43, frozen=True):
@@ -307,6 +313,7 @@ class Unsealed(Event, tag=43, frozen=True):
     tallies: tuple[tuple[bytes, int], ...]
     """The number of those tasks that each peer had completed."""
     failed: int
+    """The number of those tasks that had failed."""
 
 
 class Origin(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -412,7 +419,9 @@ class ActorsArchived(Event, tag=44, frozen=True):
     spans: tuple[tuple[VolumeKey, VolumeKey], ...]
     """Ranges [lo, hi) that together contain the `VolumeKey` of each call in the volume."""
     first_turn: tuple[int, int] | None
-    """The lowest turn among the script's answers in the volume, and the position of that call."""
+    """The lowest turn (see `RangeDone.turn`) among the answers to the script that are in the
+    volume, and the position of that call.
+    """
     finished: tuple[bytes, ...]
     """The identities of the callers that leave the table altogether."""
     calls: tuple[tuple[bytes, int, int], ...]

@@ -145,7 +145,9 @@ class Replayer:
         self._comparisons: dict[int, _Comparison] = {}
         """The comparisons that the script's process has yet to answer, by their numbers."""
         self._replay = recorded.matcher
-        """The matcher, which pairs this run's stages and segments with recorded ones."""
+        """The matcher (`matching.py`), which pairs this run's stages and segments with recorded
+        ones. Despite its name, it is only that part of the replay.
+        """
         self.order = recorded.matcher.order
         """Holds back the results of unordered stages until it is their recorded turn."""
         self._scheduler = scheduler
@@ -162,6 +164,7 @@ class Replayer:
         self._grace = trio.CancelScope(deadline=trio.current_time() + GRACE_S)
         self._grace_limit_s = trio.current_time() + GRACE_MAX_S
         self.record = recorded.matcher.record
+        """The recorded stages, with their segments and outcomes."""
         self._restorer = Restorer(recorded.matcher, recorder.again)
         self.files = ChangedFiles(recorded.first_mixed, recorder, require_fingerprints)
         """Rejects the recorded results that depend on a file which differs in this run."""
@@ -227,7 +230,8 @@ class Replayer:
         # against those files (see `changed_files.py`).
         key_tail = KeyTail.of(message.key)
         # A stage that is found only by its loose id is *mixed*: the log will hold results that were
-        # computed with the old files, and results that were computed with the new ones.
+        # computed with the old files, and results that were computed with the new ones. Such a
+        # match is tried only if `files.require`, which is `require_fingerprints`, was given.
         is_mixed = index is None
         loose_id = key_tail.loose or function
         if is_mixed and self.files.require is not None:
@@ -244,6 +248,7 @@ class Replayer:
 
     def forget(self, stage: StageState) -> None:
         """Note that the scheduler removes a stage, whose tasks are all settled and delivered."""
+        # The stage has diverged (see `same`), and has left some recorded results unused.
         if self._replay.has_leftovers(stage.index):
             self._causes.differs(f"an argument of {stage.name}")
         self._replay.forget(stage.index, stage.cancelled)
@@ -281,6 +286,8 @@ class Replayer:
         scheduler = self._scheduler
         if (recorded_map := self._replay.use_up(function, stage)) is None:
             raise RefusedError(f"stage {stage} is not the next recorded map of its function")
+        # The ledger is the scheduler's table of stages. Mark the index as used, and add the map's
+        # tasks (`hi` done, 0 failed) to the totals of removed stages.
         scheduler.ledger.opened.add(stage, stage + 1)
         scheduler.ledger.sum_up(stage, recorded_map.hi, 0)
         for done in recorded_map.results:
@@ -298,6 +305,7 @@ class Replayer:
         earlier run. Timing decides which calls of `grid.submit` share a segment, so that name may
         be unknown in this run although the task's call is unchanged.
         """
+        # Look up this run's segment of the task, and its pickled arguments.
         stage_data = self._scheduler.runner.store.stages[stage]
         segment = stage_data.segments.at(task)
         if segment is None or segment.size > REGROUPED_BYTES_MAX:
@@ -325,8 +333,9 @@ class Replayer:
         # Each segment that the log lacks is listed here as (first task, position in `table`).
         differing: list[tuple[int, int]] = []
         comparisons: list[_Comparison] = []
-        # Each recorded outcome comes with a flag that is True if its segment is unchanged. If not,
-        # the outcome must be logged again for the new segment.
+        # A `Reuse` assigns a recorded outcome to tasks of this run. Its `result` is the event as it
+        # was logged, and its `event` is the same under this run's stage and task numbers. The flag
+        # is True if the segment is unchanged. If not, `event` must be logged for the new segment.
         reuses: list[tuple[Reuse, bool]] = []
         cancelled: list[Range] = []
         # 1. Match each segment with the record.
@@ -375,7 +384,7 @@ class Replayer:
         runnable = [TaskRange(stage.index, *part) for part in self._unanswered(stage, lo, hi)]
         for work in runnable:
             self._restorer.restore(*work)
-            # The log lists these tasks as done, but has not kept their values.
+            # `bare` finds the tasks that the log lists as done, but whose values it has not kept.
             for redo_lo, redo_hi in self._replay.bare(*work):
                 self._recorder.again(Redo(stage.index, redo_lo, redo_hi))
                 self._causes.not_kept += redo_hi - redo_lo
@@ -416,6 +425,8 @@ class Replayer:
             hi = lo + len(adjacent)
             part = data[offsets[lo] : offsets[hi]] if data is not None else None
             task_count = sum(count for count, _, _ in table[lo:hi])
+            # If these tasks were compacted, their stage must be in the job's state again, and their
+            # old outcomes must stop counting.
             self._restorer.make_way(stage, first_task, first_task + task_count)
             self._recorder.segments(stage, first_task, table[lo:hi], part)
 
@@ -454,7 +465,8 @@ class Replayer:
             self._scheduler.recorded_failure(stage, failure, payloads.read(body), outcome.peer)
             payloads.release(body)
         else:
-            # `body` may begin with the values of earlier tasks, which must be skipped.
+            # `body` starts with the value of the recorded task `outcome.first`, whereas the first
+            # value that we need is that of the recorded task `source_first`.
             skip = reuse.source_first - outcome.first
             self._scheduler.recorded(stage, reuse.lo, reuse.hi, skip, body, outcome.peer)
 
@@ -541,7 +553,8 @@ class Replayer:
         new_bytes = comparison.new
         (first, end) = comparison.segment
         with contextlib.suppress(items.NotItemsError):
-            # The runs may group submitted calls differently, so cut both segments to the overlap.
+            # A segment of kind `CALL` holds calls of `grid.submit`. The runs may group those
+            # differently, so cut both segments to the overlap.
             if items.kind_of(new_bytes) == CALL:
                 old_bytes = items.part(
                     old_bytes, lo - comparison.old.first, hi - comparison.old.first
@@ -563,7 +576,7 @@ class Replayer:
         """Handle the answer to comparison `number`.
 
         The tasks in `ranges` have the same arguments as in the record. The segment's other tasks
-        run again. `difference` is `wire.Same.difference`.
+        run again. `difference`, if not empty, tells the user what differs (see `wire.Same`).
         """
         comparison = self._comparisons.pop(number, None)
         if comparison is None:
@@ -615,6 +628,7 @@ class Replayer:
 
         Each is returned as (stage, lo, hi, item), in the order of delivery.
         """
+        # No recorded result is awaited any longer, so there is no order to keep.
         if self.order.over:
             return [(stage, lo, hi, item)]
         # The tasks may have been delivered at different times in the earlier run, so the result is
@@ -662,6 +676,7 @@ class Replayer:
         self._after_grace = None
         for work in works:
             for part in self._unclaimed(self._scheduler.ledger.stage(work.stage), work):
+                # `first=False` puts the tasks at the back of the queue.
                 self._scheduler.run_again(part, first=False)
 
     def sweep(self) -> None:

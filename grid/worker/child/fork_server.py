@@ -97,22 +97,28 @@ class ForkServerLoop:
     def __init__(self, connection: socket.socket) -> None:
         self.pid = os.getpid()
         self._control = connection
+        """The socket to the peer. The messages on it are in `control`, which is `orders.py`."""
         self._orders = control.OrderReader(connection)
         self._pids: dict[int, int] = {}  # child number → pid
         self._children: dict[int, int] = {}  # pid → child number
         self._unreported: dict[int, control.Exited] = {}
         """The exits of children, by pid, while their descendants are being killed."""
         self._expires_s = math.inf
+        """The time on `BOOT_CLOCK` at which all children are killed. `Expire` sets it."""
         self._poll = select.poll()
         self._opens = OpenMonitor(
             self._poll, self._children, lambda *fill: self._report(control.Fill(*fill))
         )
+        """Answers the children that are paused while they open a file. If the file has yet to be
+        downloaded, it sends the peer a `Fill`, and the child waits until `Filled` comes back.
+        """
 
     def run(self) -> Callable[[], int] | None:
         """Execute orders until the peer disconnects or the time is up, and then return None.
 
         In a forked child, return the child's main function instead.
         """
+        # A child's exit raises SIGCHLD, which wakes the poll through this pair of sockets.
         wake_read, wake_write = socket.socketpair()
         wake_read.setblocking(False)  # noqa: FBT003
         wake_write.setblocking(False)  # noqa: FBT003
@@ -130,7 +136,8 @@ class ForkServerLoop:
                     with contextlib.suppress(BlockingIOError):
                         wake_read.recv(4096)
                     self._reap()
-                # An event may also be for a listener that was closed earlier in this round.
+                # Only the control socket has orders. Besides the wake-up socket, this skips a
+                # descriptor of the open monitor that was closed after `poll` had returned.
                 if fd != self._control.fileno():
                     continue
                 received = self._orders.read()
@@ -194,6 +201,8 @@ class ForkServerLoop:
                 # The child may not have created its process group yet.
                 _kill(pid)
             return None
+        # The remaining order is `Fork`. The monitor's `fork` is `os.fork`, but also closes the
+        # descriptors through which it watches the other children.
         try:
             pid = self._opens.fork()
         except OSError as error:
@@ -220,6 +229,7 @@ class ForkServerLoop:
         return None
 
     def _reap(self) -> None:
+        # `reap` first calls `_kill_group` with the pid of the process that has exited.
         while ended := processes.reap(self._kill_group):
             pid, status = ended
             if (child := self._children.pop(pid, None)) is not None:
@@ -286,7 +296,9 @@ def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callab
         processes.limit_allocations(order.memory_bytes_max + RESERVED_BYTES)
     if order.open_files_max:
         descriptors.set_limit(order.open_files_max)
+    # Through this socket, the child asks the fork server to watch the files that it opens.
     open_filter.connect(child_fds["opens"])
+    # `bootstrap.py` has disabled garbage collection in the fork server.
     gc.enable()
     if order.role == "driver":
         from grid.worker.child import driver

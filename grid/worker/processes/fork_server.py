@@ -63,11 +63,14 @@ def command(environment: Environment, control_fd: int) -> list[str]:
     """Return the command line that starts a fork server (see `child/bootstrap.py`)."""
     argv = [environment.python, *environment.flags, "-S", "-s", "-P", "-X", "utf8"]
     argv += [str(BOOTSTRAP), f"control={control_fd}"]
+    # `grid` always comes from the peer's installation. The other libraries are fallbacks, which are
+    # used only if the job's environment lacks them.
     for name, folder in libraries().items():
         prefix = "" if name == "grid" else "fallback="
         argv.append(f"{prefix}{name}={folder.parent}")
+    # A separately installed sqlglot replaces the peer's, because the last fallback for a name wins.
     if environment.sqlglot:
-        argv.append(f"fallback=sqlglot={environment.sqlglot.sites[0]}")  # The last one counts.
+        argv.append(f"fallback=sqlglot={environment.sqlglot.sites[0]}")
     argv += [f"path={entry}" for entry in environment.path]
     argv += [f"site={folder}" for folder in environment.sites]
     argv.append(f"prefix={environment.prefix}")
@@ -96,11 +99,13 @@ class ForkServer:
         self._stderr = stderr
         self._stderr_output = b""
         self._open_files_max = open_files_max
+        """The children's limit on open files, or 0 if they inherit the peer's."""
         self._last_child_number = 0
         """The number of the latest child."""
         self._pending_forks: dict[int, tuple[trio.Event, list[orders.Forked]]] = {}
         """The unanswered forks, by child number: an event, and a list that receives the answer."""
         self._on_exit: dict[int, Callable[[int | None], None]] = {}
+        """The callback of each child, by child number, until its exit has been reported."""
         self._process_groups: dict[int, int] = {}
         """The process group of each running child, by child number. It is unused with a sandbox."""
         self._kills_due_s: dict[int, float] = {}
@@ -111,6 +116,7 @@ class ForkServer:
         self._find_answered = trio.Event()
         """Set when the server has answered an `orders.Find`, or has exited."""
         self._programs_present: tuple[bool, ...] = ()
+        """The answer to the latest `orders.Find`, with one flag for each program."""
         self.ready = trio.Event()
         """An event that is set when the fork server accepts orders, or when it has died."""
         self.gone = trio.Event()
@@ -121,6 +127,7 @@ class ForkServer:
         the fork server.
         """
         self.sandbox_spec = sandbox_spec
+        """The sandbox in which the fork server runs, or None if it has none."""
         self.sandbox_info = sandbox_info
         self.on_fill: Callable[[orders.Fill], None] = lambda report: None
         """Called when a child waits for a file to be downloaded. Answer with `send`.
@@ -132,7 +139,8 @@ class ForkServer:
     def start(cls, environment: Environment, sandbox_spec: SandboxSpec | None = None) -> ForkServer:
         """Start a fork server. Raises WorkerStartError."""
         ours, theirs = socket.socketpair()
-        # Each worker may cause an order at the same moment. The default buffer holds 278 orders.
+        # `send` kills the fork server if this buffer is full. The default one holds 278 orders,
+        # which is too few if every worker causes an order at the same moment.
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, CHANNEL_BUFFER_BYTES)
         stderr = anonymous_file("stderr")
         argv = command(environment, theirs.fileno())
@@ -147,8 +155,8 @@ class ForkServer:
             process = subprocess.Popen(
                 argv,
                 env=environment.start_variables(),
-                # If the user ran `python job.py` directly, the working directory is kept, because
-                # LD_PRELOAD may contain a relative path.
+                # `script_variables` is set if the user ran `python job.py` directly. The working
+                # directory is then kept, because LD_PRELOAD may contain a relative path.
                 cwd="/" if environment.script_variables is None else None,
                 pass_fds=[theirs.fileno(), *fds],
                 stdin=subprocess.DEVNULL,
@@ -271,8 +279,9 @@ class ForkServer:
         return [name for index, name in enumerate(programs) if not self._programs_present[index]]
 
     async def _await_answer(self, answered: trio.Event) -> None:
-        """Wait while the fork server itself makes progress. Busy workers say nothing about it."""
-        # In a sandbox, two processes of bubblewrap stand above the fork server.
+        """Wait for `answered`, but give up if the fork server makes no progress."""
+        # Leave the workers out, because they may be busy while the fork server is stuck. In a
+        # sandbox, the three processes to watch are two of bubblewrap and the fork server.
         await while_progressing(self.pid, answered.wait, 1 if self.sandbox_spec is None else 3)
 
     def _outer_pid(self, inner: int) -> int:
@@ -379,9 +388,10 @@ class ForkServer:
                 on_exit(report.status if -signal.NSIG < report.status <= 0xFF else None)
 
     def _forget_children(self) -> None:
-        # A fork server that exits normally kills its children first, but a killed fork server
-        # can't. In that case Linux kills the children but not their subprocesses, and other systems
-        # kill no process at all. Each child's process group is therefore killed here.
+        # A fork server that exits normally kills its children first, but one that a signal has
+        # killed (a negative return code) can't. In that case Linux kills the children but not their
+        # subprocesses, and other systems kill no process at all. Each child's process group is
+        # therefore killed here.
         for group in self._process_groups.values() if self._process.returncode < 0 else ():
             with contextlib.suppress(OSError):
                 os.killpg(group, signal.SIGKILL)
@@ -407,7 +417,10 @@ class ForkServer:
 async def while_progressing(
     pid: int, wait: Callable[[], Awaitable[object]], processes_max: int = progress.PROCESSES_MAX
 ) -> bool:
-    """Return True once `wait` has returned, or cancel it and return False if `pid` is stuck."""
+    """Return True once `wait` has returned, or cancel it and return False if `pid` is stuck.
+
+    Progress counts in at most `processes_max` processes: `pid` itself, its children, and so on.
+    """
     async with trio.open_nursery() as nursery:
 
         async def finish() -> None:

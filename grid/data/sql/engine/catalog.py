@@ -98,6 +98,7 @@ def register(
     numbered_paths = enumerate(paths)
     first_file = 0
     size = 0
+    # These are `query` itself and the queries that define its SQL views.
     queries = queries_of(query, tables)
     # These two sets come from a search of the queries' text. An empty `read_columns` means all.
     summed_columns = {name for each in queries for name in text.summed(each)}
@@ -109,6 +110,7 @@ def register(
     # This maps the marks of all tables to the columns that they stand for.
     marks: dict[str, _Column] = {}
     for table_index, (name, table) in enumerate(tables.items()):
+        # An SQL view has no files, and is registered in step 4.
         if table.view:
             continue
         # 1. Link each file into the folder of its partition, and gather facts from its footer.
@@ -120,8 +122,8 @@ def register(
             key: _folder_levels(key, values) for key, values in table.partitions.items()
         }
         links: list[Path] = []
-        # Files are listed by `position` within the table, whereas `path_index` is an index of
-        # `paths`.
+        # This groups the files by their `position` within the table. In contrast, `path_index`
+        # counts through the files of all tables.
         files_by_schema: dict[Any, list[int]] = {}
         # Each entry is (Parquet schema, Arrow schema, stored schema). `_stored_schema` fills it.
         schema_cache: list[tuple[Any, Any, Any]] = []
@@ -265,6 +267,7 @@ def _add_views_and_check_marks(
     """
     try:
         register_views(session, tables, facts.huge, facts.check)
+        # `frame_of` translates the query into a DataFusion `DataFrame`, without running it.
         plan = frame_of(session, query, tables, facts.huge) if marks and query else None
         plan_text = "" if plan is None else plan.optimized_logical_plan().display_indent()
     # DataFusion raises plain `Exception`s.
@@ -302,6 +305,8 @@ def _stored_schema(footer: Any, cache: list[tuple[Any, Any, Any]], table: Table)
     for *cached_form, schema in cache:
         if tuple(cached_form) == form:
             return schema
+    # The script of an earlier release can't rewrite files (`is_rewritable` is false). For it,
+    # `is_literal` leaves UUIDs and intervals as the bytes that hold them.
     cache.append((*form, types.stored_schema(footer, is_literal=not table.is_rewritable)))
     return cache[-1][2]
 
@@ -408,7 +413,7 @@ def _scan(
     scans = []
     for nulls in sorted(patterns) or [()]:
         scan = frame
-        # If there are other scans, restrict this one to its own files.
+        # If there are other patterns, restrict this scan to the files that have this one.
         for name in levels_by_partition if patterns - {nulls} else ():
             scan = scan.filter(
                 partition_text(name) == null_text
@@ -436,6 +441,7 @@ def _null_patterns(table: Table) -> set[tuple[str, ...]]:
 def _refuse_conflicts(layouts: _Layouts, used: list[_Column]) -> None:
     """Raise SqlError if one of the `used` pairs of a table and a column has no common type."""
     for name, column in used:
+        # `differences` has a sentence that names two files and their types for the column.
         if column in layouts[name].conflicts:
             raise SqlError(
                 f"{layouts[name].differences[column]}. {refit.UNION}, or read a plain column as "
@@ -480,6 +486,8 @@ def _rewrite_request(
             row_limit,
             table_layout.differences,
         )
+        # Each table gets the order, and the positions of the files to which it applies. `unfit`
+        # lists those positions for each column.
         orders[name] = (
             order,
             sorted({index for column in unfit_columns for index in table_layout.unfit[column]}),

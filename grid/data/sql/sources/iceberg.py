@@ -51,6 +51,9 @@ def snapshot(place: Place, files: Files, takes_parts: bool) -> Table:
 
     This function runs in the script. If `takes_parts` is false, the table gets no `parts`, and
     their files are rewritten instead. Raises SqlError if the table can't be read.
+
+    `place` is the table's parsed location. `files` has the files of all its snapshots, by their
+    paths relative to the table's folder.
     """
     # `True` is `marks_uuids`. As a keyword, it would keep this call from matching the same call in
     # the record of a job that an earlier release has started.
@@ -75,6 +78,8 @@ def snapshot(place: Place, files: Files, takes_parts: bool) -> Table:
         for names, group in files_by_names.items()
     )
     ready_files += [future.result() for future in rewrites]
+    # `store` writes batches of rows to a new Parquet file. If all files are in `parts`, the table
+    # itself gets an empty one.
     return Table(ready_files or [grid.submit(store, schema, []).result()], schema, parts=parts)
 
 
@@ -94,10 +99,12 @@ def read_iceberg_metadata(
     with reading(place):
         from pyiceberg.table import DataScan
 
+        # `place.table` is the path of a metadata file, if the user has named one.
         metadata = _metadata(files, place.table) if place.table else _current(files)
         scan = DataScan(
             metadata, _io(files, metadata.location), snapshot_id=_snapshot_id(place, metadata)
         )
+        # `columns` is the snapshot's Iceberg schema, with ids. `schema` below is its Arrow form.
         columns = scan.projection()
         is_read_by_name = _is_read_by_name(metadata)
         # Each rewriting task gets a copy of the metadata, so leave out the history, which can be
@@ -126,6 +133,7 @@ def read_iceberg_metadata(
             """Return the relative path and the `grid.File` of a file that the metadata lists."""
             return (path := _within(file.file_path, metadata.location)), file_of(files, path)
 
+        # `call_each` calls `names_of` on each pair, in threads for the files outside the grid.
         files_and_scans = [(find(file_scan.file)[1], file_scan) for file_scan in file_scans]
         for (file, file_scan), names in zip(
             files_and_scans, local.call_each(names_of, files_and_scans), strict=True
@@ -135,6 +143,8 @@ def read_iceberg_metadata(
                 continue
             if names:
                 stored_names[len(other_files)] = names
+            # A file that needs only other names gets `work` too, because the script may rewrite it
+            # anyway (see `_RENAMED` and `takes_parts`).
             work = grid.put(
                 (trimmed_metadata, columns, file_scan.file, list(file_scan.delete_files))
             )
@@ -266,8 +276,9 @@ def _current(files: Files) -> Any:
     # Two files with the number 0 show that a table was created twice.
     if len(latest_paths) == 1 and list(numbers.values()).count(0) <= 1:
         current = _metadata(files, latest_paths[0])
-        # One of those may have been deleted, so also look for a newer table directly. Its files
-        # would be outside the history of `current`, with another table UUID and a later time.
+        # Old metadata files get deleted, so a single file 0 proves nothing. Look for a newer table
+        # too. Its files would be outside the history of `current`, with another table UUID and a
+        # later time.
         names_in_history = {os.path.basename(each.metadata_file) for each in current.metadata_log}
         paths_outside_history = [
             path for path in numbers if os.path.basename(path) not in names_in_history
@@ -294,9 +305,11 @@ def _current(files: Files) -> Any:
 
 def _snapshot_id(place: Place, metadata: Any) -> int | None:
     """Return the id of the snapshot that `place` asks for, or None for the latest."""
+    # `number` comes from `?snapshot=`, and `as_of_ms` from `?as_of=`.
     snapshot_id = place.number
     if place.as_of_ms is not None:
         earlier = [each for each in metadata.snapshot_log if each.timestamp_ms <= place.as_of_ms]
+        # No snapshot has the id -1, so a time before the first snapshot raises the error below.
         snapshot_id = earlier[-1].snapshot_id if earlier else -1
     if snapshot_id is not None and metadata.snapshot_by_id(snapshot_id) is None:
         latest = ", ".join(str(each.snapshot_id) for each in metadata.snapshots[-3:])
