@@ -87,6 +87,7 @@ def overview(
     peers = status.peers
     jobs = by_urgency(status.jobs, FAILED_FIRST_MOST)
     tail = []
+    # `alone` says why this machine reaches no other member. Even a small terminal shows that.
     if height >= SMALL or status.alone:
         tail += links.warning_lines(status, width, height // 4)
     if height >= SMALL:
@@ -145,6 +146,7 @@ def _updates(updates: Sequence[Update], width: int, room: int) -> Lines:
 
 def upgrade_line(updates: Sequence[Update]) -> str:
     """Return the advice on upgrading the machines below the minimum version, or ""."""
+    # `below_floor` marks a release that is too old to run new jobs.
     names = [each.name for each in updates if each.below_floor]
     return one_line(release.minimum_version_advice(names)) if names else ""
 
@@ -209,11 +211,13 @@ def _machines(
         ws1 BAR 2/4   ws3 BAR 0/8   ws5 BAR 4/4
         ws2 BAR 4/4   ws4 BAR 1/8
     """
+    # A row is (name, machine, remark). The remark is a `Cell`, which is a pair of text and style.
     names = short_names([peer.name or short(peer.id) for peer in peers])
     rows = [
         (f"{name} (this)" if peer.id == own_id else name, peer, short_status(peer, jobs))
         for name, peer in zip(names, peers, strict=True)
     ]
+    # The table needs one more line for its titles.
     if len(rows) < height:
         return _machine_table(rows, width, height)
     notable = [
@@ -308,6 +312,7 @@ def _link_and_note(peer: Machine, remark: Cell, has_link_column: bool) -> list[C
     """
     link = links.link_cell(peer)
     if has_link_column:
+        # An unreachable machine's remark may only repeat its link, and is then left out.
         return [link, ("", "") if remark == link else remark]
     return [link if peer.link == "relayed" and not remark[0] else remark]
 
@@ -319,6 +324,7 @@ def short_status(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
     """
     text, style = _condition(peer, jobs)
     text = joined(text, _departure(peer))
+    # `peer.update` says why the machine should be updated, and is "" if it need not be.
     if not peer.update:
         return text, style
     return joined("update it", text), "red" if style == "red" else "yellow"
@@ -341,7 +347,8 @@ def _departure(peer: Machine) -> str:
     if not peer.until_s:
         return ""
     text = f"leaves by {in_words(peer.until_s, time.time())}"
-    # A peer of release 0.11.0 sends its reason only as text.
+    # `is_draining` means that the machine is idle because it leaves soon. A peer of release 0.11.0
+    # doesn't send that flag, so we search the text of its reason.
     is_said = text in peer.idle_because if peer.is_draining is None else peer.is_draining
     return "" if is_said else text
 
@@ -349,6 +356,7 @@ def _departure(peer: Machine) -> str:
 def _condition(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
     """Return a remark on a machine's state, such as "does not answer". It may be empty."""
     if peer.state == "gone":
+        # `job.peers` counts the finished tasks by machine.
         done = sum(job.peers.get(peer.id, 0) for job in jobs if job.state in LIVE_STATES)
         kept_note = f"; the grid keeps its {plural(done, 'finished task')}" if done else ""
         verb, style = ("left", "dim") if peer.left else ("gone", "red")
@@ -367,6 +375,7 @@ def _condition(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
         return f"quarantined by the owner of job {job_id} for a wrong result", "red"
     if is_quarantined(peer, jobs):
         return "quarantined from a running job for a wrong result", "red"
+    # `copy` is the address of a second machine with the same identity.
     if copy := peer.copy:
         return f"a duplicate of this peer at {copy} was refused", "yellow"
     if reason := peer.idle_because:
@@ -384,7 +393,8 @@ def _condition(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
 def _cores(peer: Machine) -> tuple[int, int]:
     """Return the numbers of busy cores and of all cores that a machine offers.
 
-    A machine that takes no tasks offers none, but the cores of its last tasks count as offered.
+    A machine that takes no tasks reports a total of 0. While its last tasks still run, their cores
+    count as the total, so that it shows "2/2" instead of "2/0".
     """
     return peer.slots.busy, peer.slots.total or peer.slots.busy
 

@@ -95,7 +95,9 @@ class _Placement:
     """The peers that should store a key's records, and when the records last went to them all."""
 
     holders: dict[bytes, None]
+    """The ids of those peers, as an ordered set."""
     offered_s: float
+    """The records are resent ("reoffered") to all holders `Tuning.reoffer_s` after this time."""
 
 
 class Upkeep:
@@ -104,6 +106,8 @@ class Upkeep:
     def __init__(
         self, protocol: Protocol, tuning: Tuning, addresses: Sequence[Address], ready: trio.Event
     ) -> None:
+        # `protocol.router` is the routing table, and `protocol.source_node` is this peer's own
+        # contact.
         self._protocol = protocol
         self._tuning = tuning
         self._addresses = list(dict.fromkeys(addresses))
@@ -116,6 +120,7 @@ class Upkeep:
         # This is set once a known address has answered, or all have been tried.
         self.ready = ready
         self._found_somebody = trio.Event()
+        # The protocol calls this with the key of each record that it stores.
         protocol.on_kept = self._note_kept
 
     def _jittered(self, seconds: float) -> float:
@@ -142,12 +147,15 @@ class Upkeep:
         protocol = self._protocol
         async with trio.open_nursery() as nursery:
             while True:
+                # The protocol sets this event when it adds to `suspects` or `claims`, so that their
+                # pings need not wait for the next tick.
                 protocol.attention = trio.Event()
                 for contact in self._due():
                     if contact.id not in self._pinging and len(self._pinging) < PINGS_AT_ONCE_MAX:
                         self._pinging[contact.id] = None
                         nursery.start_soon(self._ping, contact)
-                # A claim is an address that a peer has advertised as its own.
+                # `claims` has the addresses that peers have advertised as their own, and that no
+                # ping has verified yet.
                 while protocol.claims:
                     nursery.start_soon(self._probe_address, protocol.claims.popitem(last=False)[1])
                 with trio.move_on_at(next_tick_s(TICK_S)):
@@ -156,9 +164,9 @@ class Upkeep:
     def _due(self) -> list[Contact]:
         """Return the contacts to ping in this tick.
 
-        The list has the contacts that are suspected of having failed, and some contacts that other
-        peers reported. It also has the contacts that have been silent the longest, as far as the
-        ping rate allows.
+        The list has the contacts that are suspected of having failed (`protocol.suspects`), and
+        some that other peers reported (`protocol.named`). It also has the contacts that have been
+        silent the longest, as far as the ping rate allows.
         """
         protocol = self._protocol
         now_s = trio.current_time()
@@ -174,6 +182,7 @@ class Upkeep:
         last_heard = [(protocol.rpc.states.of(c.id).heard_s, c) for c in protocol.router]
         is_small = len(last_heard) <= SMALL_GRID
         rate = self._tuning.pings_per_s if is_small else self._tuning.pings_per_s_large
+        # `lost_s` is the time at which a contact was last found dead.
         if now_s - protocol.lost_s < ALARM_S:
             rate *= ALARM_FACTOR
         due += [
@@ -203,6 +212,7 @@ class Upkeep:
         # An answer through the tunnel says nothing about the address.
         if not self._protocol.rpc.is_tunnelled(contact.id):
             self._protocol.rpc.states.of(contact.id).advertised = contact.address
+            # This updates the routing table, in which an `advertised` address takes precedence.
             self._protocol.heard(contact)
 
     # ---- finding new contacts ----

@@ -119,11 +119,13 @@ class GroupRepair:
         """Check the group regularly, until cancelled."""
         last_s = self._clock()
         while True:
+            # Other code wakes the tasks in the parking lot `upkeep` to get a check at once.
             with trio.move_on_at(next_tick_s(UPKEEP_S)):
                 await self._replica.upkeep.park()
-            # The table `replica.needs` holds the needs of a limited number of jobs. We look this
-            # job up in every round, even if the result goes unused, because a lookup keeps the
-            # job's entry from being evicted.
+            # A job's `needs` are the features of peergrid that a peer must have to work on it. The
+            # table `replica.needs` holds them for a limited number of jobs. We look this job up in
+            # every round, even if the result goes unused, because a lookup keeps its entry from
+            # being evicted.
             needs = self._replica.needs.of(self._replica.spec)
             now_s = self._clock()
             self._running_s += min(now_s - last_s, 2 * UPKEEP_S)
@@ -140,10 +142,14 @@ class GroupRepair:
                 self._being_removed = None
 
     async def _change_members(self, now_s: float, *, needs_minimum_version: bool) -> None:
-        """Make the next change of members that is due. The previous change must be committed.
+        """Make the next change of members that is due. The previous change must be committed, which
+        `membership.is_settled` tests.
+
+        `needs_minimum_version` means that the job is to have a minimum version, and
+        `replica.has_minimum_version` that its spec or its log already says so.
 
         A user who detaches from a job may then close the laptop. Repairs pause while that machine
-        is away (see `absence.py`).
+        is away (see `absence.py`). `is_away` also demotes or removes it when that is due.
         """
         is_away = self._detached.is_away(now_s, self._client.ages, self._ranked_candidates)
         if needs_minimum_version and not self._replica.has_minimum_version:
@@ -160,7 +166,10 @@ class GroupRepair:
         """
         replica = self._replica
         joined = self._joined_voters()
+        # The notes are entries in the log, through which later leaders learn who is missing.
         events = minority.changed_notes(replica, joined)
+        # This is None unless the log is an unconfirmed branch. Its `met` tests whether most of the
+        # old voters have joined, not counting revoked ones.
         provisional = replica.job_state.provisional
         if provisional is not None and (
             provisional.met(joined, replica.revoked())
@@ -175,7 +184,8 @@ class GroupRepair:
     def _joined_voters(self) -> list[bytes]:
         """Return the voters that have stored the current list of voters.
 
-        Only that list makes a voter refuse rival branches (see `Replica.standing_branch`).
+        A voter refuses rival branches only once it has stored that list (see
+        `Replica.standing_branch`), so until then it doesn't count as having joined this one.
         """
         raft = self._replica.raft
         return [
@@ -203,6 +213,7 @@ class GroupRepair:
             self._client.dismiss(replica.job, replica.branch.name, self._being_removed)
         self._being_removed = None
         others = [node for node in config.members if node != replica.node]
+        # A disconnected member's features are None, so it counts as too old.
         features_of = {node: self._client.features_of(PeerId(node.peer)) for node in others}
         too_old = [
             node for node in others if features.MINIMUM_VERSION not in (features_of[node] or ())
@@ -238,6 +249,9 @@ class GroupRepair:
         partition, without which this branch might remain a minority forever.
         """
         replica = self._replica
+        # `unmet` returns the groups of voters from before a partition of which no majority has
+        # joined. `replica.recruit` is the peer that can run the job, and is None unless one is
+        # needed.
         missing = {peer for group in minority.unmet(replica, replica.voters) for peer in group}
         if replica.recruit is not None or not missing or len(replica.voters) >= VOTERS_MAX:
             return replica.recruit
@@ -270,7 +284,7 @@ class GroupRepair:
         - Its peer has left the grid, or was revoked.
         - Its peer is connected, although its replica is silent.
         - Another peer can replace it.
-        - Without the silent members, a majority would need fewer votes.
+        - Without the lost members, a majority would need fewer votes.
         """
         connected = self._client.ages()
         for node in lost:
@@ -308,6 +322,8 @@ class GroupRepair:
         info = replica.info
         self._backoff_until_s[peer] = self._clock() + BACKOFF_S
         enlist = Enlist(info.signed, info.branch, info.blobs, replica.key, info.lineage)
+        # The peer creates an empty replica, and returns the random number that identifies it. None
+        # means that the request was refused or has failed.
         incarnation = await self._client.enlist(peer, enlist)
         if replica.needs.missing(replica.spec, self._client.features_of(peer) or ()):
             # The minimum version was raised while the request was under way, so the peer is not
@@ -335,6 +351,7 @@ class GroupRepair:
             self._replicated_s = None
         elif self._replicated_s is None:
             self._replicated_s = now_s
+        # `raft.progress` has the other members. A leader without any has nobody to wait for.
         spread_s = COMMIT_SPREAD_S if raft.progress else 0
         all_know = self._replicated_s is not None and now_s - self._replicated_s >= spread_s
         if all_know or now_s - self._ended_s > FAREWELL_S:

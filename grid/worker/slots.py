@@ -83,13 +83,17 @@ class Runner(Protocol):
     """The part of a job's `TaskRunner` that `Slots` uses.
 
     - `busy` counts the job's slots in use, and `in_use` has all resources that its tasks hold.
-    - `demands` lists its queued tasks. `feed` starts one of them, or raises `Demand.promised` if
+    - `demands` lists its queued tasks. A `Demand` stands for `tasks` of them with equal `needs`, of
+      which `promised` have resources kept free. `feed` starts one task, or increments `promised` if
       the task is not ready. It returns False if it can do neither.
     - `feed_ahead` gives busy workers their next batch of tasks in advance, and `recall_tasks` takes
       back unstarted tasks that wait behind a slow one.
     - `has_gpus_for` says whether a task can get its GPUs now, and `keeps_gpus` whether it may take
       them out of turn.
     - `check_timeouts` kills overdue tasks, and returns True while any task has a time limit.
+    - `held_s` is the longest time for which one of its workers has been busy without a break.
+    - `end_evicted_workers` kills idle workers on a GPU that is no longer offered, and workers that
+      are stuck in a task which has been dropped.
     """
 
     party: Party
@@ -116,7 +120,7 @@ class Runner(Protocol):
 
 
 _Queued: TypeAlias = dict[Demand, Runner | Reservations]
-"""The waiting tasks and reservations, and the object that serves each."""
+"""The demands of waiting tasks and reservations, and the handler that serves each."""
 
 
 class Slots:
@@ -142,8 +146,10 @@ class Slots:
         self._cores = capacity.cpus()
         self.memory_bytes = memory_bytes
         self.gpus = Gpus(gpus)
+        """Its `room` is the most GPUs that one task could get now, or once idle workers exit."""
         self.reservations = Reservations(self.gpus)
         self.meter = Meter()
+        """Adds up the core-seconds and GPU-seconds that each job uses."""
         self.totals = TaskTotals()
         self.was_resized = False
         """True once the offer has changed, so that it may not cover the tasks that wait here."""
@@ -237,7 +243,11 @@ class Slots:
         return 0 if self.draining else self.spare + kept
 
     def request(self, job: bytes, epoch: int, slots: int, known_stages: Ranges = ()) -> Steal:
-        """Return the request with which this machine asks another for tasks to fill `slots`."""
+        """Return the request with which this machine asks another for tasks to fill `slots`.
+
+        `epoch` is the job's term of leadership. `known_stages` are the stages whose declarations
+        this machine has, so that the reply can omit them.
+        """
         reserved = self.reservations.held_by(job)
         free_bytes = self._free_memory_bytes()
         return Steal(
@@ -313,8 +323,8 @@ class Slots:
            If it is not ready, promise it the resources.
         3. If only one demand still waits, let its job's workers queue ahead.
 
-        `queued` maps each demand of tasks or of a reservation to the object that serves it, and
-        `bids` does so for bids. `waiting` has the demands of both that are still competing.
+        `queued` maps each demand of tasks or of a reservation to its handler, and `bids` maps
+        the other demands to their bids. `waiting` has the demands of both that are still competing.
         """
         # Step 1: count and collect.
         self._promised = {}
@@ -328,7 +338,8 @@ class Slots:
             if self.rests_because:
                 _guarded(runner, runner.end_workers, not self._lets_tasks_finish)
             used = runner.in_use
-            # After a change of leader, a job's old workspace may still be running tasks.
+            # A job may have two runners. After a change of leader, its old one may still be running
+            # tasks.
             in_use[runner.party] = (
                 in_use[runner.party].plus(used) if runner.party in in_use else used
             )
@@ -363,8 +374,9 @@ class Slots:
                 demand.promised += 1
             elif isinstance(handler := queued[demand], Reservations):
                 handler.grant(demand, now_s)
+                # `grant` sets `awaits_exits` instead of granting if idle workers must first exit
+                # and free the GPUs.
                 if not demand.awaits_exits:
-                    # It was granted, with no wait for idle workers to exit and free its GPUs.
                     # Other reservations may now have their turn, so the sharing begins again.
                     self._fill_again = True
                     return
@@ -395,7 +407,7 @@ class Slots:
                 # free already, and no other task may take them meanwhile.
                 waiting = [each for each in waiting if not each.needs.gpus]
             elif demand.promised >= demand.tasks:
-                waiting.remove(demand)
+                waiting.remove(demand)  # All of its tasks have started or have their promise.
         self.meter.read(now_s, in_use)
         # A new task may allocate its declared memory before the next measurement, so any idle
         # workers that hold that memory must end now.
@@ -449,6 +461,8 @@ class Slots:
         self._turns_updated_s = now_s
         parties = {party for party, used in in_use.items() if used.cpus or used.gpus}
         is_alone = len(waiting) <= 1 and len(parties | {demand.party for demand in waiting}) <= 1
+        # `has_rivals` stays True while an idle owner is remembered for having had more than its
+        # share. Dropping the turns then would forgive that.
         if is_alone and not (self._turns and self._turns["cpus"].has_rivals):
             # One job has the machine to itself. Whoever comes next starts level with it.
             self._turns = {}

@@ -147,9 +147,12 @@ class Private:
             path: path[1:] if path in ("/tmp", "/var/tmp") else "home" for path in sandbox.private
         }
         self._claimed: set[str] = set()
+        """The hidden names that this process has marked with `claim`. A claim is not a hold."""
 
     def name(self, path: str) -> str:
         """Return the portable name for an absolute path, or "" if it isn't in a private folder."""
+        # `mounted` has the paths that are mounted within a private folder, and so are not private
+        # themselves. The longest folder that contains `path` decides.
         for folder in sorted((*self.roots, *self.sandbox.mounted), key=len, reverse=True):
             if f"{path}/".startswith(f"{folder}/"):
                 return self.roots[folder] + path[len(folder) :] if folder in self.roots else ""
@@ -158,7 +161,7 @@ class Private:
     def files(self, path: str, enter: Callable[[str], object] = id) -> Iterator[str]:
         """Yield the paths of the regular files at or below `path`, except libraries' own files.
 
-        `enter` is called with each folder before that folder is listed.
+        `enter` is called with each folder before that folder is listed. The default has no effect.
         """
         pending_paths = [path] if path in self.roots or self._is_returned(path) else []
         while pending_paths:
@@ -210,7 +213,10 @@ class Private:
             path = os.path.dirname(path)
 
     def _marker(self, name: str) -> str:
-        """Return the path of the empty file that marks `name` as claimed for the whole sandbox."""
+        """Return the path of the empty file that marks `name` as claimed for the whole sandbox.
+
+        Like the journal, it lies in the folder `setup.spool`, which the sandbox's processes share.
+        """
         return os.path.join(
             self.setup.spool, f"claimed-{self.sandbox.id}-{zlib.crc32(os.fsencode(name))}"
         )
@@ -230,7 +236,8 @@ class Journal:
     or an entry in `_used_folders` for that folder or one between it and the file.
 
     `_watch.elsewhere` has the private paths with inotify events, from any process in the sandbox.
-    Its value is True if anything below the path may have changed too.
+    Its value is True if anything below the path may have changed too. `_watch.follow_outside`
+    starts to watch one folder for such events.
     """
 
     def __init__(self, private: Private, watch: Watch) -> None:
@@ -353,7 +360,8 @@ class Journal:
     def _removals(self, touched: dict[str, bool]) -> list[Leftover]:
         """Return an entry for each path that the task has removed. `touched` has the events."""
         # `tmp_hooks.py` patches only Python's functions, and can't see a removal by a subprocess.
-        # Every held path that had a file system event is therefore checked too.
+        # Every held path that had a file system event is therefore checked too (`&` binds before
+        # `|`).
         paths = self._removed | {held.rstrip("/") for held in self._held} & touched.keys()
         return [Leftover(self._private.name(path)) for path in paths if not exists(path)]
 
@@ -372,7 +380,8 @@ class Journal:
         lock_path = path
         # Probe the file and then each parent: "/tmp/a/b.csv", "/tmp/a/". Holds are shared locks, so
         # an exclusive lock fails if another worker has one. The walk succeeds at the top, or at a
-        # folder that this task uses. Probing one of our own holds would release it.
+        # folder that this task uses or holds. It must stop before one of our own holds, because a
+        # process has only one lock on a byte, and the probe's unlock would release it.
         while self._try_lock(lock_path, fcntl.LOCK_EX | fcntl.LOCK_NB) and self._try_lock(
             lock_path, fcntl.LOCK_UN
         ):
@@ -497,7 +506,7 @@ class Journal:
         except OSError:
             return current, b""
         checksum = zlib.crc32(data)
-        # The file had an event, but has turned out to be unchanged.
+        # A file that had an event may still be unchanged.
         identity = checksum, state.changed_ns, state.mode
         if (
             recorded is not None

@@ -72,6 +72,7 @@ def hides(path: str, sandbox: wire.SandboxInfo) -> bool:
     """
     path = os.path.abspath(path)
     while path != "/" and not exists(path):
+        # `outside_writes.current` tracks the job's changes in the private folders.
         if outside_writes.current.has_removed(path):
             return False
         path = os.path.dirname(path)
@@ -93,6 +94,8 @@ def hidden_path_message(
     `mode` is ":rw" if the job needs write access, and "" otherwise. With `by_folder`, the message
     names the folder to share, so that all files in one folder produce the same message.
     """
+    # `elsewhere` is True if a task has left a file at or below the path in another machine's
+    # sandbox, and this one lacks it. `setup.name` is this machine's name.
     if outside_writes.current.elsewhere(path):
         return (
             f"the sandbox on {setup.name} lacks the data that tasks on other machines wrote to "
@@ -115,6 +118,7 @@ def hidden_path_message(
 def read_only(path: str, setup: wire.Setup) -> str:
     """Return the message for a path that is read-only in the sandbox."""
     fix = "write to a relative path, so that the file is returned"
+    # The parent of `setup.spool` is the job's own folder on this machine. Sharing it won't help.
     if not os.path.isabs(path) or path.startswith(os.path.dirname(setup.spool)):
         return (
             f"the sandbox keeps inputs and the machine's files read-only: {fix}, and use a new name"
@@ -170,7 +174,8 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
             (mention for mention in mentioned_paths if hides(mention, setup.sandbox)),
             next(iter(mentioned_paths), None),
         )
-    # "no such table" counts only if a private folder has a file, which may be the empty database.
+    # "no such table" counts only if the job has left a file in a private folder (`left`), because
+    # that file may be the empty database which SQLite created in place of the hidden one.
     if (
         failed_path is None
         and re.search(_MISSING_DATABASE, text)
@@ -197,6 +202,7 @@ def is_job_code(frame: FrameType, setup: wire.Setup) -> bool:
     """Return True if a frame runs the job's own code, or the worker code that calls a task."""
     module = str(frame.f_globals.get("__name__"))
     file = str(frame.f_globals.get("__file__"))
+    # `setup.code` is the folder with this process's copy of the job's files.
     folders = setup.code + "/", os.path.dirname(setup.script) + "/"
     is_job_file = (
         file.startswith(folders) and "site-packages" not in file and not module.startswith("grid.")
@@ -262,8 +268,9 @@ class Lookups:
         if event.is_missing:
             self._check(event)
         elif event.call.error is None and S_ISDIR(event.call.result.st_mode):
-            # A task that finds a folder may go on to write there, although another task created
-            # it. Its result must then include the folder's files (see `private.py`).
+            # A task's result normally leaves out the private folders that another running task has
+            # created (see `private.py`). But a task that has found such a folder may go on to write
+            # there, so `use_folder` lifts that exception.
             outside_writes.current.use_folder(_path_if_absolute(event))
 
     def _check(self, event: Event) -> None:
@@ -283,7 +290,8 @@ class Lookups:
         # written there itself.
         if path in self._sandbox.private:
             outside_writes.current.warn(hidden_path_message(path, self._setup))
-        # Listing a facade, or searching a hidden folder, would silently find too few files.
+        # A hidden path that exists and is not private is a facade. Listing it, or searching a
+        # hidden folder, would silently find too few files.
         elif exists(path) or any(
             word in function for function in helpers for word in _SEARCH_FUNCTION_WORDS
         ):

@@ -134,7 +134,12 @@ class Reach:
             self.add_outline(outline)
 
     def add_outline(self, outline: Outline) -> None:
-        """Add the names in a pickle."""
+        """Add the names in a pickle.
+
+        An `Outline` describes a pickle without running it. `text` is the pickle without line
+        numbers, and `codes` has the fields of its code objects. `globals` has the (module, name)
+        pairs that it refers to. A whole module has the name "", and a method has the module "".
+        """
         self.is_whole &= outline.is_whole
         self.add_text(outline.text)
         # The grid's own unpickling helpers are ignored, except for three that widen the reach.
@@ -224,7 +229,9 @@ class Reach:
         return not names.isdisjoint(self.attributes | self.packages)
 
     def _uses(self, package_group: str) -> bool:
-        """Return True if the call uses an attribute of `_DYNAMIC_ATTRIBUTES[packages]`."""
+        """Return True if the call uses a package in `package_group` and one of the group's
+        `_DYNAMIC_ATTRIBUTES`. A group is a key of that table, such as "os posix".
+        """
         return not (
             self.packages.isdisjoint(package_group.split())
             or _DYNAMIC_ATTRIBUTES[package_group].isdisjoint(self.attributes)
@@ -250,6 +257,7 @@ class Reach:
 
     def is_opaque(self, own_modules: set[str]) -> bool:
         """Return True if the call is opaque. `own_modules` is the result of `names_of`."""
+        # The name "" comes from a pickled method, and is no package.
         top_packages = {name.partition(".")[0] for name in self.imports}
         unknown_packages = top_packages - _COMPUTING - _EXPLICIT - own_modules - {""}
         return self.is_dynamic or self.has_stored or bool(unknown_packages)
@@ -335,6 +343,7 @@ class Sources:
         self.has_changed_data = not {*imported, Path(script)}.issuperset(self._edited)
         """True if an edited file is not imported by name, and so may be read as data."""
         self.has_changed_modules = bool(self._changed - {Path(script)})
+        """True if the code differs in a file other than the script."""
 
     def follow(self, reach: Reach) -> list[Path]:
         """Add the names of all own modules that `reach` may import, and return their files.
@@ -361,7 +370,7 @@ class Sources:
 
 
 def names_of(files: Iterable[Path]) -> set[str]:
-    """Return the names under which these files may be imported."""
+    """Return the names under which these files of the job may be imported, except libraries'."""
     names = (path.parent.name if path.stem == "__init__" else path.stem for path in files)
     return {name for name in names if not _is_library(name)}
 
@@ -382,7 +391,8 @@ def _is_library(name: str) -> bool:
 
 def _may_import(path: Path, packages: set[str], reach: Reach) -> bool:
     """Return True if code with this reach may import `path`. `packages` is `reach.packages`."""
-    # A package's module may be reached as an attribute, or through `import *` in any package.
+    # A package's module need not be named in an import. Code may reach it as an attribute of the
+    # package, or as a global after `import *`.
     is_in_package = path.parent.name in packages or (path.parent / "__init__.py").exists()
     if path.stem == "__init__":
         return path.parent.name in packages

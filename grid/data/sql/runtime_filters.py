@@ -102,6 +102,8 @@ def pruned(node: Node) -> Node:
     node = replace(node, inputs=tuple(map(pruned, node.inputs)))
     if not node.is_runtime_filter:
         return node
+    # A filter's inputs are the small side's keys and the large side's rows. `input_bytes` and
+    # `splits` give the total size and the list of the files that a plan reads.
     keys, rows = node.inputs
     max_key_bytes = min(
         BYTES_MAX, max(BYTES_MIN, rows.input_bytes // rows.partitions // INPUT_RATIO)
@@ -120,12 +122,15 @@ class _Placer:
 
     def __init__(self, stages: list[Stage]) -> None:
         self.stages = list(stages)
+        # A stage's number is its index, and `stage.needs` has the numbers of the stages that it
+        # reads.
         self._readers = Counter(need for stage in stages for need in stage.needs)
         """The number of readers of each stage's output, by the stage's number."""
 
     def add(self, join: Node) -> None:
         """Add a filter for `join` if possible, on the first key that can be traced to a stage."""
         # The small side must be the stored output of a stage, so that the filter can read it too.
+        # `node.stage` is that stage's number on such a scan, and None on every other node.
         scan = _stage_scan(join.inputs[0])
         if scan is None or scan.stage is None or join.join_type not in _DROPS_UNMATCHED:
             return
@@ -178,7 +183,8 @@ class _Placer:
             return False
         stage = self.stages[node.stage]
         # `stages.Cutter` may have ended the stage with a semi join of its own, which already drops
-        # unmatched rows before the shuffle. Unlike DataFusion's joins, it has no `text`.
+        # unmatched rows before the shuffle. Unlike DataFusion's joins, it has no `text`
+        # (description). `stage.body` is the stage's plan without that final shuffle.
         is_filtered = (
             stage.body.kind == Kind.HASH_JOIN
             and not stage.body.text
@@ -268,7 +274,11 @@ def _filtered(node: Node, column: _Column, keys: _Keys) -> Node:
 
 
 def _stage_scan(node: Node) -> Node | None:
-    """Return the scan below `node` if `node` only reads a stage's output, and otherwise None."""
+    """Return the scan below `node` if `node` only reads a stage's output, and otherwise None.
+
+    Such a reader is a scan under a projection that restores the columns' names, perhaps with a
+    COALESCE on top. `stage_read` is set on the operator directly above the scan.
+    """
     node = node.inputs[0] if node.kind == Kind.COALESCE else node
     return node.inputs[0] if node.stage_read is not None else None
 

@@ -90,6 +90,7 @@ class Sighting(msgspec.Struct, array_like=True):
     path: str
     inode: int
     size: int
+    """The number of bytes on disk, which differs from `length` if the file is compressed."""
     mtime_ns: int
     length: int
     """The length of the text that was seen. It is 0 if a compressed file wasn't measured."""
@@ -141,9 +142,9 @@ Holders = dict[Generation, list[File]]
 def assign(known: list[Generation], files: list[File]) -> Holders:
     """Return the files that hold each generation, in the order in which to read the generations.
 
-    `files` has the oldest file first. A known generation that no file holds has an empty list, and
-    a new generation has no sightings. An empty generation is forgotten, since any file would
-    continue it.
+    `known` has the generations of the last poll, and `files` has the oldest file first. A known
+    generation that no file holds has an empty list, and a new generation has no sightings. An empty
+    generation is forgotten, since any file would continue it.
     """
     holders: Holders = {
         generation: []
@@ -197,15 +198,17 @@ def _continue_sightings(holders: Holders, free_files: _Files) -> None:
         inode_matches = [
             (sighting, by_inode.get(sighting.inode)) for sighting in generation.sightings
         ]
-        # If a generation had only one file and that file is unchanged, no text need be compared.
         for sighting, file in inode_matches:
             if (
                 file is not None
                 and sighting.is_unchanged(file)
                 and file.compressed == sighting.compressed
             ):
-                # Reuse the measured length, which saves decompressing the file again.
+                # Reuse the measured length, which saves decompressing the file again. None makes
+                # `file.length` measure it when it is first needed.
                 file.known_length = (sighting.length or None) if file.compressed else file.size
+                # The generation had only this file, which is unchanged, so no text need be
+                # compared.
                 if len(inode_matches) == 1:
                     holding_files.append(file)
                     del free_files[file]
@@ -244,8 +247,9 @@ class _Descendants:
         if same_inode_file is not None and same_inode_file.compressed == sighting.compressed:
             yield same_inode_file
         candidates = list(self._by_origin.get(sighting.path, ()))
+        # A rotated file may be renumbered when it is compressed: `log.1` becomes `log.2.gz`.
+        # `follow=True` also takes a name such as `app.1.log` for a rotation of `app.log`.
         for path in originals(sighting.path, follow=True):
-            # A rotated file may be renumbered when it is compressed: `log.1` becomes `log.2.gz`.
             candidates += [file for file in self._by_origin.get(path, ()) if file.compressed]
         yield from sorted(candidates, key=self._rank.__getitem__)
 
@@ -295,7 +299,8 @@ def _add_other_files(
                 copies.append((file, original))
                 break
         else:
-            # It is no copy. It starts a generation if its name makes it a part of the source.
+            # It is no copy. It starts a generation only if it is `wanted`, which means that the
+            # stream's source matches its name, with or without a rotation suffix.
             if file.wanted:
                 holders[Generation()] = [file]
     holding_files_by_file = {
@@ -304,6 +309,7 @@ def _add_other_files(
     # Shorter names come first, so that a copy of a copy finds its original assigned.
     for file, original in sorted(copies, key=lambda pair: len(pair[0].path)):
         # A file that is empty or all NUL bytes fits every generation, so it is left out for now.
+        # `after_hole(offset)` skips the NUL bytes at `offset`, and returns where they end.
         if file.after_hole(0) < file.length and original in holding_files_by_file:
             holding_files_by_file[file] = holding_files_by_file[original]
             holding_files_by_file[file].append(file)
@@ -342,6 +348,8 @@ def carry_cut_lines(known: list[Generation], holders: Holders) -> None:
             file = holders[older][0]
             # Carry text over only if `newer` is still unread and `older` ends in mid-line.
             if newer.offset == 0 and file.length and file.text(file.length - 1, 1) != b"\n":
+                # Look for the start of the last line in the unread text, within one batch of the
+                # end.
                 start = max(file.after_hole(older.offset), file.length - BATCH_BYTES)
                 unread_text = older.carried + file.text(start, max(0, file.length - start))
                 newer.carried = unread_text.rpartition(b"\n")[2]

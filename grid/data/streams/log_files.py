@@ -43,7 +43,11 @@ class MovedError(Exception):
 
 
 class File:
-    """One file, as it was when the source was listed. Offsets refer to its uncompressed text."""
+    """One file, as it was when the source was listed. Offsets refer to its uncompressed text.
+
+    `size` counts the bytes on disk, and `length` those of the text. `rotated` means that the file's
+    name is one that the source matches, plus a rotation suffix. `follow` is as for `originals`.
+    """
 
     def __init__(
         self, path: str, status: os.stat_result, named: bool, rotated: bool, follow: bool
@@ -62,6 +66,7 @@ class File:
         self.originals = originals(path, follow)
         """The paths from which this file may have been rotated: `app.log` for `app.log.1`."""
         self.known_length: int | None = None if self.compressed else self.size
+        """The cached `length`, or None while a compressed file has not been measured."""
         self.damage = ""
         """The reason why the file can't be decompressed, once `length` has found one."""
         self._pieces: dict[tuple[int, int], bytes] = {}
@@ -233,7 +238,10 @@ def _read_at(path: str, inode: int, offset: int, size: int) -> bytes:
 
 @functools.lru_cache(maxsize=4)
 def _decompressor(path: str, inode: int, size: int, mtime_ns: int) -> _Decompressor:
-    """Return the decompressor of one version of a file. Each takes up to about 7 MiB."""
+    """Return the decompressor of one version of a file. Each takes up to about 7 MiB.
+
+    `size` and `mtime_ns` serve only as the cache's key, so that a changed file gets a new one.
+    """
     return _Decompressor(path, inode)
 
 
@@ -262,7 +270,7 @@ def originals(path: str, follow: bool) -> tuple[str, ...]:
 
     For `old/app.log.1.gz`, these are `old/app.log` and `app.log` (logrotate's `olddir`). The number
     may also precede the extension, as in `app.1.log`. That is also how the parts of a data set are
-    named, so it counts only for a stream that follows its files.
+    named, so it counts only with `follow`, which is True for a stream that waits for new lines.
     """
     folder, name = os.path.split(plain_name(path))
     stem, extension = os.path.splitext(name)
@@ -344,7 +352,9 @@ def current_paths(files: Iterable[File]) -> set[str]:
 def _relatives(
     old_path_by_inode: dict[int, str], listed: dict[str, None], follow: bool
 ) -> list[str]:
-    """Return the unlisted files that have a known inode, or a name derived from a known path."""
+    """Return the files outside `listed` that have an inode of the last poll, or a name that is
+    derived from one of its paths.
+    """
     known_paths = set(old_path_by_inode.values())
     relatives = []
     for folder in dict.fromkeys(map(os.path.dirname, old_path_by_inode.values())):

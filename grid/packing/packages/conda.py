@@ -174,8 +174,10 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
     """Choose the packages for each platform. Raises PackError if that fails for all platforms.
 
     `runs_script` means that their Python, if they include one, must be able to run peergrid.
+    `resolver` otherwise runs uv, and lends only its cache and its temporary folder here.
     """
     with _as_pack_error(declared):
+        # These are the user's settings from `.condarc`, such as channels and mirrors.
         channels = Channels.configured()
     records_by_platform: dict[str, _Records] = {}
     failures: list[PackError] = []
@@ -228,6 +230,7 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
     ]
     python = _python_version(first_records)
     return Solved(
+        # The second field says whether conda's Python runs the job's own processes.
         lock.Lock(solutions, runs_script and bool(python)),
         python,
         provided,
@@ -244,10 +247,11 @@ def _solve_platform(
 ) -> _Records:
     """Solve for one platform, or return the cached solution. Raises PackError.
 
-    `constraints` are further constraints for the solver, such as "python 3.12.*".
+    `constraints`, such as "python 3.12.*", restrict the versions of packages without asking for
+    those packages. The solver's request calls them "limits".
     """
-    # The file's channels come first. The user's configured `channels` follow, unless the file
-    # forbids that. One channel may stand for several URLs, as "defaults" does.
+    # The file's channels come first. Those in the user's settings (`channels.channels`) follow,
+    # unless the file lists "nodefaults". One name may stand for several URLs, as "defaults" does.
     channel_names = list(declared.channels)
     if "nodefaults" not in declared.channels:
         channel_names += channels.channels
@@ -292,6 +296,7 @@ async def _run_solver(channels: Channels, resolver: Resolver, request: dict[str,
         cache.mkdir(parents=True, exist_ok=True)
     cache = cache if os.access(cache, os.W_OK) else resolver.temporary
     rattler = await environment.rattler(cache / "environments")
+    # `prefix.ask` runs the step "solve" of a helper program in the environment `rattler.prefix`.
     ask = partial(prefix.ask, rattler.prefix, channels, resolver.temporary, "solve")
     with trio.move_on_after(RESOLVE_S_MAX):
         return await ask(**request, cache=str(cache / "conda"))
@@ -317,7 +322,8 @@ def _solution(records: _Records, channels: Channels, declared: Declared) -> lock
     channel_name_by_url = {
         record.channel: channels.name(record.channel, declared.text) for record in records
     }
-    # If not even this machine could download from a channel, say so before the job is sent.
+    # `locate` raises an error if not even this machine could download from a channel, so the user
+    # hears of it before the job is sent. `anywhere` accepts URLs that the settings don't list.
     for name in channel_name_by_url.values():
         channels.locate(name, anywhere=True)
     packages = sorted(

@@ -93,8 +93,8 @@ class Transfer:
 
     `chunk_slots` limits the number of chunks in memory, across all of this peer's downloads. The
     stored blob is pinned (protected from eviction) in the name of `owner`. `look` asks a peer which
-    chunks it has. The download starts at chunk `first`, modulo the number of chunks. `is_connected`
-    is explained at `Fetcher`.
+    chunks it has. The download starts at chunk `first`, modulo the number of chunks. If
+    `is_connected` returns True for a peer, `read` fails by itself when that peer stalls.
     """
 
     store: BlobStore
@@ -110,6 +110,8 @@ class Transfer:
     is_connected: PeerPredicate
 
     def __post_init__(self, holders: Sequence[PeerId]) -> None:
+        # A `Source` is the state of one holder. `gone` says why it was dropped, and `doubt` why it
+        # is suspended. It is `usable` while both are "". `failures` counts its failures in a row.
         self._holders = {peer: Source(peer) for peer in holders}
         self._search_count = 0
 
@@ -158,6 +160,9 @@ class Transfer:
         self, holder: Source, name: bytes, offset: int, length: int, extra_s: float = 0.0
     ) -> bytes | None:
         """Read a range from one holder, with `extra_s` added to the usual timeout.
+
+        `name` is the blob's id. With `HASH_LIST_SUFFIX` it asks for the list of chunk hashes
+        instead, and with `CHECKED_SUFFIX` it asks the holder to verify the bytes first.
 
         If the read fails, record the failure in `holder` and return None.
         """
@@ -256,17 +261,20 @@ class Transfer:
         and False if the list was false.
         """
         list_source, hashes = await self._fetch_hash_list()
+        # Keep the chunks on disk that match this list, so that only the others are downloaded.
         await writer.recheck(hashes)
         while not writer.complete:
             try:
                 holders = await self._usable_holders()
             except BlobUnavailable:
+                # If a holder is only suspended, the list may be at fault rather than its chunk.
                 if not any(holder.doubt for holder in self._holders.values()):
                     raise
                 self._reject_hash_list(
                     list_source, "gave a list of chunk hashes that no holder's chunks match"
                 )
                 return False
+            # If this returns with chunks still missing, the loop looks for usable holders again.
             await Swarm(
                 self.ask, self.look, self.chunk_slots, writer, hashes, holders, self.first
             ).run()

@@ -82,6 +82,7 @@ class Resolver:
         self.tables = {
             name: fields_of(f"SELECT * FROM {write(identifier(name))}", plan) for name in tables
         }
+        # The names of all tables' columns, whose spelling an alias may take.
         self._columns = [each.name for fields in self.tables.values() for each in fields or ()]
         self._from = FromClauses(self)
         # The offsets of the words that follow AS. The tree doesn't record whether an alias had it.
@@ -148,6 +149,7 @@ class Resolver:
         names = [*map(self._alias_spelling, alias.columns)]
         names += [each.name for each in fields[len(names) :]]
         alias.set("columns", list(map(identifier, names)))
+        # The second argument of a `Field` is its `inputs`: the fields that supply its values.
         return [Field(name, [each]) for name, each in zip(names, fields, strict=True)]
 
     def _alias_spelling(self, alias: exp.Expr) -> str:
@@ -247,6 +249,7 @@ class Resolver:
             parts = (
                 [part.name for part in word.parts] if isinstance(word, exp.Column) else [word.name]
             )
+            # `find` returns the matching fields, and the unused rest of a dotted name.
             matches = [column for column in scope.find(parts)[0] if column in fields]
             # If the lookup fails, try the bare name. `one` raises the error for a wrong one.
             return matches or [self.one(named(parts[-1], fields), word, fields)]
@@ -286,8 +289,9 @@ class Resolver:
         and can be planned by itself. Otherwise it is named by its text. A repeated name gets a
         number, so `SELECT a.id, b.id` has the columns `id` and `id_1`.
         """
-        # 1. Find a name for each item. A SELECT whose nearest such ancestor is another SELECT
-        # stands within an expression, and is not planned by itself.
+        # 1. Find a name for each item. If `enclosing` is a SELECT, `node` stands within one of its
+        # expressions. Such a query is not planned by itself, nor is one that reads an outer query's
+        # columns (`is_correlated`). `tidied` removes table names from DataFusion's names.
         enclosing = node.find_ancestor(exp.From, exp.Join, exp.CTE, exp.Select)
         can_plan_alone = (
             not isinstance(enclosing, exp.Select) and not node.meta["scope"].is_correlated
@@ -337,6 +341,7 @@ class Resolver:
         self, root: exp.Expr, scope: Scope, ctes: Ctes, select_items: list[Field] | None = None
     ) -> None:
         """Resolve the names within `root`. They may also mean the query's `select_items`."""
+        # `own_nodes` yields a nested query, but not the nodes within it. It skips joins.
         for node in list(own_nodes(root)):
             if isinstance(node, exp.Query) and node is not root:
                 fields = self.query(node, scope, ctes)
@@ -390,7 +395,9 @@ class Resolver:
                 node, clause, select_item, select_items.index(select_item) + 1
             )
             # In `SELECT -x AS x … ORDER BY x + 1`, the alias hides a column with other values.
-            # Engines disagree about which one is meant, so flag it for `ambiguities.py` to warn.
+            # Engines disagree about which one is meant, so flag it for `ambiguities.py` to warn. An
+            # item that is just that column is exempt, and so is one with an aggregate or a window
+            # function (`combines_rows`).
             if matches and not depth and isinstance(clause, exp.Order) and select_item.item:
                 differs = select_item.item.this.meta.get("field") is not matches[0]
                 value.meta["hides_column"] = differs and not combines_rows(select_item.item)
@@ -415,6 +422,8 @@ class Resolver:
         # The key of a FULL JOIN with USING takes its values from the columns of both sides.
         if column.is_key:
             return all(self._lacks_members(each, ctes) for each in column.inputs)
+        # `relation` is the item of FROM that has the column. Without one, we can't ask for the
+        # type.
         if column.relation is None:
             return False
         # Ask DataFusion afresh. `engine.type_of` would cache the type, which the translation may
@@ -442,7 +451,8 @@ class Resolver:
         if sum(1 for _ in value.walk()) > ALIAS_NODES_MAX:
             raise self.error(f"{node.name} is too complex to be used again. Use a subquery", node)
         copy = value.copy()
-        # A bare number in GROUP BY would mean a position.
+        # A bare number in GROUP BY would mean a position, so it is cast. `operand` adds brackets
+        # where they are needed.
         copy = operand(copy) if not copy.is_int else exp.cast(copy, "BIGINT")
         copy.unnest().meta["name"] = select_item.name
         return copy
@@ -518,6 +528,7 @@ def _expand_group_by_all(select: exp.Select) -> None:
 def _is_predicate_operand(select: exp.Select) -> bool:
     """Return whether `select` is the operand of EXISTS, IN, ANY or ALL."""
     node = select.parent if isinstance(select.parent, exp.Subquery) else select
+    # sqlglot keeps the subquery of IN under the key "query".
     return node.arg_key == "query" or isinstance(node.parent, exp.Exists | exp.Any | exp.All)
 
 

@@ -40,7 +40,9 @@ PATTERNS_CACHED_MAX = 256
 SHOWN_CHARS = 60
 """The length to which a cell or a row is shortened in a message."""
 Tell = Callable[[str, bytes], None]
-"""A function that is told the kind of each repair, and the text that needed it."""
+"""A function that is told the kind of each repair ("encoding", "escape" or "quote"), and the text
+that needed it.
+"""
 
 
 class Syntax(NamedTuple):
@@ -150,7 +152,8 @@ def lines(
                 "as encoding = 'windows-1252'"
             ) from None
         # Cut after the last line end, and keep what follows for the next round. If there is none,
-        # keep the whole block. A CR at the very end may be the first half of a CRLF.
+        # `end` is 0 and the whole block is kept. A CR at the very end doesn't count, because it may
+        # be the first half of a CRLF.
         end = block.rfind(b"\n") + 1 or block.rfind(b"\r", 0, -1) + 1
         if end or is_last:
             block, open_line = b"".join([open_line, memoryview(block)[:end]]), block[end:]
@@ -212,8 +215,9 @@ def rows(
 ) -> Iterator[bytes]:
     """Regroup `blocks` of lines into blocks of well-formed rows.
 
-    Raises ValueError if a row is too long or a quote is never closed. If the blocks are only a part
-    of a file, an open quote at their end raises CutInQuotes.
+    Raises ValueError if a row is too long or a quote is never closed. `is_part` means that the
+    blocks are only a part of a file. An open quote at their end then raises CutInQuotes, because
+    the file may have been split within a value. `convert.py` then reads the file whole.
     """
     open_row = b""
     # `open_row` is the last row so far, if it ends within a quoted value that the next block may
@@ -352,8 +356,9 @@ def repaired(
     standard = rf"Q(?P<standard>(?:[^Q]++|QQ)*+)Q{'' if verbatim else field_end}"
     escaped = rf"Q(?P<escaped>(?:[^QE]++|E.)*+)Q{field_end}"
     unclosed = r"(?P<unclosed>Q(?:[^QE]++|QQ|E.)*+\Z)" if syntax.escape else ""
-    # The first form that matches wins. Without a declared escape, `escaped` is only a fallback and
-    # comes after `unclosed`, because the next block may complete a standard value.
+    # The first form that matches wins. With a declared escape, the order is escaped, standard,
+    # unclosed. Otherwise it is standard, unclosed, escaped: a backslash is then only a guess, and
+    # the next block may yet complete a standard value.
     forms = [escaped, standard] if syntax.escape else [standard, escaped]
     if not is_last:
         forms.insert(2 if syntax.escape else 1, unclosed or r"(?P<unclosed>Q(?:[^Q]++|QQ)*+\Z)")
