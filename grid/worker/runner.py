@@ -238,9 +238,9 @@ class TaskRunner:
             *(bundle.stage for worker in self.workers for bundle in worker.bundles.values()),
         }
         stages = [stage for stage in stages if stage not in stages_in_use]
-        for function in self.store.remove(stages, set(finished) - stages_in_use):
+        for function_number in self.store.remove(stages, set(finished) - stages_in_use):
             for worker in self.workers:
-                worker.forget(function)
+                worker.forget(function_number)
         return stages
 
     # ---- current state ----
@@ -366,11 +366,11 @@ class TaskRunner:
         The result is infinite if a queued stage has no measured task duration yet.
         """
         total = 0.0
-        for index in self.queue.stages():
-            pace = self.store.stages[index].pace.per_task_s
-            if pace is None:
+        for stage in self.queue.stages():
+            per_task_s = self.store.stages[stage].pace.per_task_s
+            if per_task_s is None:
                 return math.inf
-            total += pace * self.queue.count(index)
+            total += per_task_s * self.queue.count(stage)
         return total
 
     def fail(self, error: Exception) -> None:
@@ -458,8 +458,8 @@ class TaskRunner:
             if (pool := self.store.stages[stage].options.per_machine) is None:
                 return self.throttle.openings
             pools.add(pool)
-        room = sum(map(self._room_in, pools)) if pools else sys.maxsize
-        return min(room, self.throttle.openings)
+        pool_openings = sum(map(self._room_in, pools)) if pools else sys.maxsize
+        return min(pool_openings, self.throttle.openings)
 
     def _room_in(self, pool: tuple[int, int]) -> int:
         """Return how many more workers may get calls of a pool (see `StageOptions.per_machine`)."""
@@ -586,16 +586,16 @@ class TaskRunner:
             work = self.queue.take_head(bundle_size)
             if work is None:
                 break
-            stage = self.store.stages[work.stage]
-            for segment in stage.segments.overlapping(work.lo, work.hi):
+            held_stage = self.store.stages[work.stage]
+            for segment in held_stage.segments.overlapping(work.lo, work.hi):
                 start = max(work.lo, segment.first)
                 end = min(work.hi, segment.end)
                 # All tasks of a bundle must share one segment and one attempt number (a count of
                 # retries), so the range is split further.
                 while start < end:
-                    piece = TaskRange(work.stage, start, stage.same_attempt(start, end))
+                    piece = TaskRange(work.stage, start, held_stage.same_attempt(start, end))
                     bundle_count += self._send_or_fetch(
-                        worker, piece, stage, stage.held[segment.first]
+                        worker, piece, held_stage, held_stage.held[segment.first]
                     )
                     start = piece.hi
         return bundle_count > 0
@@ -611,7 +611,7 @@ class TaskRunner:
         ]
 
     def _send_or_fetch(
-        self, worker: WorkerHandle, work: TaskRange, stage: HeldStage, segment: HeldSegment
+        self, worker: WorkerHandle, work: TaskRange, held_stage: HeldStage, segment: HeldSegment
     ) -> int:
         """Give the tasks to a worker and return 1, or start to fetch their segment and return 0."""
         if not segment.ready:
@@ -620,32 +620,34 @@ class TaskRunner:
         self._last_bundle += 1
         bundle = Bundle(self._last_bundle, work.stage, work.lo, work.hi, work.lo, segment.arrived_s)
         if work.hi - work.lo > 1:
-            bundle.expected_s = work.size * (stage.pace.per_task_s or 0.0)
-        if stage.options.task_timeout_s:
+            bundle.expected_s = work.size * (held_stage.pace.per_task_s or 0.0)
+        if held_stage.options.task_timeout_s:
             self.slots.timed.set()  # This starts the calls of `check_timeouts`.
-        elif stage.pace.largest > 1 and self._may_repeat(stage):
+        elif held_stage.pace.largest > 1 and self._may_repeat(held_stage):
             # These tasks have been short enough to share a bundle. The worker need not report one
             # singly unless it is among the slowest, which the job's trace lists.
             bundle.slow_us = self.tracer.lane.slow_us
-        cpus = min(stage.needs.cpus, self.slots.total)
+        cpus = min(held_stage.needs.cpus, self.slots.total)
         # A worker's tasks share the objects that were stored with `grid.put`, and the worker checks
         # that no task has modified one. If the worker postpones that check and then finds a change,
         # the tasks that ran in the meantime must run again. The check may therefore be postponed
         # only for pure tasks (those that are safe to repeat).
-        checks_late = stage.options.pure and not self.supervisor.was_tainted
+        checks_late = held_stage.options.pure and not self.supervisor.was_tainted
         if not worker.bundles:
             worker.busy_since_s = bundle.began_s = trio.current_time()
         threads = self.slots.threads * cpus
         stores_results = self._stores_results()
-        worker.run(bundle, stage, segment, self.spool, cpus, threads, checks_late, stores_results)
+        worker.run(
+            bundle, held_stage, segment, self.spool, cpus, threads, checks_late, stores_results
+        )
         if work.hi - work.lo > 1 or len(worker.bundles) > 1:
             # Some task now waits behind another, so `Slots` must start calling `recall_tasks`.
             self.slots.batched.set()
         return 1
 
-    def _may_repeat(self, stage: HeldStage) -> bool:
+    def _may_repeat(self, held_stage: HeldStage) -> bool:
         """Return True if it is harmless to run one of the stage's tasks twice."""
-        return stage.options.pure and not self.is_exclusive
+        return held_stage.options.pure and not self.is_exclusive
 
     def may_last(self, worker: WorkerHandle) -> bool:
         """Return True if the worker is running a task that is not known to be short."""
@@ -655,8 +657,8 @@ class TaskRunner:
 
     def _runs_long(self, stage: int) -> bool:
         """Return True unless a task of this stage is known to take at most `GRAIN_S`."""
-        pace = self.store.stages[stage].pace.per_task_s
-        return pace is None or pace > limits.GRAIN_S
+        per_task_s = self.store.stages[stage].pace.per_task_s
+        return per_task_s is None or per_task_s > limits.GRAIN_S
 
     @staticmethod
     def _has_proved_long(worker: WorkerHandle) -> bool:
@@ -668,8 +670,8 @@ class TaskRunner:
         """Return True if a task of this stage would end after this machine has left the grid."""
         if self.slots.closes_s == math.inf:
             return False
-        pace = self.store.stages[stage].pace.per_task_s
-        return pace is not None and trio.current_time() + pace > self.slots.closes_s
+        per_task_s = self.store.stages[stage].pace.per_task_s
+        return per_task_s is not None and trio.current_time() + per_task_s > self.slots.closes_s
 
     # ---- workers ----
 
@@ -689,12 +691,12 @@ class TaskRunner:
         `worker` is None if that worker failed to start. The task returns to the queue in that case,
         and also if the slots are draining (starting no more tasks).
         """
-        stage = self.store.stages[work.stage]
+        held_stage = self.store.stages[work.stage]
         for segment, piece in self.pieces(work):
             if worker is None or self.slots.draining:
                 self.put_back(piece)
             else:
-                self._send_or_fetch(worker, piece, stage, stage.held[segment.first])
+                self._send_or_fetch(worker, piece, held_stage, held_stage.held[segment.first])
 
     def give_up(self, error: WorkerStartError) -> None:
         """Raise `error` in the job's nursery, because workers have repeatedly failed to start.

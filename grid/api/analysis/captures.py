@@ -128,20 +128,20 @@ class Captures:
         """
         mutable_values: dict[int, tuple[str, Any]] = {}
         # `by_value` has the functions and classes that are sent as code, and not imported by name.
-        for part in pickler.by_value:
-            for name, value in self._watch(part):
+        for definition in pickler.by_value:
+            for name, value in self._watch(definition):
                 if _is_mutable(value):
                     mutable_values.setdefault(
                         id(value),
-                        (f"{part.__qualname__.replace('<locals>.', '')} -> {name}", value),
+                        (f"{definition.__qualname__.replace('<locals>.', '')} -> {name}", value),
                     )
         # Only the namespaces with recorded values need to be checked.
         self._namespaces = [pair for pair in self._namespaces_by_id.values() if pair[1]]
         # The other functions that are sent, each with its present code and defaults.
         self._other_functions = [
-            (part, _code_and_defaults(part))
-            for part in pickler.by_value
-            if part is not thing and not isinstance(part, type)
+            (definition, _code_and_defaults(definition))
+            for definition in pickler.by_value
+            if definition is not thing and not isinstance(definition, type)
         ]
         self._own_code_and_defaults = (
             _code_and_defaults(thing) if isinstance(thing, types.FunctionType) else None
@@ -157,42 +157,46 @@ class Captures:
         """The captured values that can change in place, each with a description for the warning."""
         # An instance or a partial holds data of its own, so `_dump` pickles it too.
         self._is_callable_object = not isinstance(thing, _DEFINITIONS)
-        self._original_dump = [bytes(part) for part in self._dump(thing)]
+        self._original_dump = [bytes(piece) for piece in self._dump(thing)]
         """The pickle and the buffers of the mutable data, as they were at the snapshot."""
         self._compared_bytes = 0
         """The total number of bytes compared so far."""
 
-    def _watch(self, part: Any) -> Iterator[tuple[str, Any]]:
+    def _watch(self, definition: Any) -> Iterator[tuple[str, Any]]:
         """Yield a description and the value of each reference of a function or class.
 
         Iterating also records the references in `_namespaces_by_id`, `_cells`, `_attribute_counts`
         and `_setup_globals`. A value that is recorded but not yielded is left out of the pickle of
         the mutable data.
         """
-        if isinstance(part, type):
+        if isinstance(definition, type):
             # Pickle caches `__slotnames__` in a class on first use. We trigger that here, so that
             # it does not look like a change later.
-            copyreg._slotnames(part)  # type: ignore[attr-defined]
+            copyreg._slotnames(definition)  # type: ignore[attr-defined]
         else:
-            self.codes.append(part.__code__)
-            for name in cloudpickle._extract_code_globals(part.__code__):
-                value = part.__globals__.get(name, _MISSING)
-                self._recorded_values(part.__globals__)[name] = value
-                if own_variables.is_own(module := part.__globals__.get("__name__"), name, value):
+            self.codes.append(definition.__code__)
+            for name in cloudpickle._extract_code_globals(definition.__code__):
+                value = definition.__globals__.get(name, _MISSING)
+                self._recorded_values(definition.__globals__)[name] = value
+                if own_variables.is_own(
+                    module := definition.__globals__.get("__name__"), name, value
+                ):
                     self._setup_globals.append((module, name, value))
                     continue
                 yield f"global {name!r}", value
-            is_stdlib = part.__globals__.get("__name__") in sys.stdlib_module_names
-            for name, cell in zip(part.__code__.co_freevars, part.__closure__ or (), strict=True):
+            is_stdlib = definition.__globals__.get("__name__") in sys.stdlib_module_names
+            for name, cell in zip(
+                definition.__code__.co_freevars, definition.__closure__ or (), strict=True
+            ):
                 value = cloudpickle._get_cell_contents(cell)
                 self._cells.append((cell, value))
                 # The standard library keeps bookkeeping in closures, such as the set of dataclass
                 # instances that are being printed. That is not user data.
                 if not is_stdlib:
                     yield f"variable {name!r}", value
-            yield "defaults", part.__defaults__
-            yield "defaults", part.__kwdefaults__
-        attributes = vars(part)
+            yield "defaults", definition.__defaults__
+            yield "defaults", definition.__kwdefaults__
+        attributes = vars(definition)
         self._attribute_counts.append((attributes, len(attributes)))
         self._recorded_values(attributes).update(attributes)
         for name, value in attributes.items():
@@ -223,8 +227,8 @@ class Captures:
             thing, self._own_code_and_defaults
         ):
             return True
-        for function, parts in self._other_functions:
-            if _replaced(function, parts):
+        for function, code_and_defaults in self._other_functions:
+            if _replaced(function, code_and_defaults):
                 return True
         for cell, value in self._cells:
             if cloudpickle._get_cell_contents(cell) is not value:
@@ -267,7 +271,7 @@ class Captures:
 
     def _warn(self) -> None:
         sizes = [
-            (sum(memoryview(part).nbytes for part in dump_data(value)), description)
+            (sum(memoryview(piece).nbytes for piece in dump_data(value)), description)
             for description, value in self._mutable_values
         ]
         size, description = max(sizes, default=(0, "the callable"))
@@ -310,8 +314,8 @@ def _same_bytes(new_bytes: bytes | memoryview, old_bytes: bytes) -> bool:
     )
 
 
-def _replaced(function: types.FunctionType, parts: tuple[Any, Any, Any]) -> bool:
-    code, defaults, keyword_defaults = parts
+def _replaced(function: types.FunctionType, code_and_defaults: tuple[Any, Any, Any]) -> bool:
+    code, defaults, keyword_defaults = code_and_defaults
     return (
         function.__code__ is not code
         or function.__defaults__ is not defaults

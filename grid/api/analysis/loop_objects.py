@@ -260,8 +260,8 @@ def is_among(part: Any, keys: set[int]) -> bool:
 class Watch:
     """Remembers a variable's value at the start of a loop, and tells whether it has changed.
 
-    `restored` has the `keys_of` the objects that a restart restores. Their changes are not lost, so
-    they are not compared.
+    `restored_keys` identifies the objects that a restart restores (see `keys_of`). Their changes
+    are not lost, so they are not compared.
 
     `changed` makes up to three comparisons, each with a time budget of its own:
 
@@ -274,12 +274,12 @@ class Watch:
     never be freed during the loop.
     """
 
-    def __init__(self, value: Any, walker: Walker, restored: set[int]) -> None:
+    def __init__(self, value: Any, walker: Walker, restored_keys: set[int]) -> None:
         self.is_lazy = type(value) is LazyImport
         """True if the variable is a pending lazy import, whose first state we can't know."""
         self._walker = walker
-        parts = walker.parts(value, lambda part: not is_among(part, restored))
-        self._restored = {id(part): part for part in parts if is_among(part, restored)}
+        parts = walker.parts(value, lambda part: not is_among(part, restored_keys))
+        self._restored = {id(part): part for part in parts if is_among(part, restored_keys)}
         """The parts that a restart restores, by `id`. Holding them keeps those ids valid."""
         # Comparisons walk the value again and match its parts by their order. That fails inside a
         # library's object, which may replace its caches at any time, so they walk only the *outer*

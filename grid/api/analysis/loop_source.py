@@ -312,9 +312,9 @@ def saving(source: LoopSource) -> list[ast.AST]:
             ) if path := path_of(target):
                 # An assignment that reads its own target updates the state instead of assembling
                 # it: `w = w + velocity` does not save `velocity`.
-                advances = any(path[: len(use.path)] == use.path for use in uses(value))
+                reads_own_target = any(path[: len(use.path)] == use.path for use in uses(value))
                 if path[0] in words(*saving_nodes) and (
-                    isinstance(statement, ast.Expr) or not advances
+                    isinstance(statement, ast.Expr) or not reads_own_target
                 ):
                     saving_nodes.append(value)
     return saving_nodes

@@ -147,7 +147,7 @@ class ExtentReader(io.RawIOBase):
         self._position += count
         return count
 
-    def _positioned(self, wanted: int) -> io.FileIO:
+    def _positioned(self, wanted_bytes: int) -> io.FileIO:
         """Return an open file at the current position, and fetch about `wanted` bytes if needed."""
         if self._file is None or self._position not in self._window:
             ahead_bytes = (
@@ -155,19 +155,19 @@ class ExtentReader(io.RawIOBase):
                 if self._position == self._window.stop
                 else 0
             )
-            self._move_window(max(wanted, ahead_bytes, AHEAD_BYTES_MIN))
+            self._move_window(max(wanted_bytes, ahead_bytes, AHEAD_BYTES_MIN))
         assert self._file is not None
         self._file.seek(self._position + self._shift)
         return self._file
 
-    def _move_window(self, wanted: int) -> None:
+    def _move_window(self, wanted_bytes: int) -> None:
         """Open the extent at the current position, fetching up to `wanted` bytes if necessary."""
         extent_start = 0
         for extent in self._extents:
             if self._position < extent_start + extent.length:
                 break
             extent_start += extent.length
-        (part,) = cut([extent], self._position - extent_start, wanted)
+        (part,) = cut([extent], self._position - extent_start, wanted_bytes)
         file, has_whole_source = _open(part)
         if self._file is not None:
             self._file.close()
@@ -196,14 +196,14 @@ def is_at_hand(extent: Extent) -> bool:
 def _open(extent: Extent) -> tuple[io.FileIO, bool]:
     """Open a file with the extent's bytes. Return it, and whether it holds the whole source."""
     if extent.holders == IN_CATALOGUE:
-        target = fs_link.staging_path()
+        into = fs_link.staging_path()
     else:
-        target = "" if isinstance(extent.source, os.PathLike) else current().requests.spool_path()
-    path = _fetch(extent, target)
+        into = "" if isinstance(extent.source, os.PathLike) else current().requests.spool_path()
+    path = _fetch(extent, into)
     file = open_raw(path)
-    if path == target:
+    if path == into:
         os.unlink(path)
-    return file, path != target
+    return file, path != into
 
 
 def _fetch(extent: Extent, into: str = "") -> str:
@@ -264,16 +264,16 @@ def materialize(name: str, extents: Sequence[Extent]) -> str:
     # Otherwise we make the file ourselves, in a folder that is named after the content so that
     # other processes find it. One blob is linked, and several are concatenated. The final rename
     # keeps those processes from seeing an incomplete file.
-    key = blobs[0] if is_one_blob else hashlib.sha256("".join(blobs).encode()).hexdigest()
-    path = os.path.join(current().setup.spool, key + wire.NAMES_SUFFIX, name)
+    content_hash = blobs[0] if is_one_blob else hashlib.sha256("".join(blobs).encode()).hexdigest()
+    path = os.path.join(current().setup.spool, content_hash + wire.NAMES_SUFFIX, name)
     os.makedirs(os.path.dirname(path), exist_ok=True)
     temporary = current().requests.spool_path()
     if is_one_blob:
         # Fetch the blob even if `path` already exists. The request lets the peer detect whether a
         # task has modified the blob's file.
-        source = _fetch(extents[0])
-        if not (os.path.exists(path) and os.path.samefile(path, source)):
-            _link(source, temporary)
+        blob_path = _fetch(extents[0])
+        if not (os.path.exists(path) and os.path.samefile(path, blob_path)):
+            _link(blob_path, temporary)
             os.replace(temporary, path)
             # If another process has just made the same hard link, `os.replace` does nothing and
             # leaves the temporary name behind.
@@ -304,9 +304,9 @@ def _copy(extents: Sequence[Extent], path: str) -> str:
     ):
         os.replace(temporary, path)
     else:
-        with ExtentReader(extents) as reader, open(path, "wb") as target:
+        with ExtentReader(extents) as reader, open(path, "wb") as out:
             buffer = memoryview(bytearray(COPY_BYTES))
             while count := reader.readinto(buffer):
-                target.write(buffer[:count])
+                out.write(buffer[:count])
     os.chmod(path, 0o444)
     return path

@@ -188,8 +188,8 @@ class AppliedChanges:
 
         # A name that had another value only during an import needs an edit too.
         targets = dict(self.changes)
-        for earlier in {id(each): each for each in self.history.imports.values()}.values():
-            targets |= {target: None for target in earlier if earlier[target] is not LATEST}
+        for at_import in {id(each): each for each in self.history.imports.values()}.values():
+            targets |= {target: None for target in at_import if at_import[target] is not LATEST}
         due_targets = list(filter(is_due, targets))
         due_origins = [origin for origin in self._copies if is_due(origin[0])]
         if due_targets or due_origins:
@@ -336,49 +336,49 @@ class AppliedChanges:
         return self._showing(self.history.imports[module])
 
     @contextlib.contextmanager
-    def _showing(self, earlier: Changes | None) -> Iterator[None]:
+    def _showing(self, at_import: Changes | None) -> Iterator[None]:
         outer = self._shown
-        self._show(earlier)
+        self._show(at_import)
         try:
             yield
         finally:
             self._show(outer)
 
-    def _show(self, earlier: Changes | None) -> None:
-        """Leave only the `earlier` changes applied, or for None return to the present state.
+    def _show(self, at_import: Changes | None) -> None:
+        """Leave only the `at_import` changes applied, or for None return to the present state.
 
         Returning discards what the import did to the changed values. The caller has run the same
         import, so its values already include that effect, which must not count twice.
         """
-        if earlier is self._shown:
+        if at_import is self._shown:
             return
         self._pair_backups()
-        self._shown = earlier
+        self._shown = at_import
         edits = [*self._objects, *self.names.values()]
-        for edit in edits if earlier is not None else ():
+        for edit in edits if at_import is not None else ():
             # An array may be very large, so it is copied only if it must be undone.
-            is_skipped = contents.is_array(edit.subject) and edit.target in (earlier or ())
+            is_skipped = contents.is_array(edit.subject) and edit.target in (at_import or ())
             if edit.saved is _UNSAVED and not is_skipped:
                 edit.saved = edit.read()
         for edit in reversed(edits):
             if edit.saved is _UNSAVED:
                 continue
-            if earlier is None:
+            if at_import is None:
                 edit.write(edit.saved)
                 edit.saved = _UNSAVED
             else:
-                edit.write(self._state_at(earlier, edit))
+                edit.write(self._state_at(at_import, edit))
 
-    def _state_at(self, earlier: Changes, edit: _Edit) -> Any:
-        """Return the state that an edit's subject has if only the `earlier` changes are applied."""
+    def _state_at(self, at_import: Changes, edit: _Edit) -> Any:
+        """Return the state of an edit's subject if only the `at_import` changes are applied."""
         is_edit_of_object = edit is not self.names.get(edit.target)
         if is_edit_of_object:
-            return edit.saved if edit.target in earlier else edit.old
+            return edit.saved if edit.target in at_import else edit.old
         # If a copy stays in use, a module that imports its name must get it, and not the original.
         copy = self._in_use.get(id(edit.saved))
         if copy is not None and self._references(copy)[0]() is edit.old:
             return edit.saved
-        value = earlier.get(edit.target, edit.old)
+        value = at_import.get(edit.target, edit.old)
         return edit.saved if value is LATEST else value
 
     def commit(self, targets: tuple[Target, ...]) -> None:
@@ -401,7 +401,7 @@ class AppliedChanges:
         """
         self._pair_backups()
         edits = self._objects if wants_contents else []
-        left = [
+        left_by_tasks = [
             (edit.subject, edit.read()) for edit in edits if not contents.is_array(edit.subject)
         ]
         for edit in reversed((*self._objects, *self.names.values())):
@@ -418,7 +418,7 @@ class AppliedChanges:
                 references.append(reference_to(copy.value))
                 if self._may_pair(copy):
                     contents.write(copy.value, contents.read(original))
-        return left
+        return left_by_tasks
 
 
 def _is_separate_table(changes: Changes, target: Target) -> bool:
@@ -446,10 +446,10 @@ def _pinned_ids(changes: Changes, targets: Iterable[Target]) -> set[int]:
         for value in {id(changes[target]): changes[target] for target in targets}.values()
         for part in contents.parts_of(value, is_constant).values()
     )
-    known = Counter(map(id, changes.values()))
+    rewritable_counts = Counter(map(id, changes.values()))
     # One of the script's functions may be among the changes, as in a registry of plugins.
-    known.update(map(id, script_aliases.variables().values()))
-    known.update(
+    rewritable_counts.update(map(id, script_aliases.variables().values()))
+    rewritable_counts.update(
         id(child)
         for holder in filter(contents.is_updatable, parts.values())
         for _, child in contents.children(holder)
@@ -458,5 +458,5 @@ def _pinned_ids(changes: Changes, targets: Iterable[Target]) -> set[int]:
     return {
         key
         for key, part in parts.items()
-        if counts[key] - counts[0] != known[key] or weakref.getweakrefcount(part)
+        if counts[key] - counts[0] != rewritable_counts[key] or weakref.getweakrefcount(part)
     }

@@ -213,15 +213,15 @@ def write_table(reader: Any, out: IO[bytes], rows_max: int | None = None, total:
     rows = itertools.islice(_shown_rows(reader), rows_max)
     head = [tuple(map(_shown, reader.schema.names)), *itertools.islice(rows, MEASURED_ROWS)]
     widths = [max(map(_width, column)) for column in zip(*head, strict=True)]
-    numbers = [_is_number(kind) for kind in reader.schema.types]
+    numeric_columns = [_is_number(data_type) for data_type in reader.schema.types]
     head.insert(1, tuple("─" * width for width in widths))
     # The header and the rule below it don't count as rows.
     count = -2
     for row in itertools.chain(head, rows):
         gaps = (" " * (width - _width(cell)) for cell, width in zip(row, widths, strict=True))
         cells = (
-            gap + cell if right else cell + gap
-            for cell, gap, right in zip(row, gaps, numbers, strict=True)
+            gap + cell if is_numeric else cell + gap
+            for cell, gap, is_numeric in zip(row, gaps, numeric_columns, strict=True)
         )
         out.write(("  ".join(cells).rstrip() + "\n").encode())
         count += 1
@@ -245,14 +245,16 @@ WRITERS: dict[str, Callable[[Any, Any], None]] = {
 _JSON = msgspec.json.Encoder(enc_hook=str, decimal_format="number")
 
 
-def _is_number(kind: Any) -> bool:
+def _is_number(data_type: Any) -> bool:
     return bool(
-        pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind)
+        pa.types.is_integer(data_type)
+        or pa.types.is_floating(data_type)
+        or pa.types.is_decimal(data_type)
     )
 
 
-def _is_temporal(kind: Any) -> bool:
-    return bool(pa.types.is_temporal(kind)) or types.is_interval(kind)
+def _is_temporal(data_type: Any) -> bool:
+    return bool(pa.types.is_temporal(data_type)) or types.is_interval(data_type)
 
 
 def _without_intervals(column: Any) -> Any:
@@ -271,42 +273,42 @@ def _values(column: Any) -> list[Any]:
 def as_text(column: Any) -> Any:
     """Convert an Arrow column to strings. Nulls remain null."""
 
-    def each(show: Callable[[Any], str], values: Any = column) -> Any:
+    def format_in_python(show: Callable[[Any], str], values: Any = column) -> Any:
         return pa.array(
             [None if value is None else show(value) for value in values.to_pylist()], pa.string()
         )
 
-    kind = column.type
-    if pa.types.is_nested(kind):
+    data_type = column.type
+    if pa.types.is_nested(data_type):
         lines = (None if value is None else _JSON.encode(value) for value in _values(column))
         return pa.array(lines, pa.string())
     if (
-        pa.types.is_binary(kind)
-        or pa.types.is_large_binary(kind)
-        or pa.types.is_fixed_size_binary(kind)
+        pa.types.is_binary(data_type)
+        or pa.types.is_large_binary(data_type)
+        or pa.types.is_fixed_size_binary(data_type)
     ):
-        return each(lambda value: "\\x" + value.hex())
-    if pa.types.is_duration(kind):
-        return each(str, column.cast(pa.duration("us"), safe=False))
-    if types.is_interval(kind):
+        return format_in_python(lambda value: "\\x" + value.hex())
+    if pa.types.is_duration(data_type):
+        return format_in_python(str, column.cast(pa.duration("us"), safe=False))
+    if types.is_interval(data_type):
         return types.interval_texts(column)
     texts = column.cast(pa.string())
     # Arrow writes some decimals with an exponent, as in 0E-10, so Python formats such a column
     # instead.
-    if pa.types.is_decimal(kind) and pc.any(pc.match_substring(texts, "E")).as_py():
-        return each("{:f}".format)
+    if pa.types.is_decimal(data_type) and pc.any(pc.match_substring(texts, "E")).as_py():
+        return format_in_python("{:f}".format)
     # Arrow writes floats of 1e10 and above with an exponent, while Python writes all digits up to
     # 1e16. We therefore let Python format such a column.
-    if pa.types.is_float64(kind) and pc.any(pc.match_substring(texts, "e+")).as_py():
-        return each(repr)
+    if pa.types.is_float64(data_type) and pc.any(pc.match_substring(texts, "e+")).as_py():
+        return format_in_python(repr)
     # Append ".0" to whole numbers, so that they are read back as floats.
-    if pa.types.is_floating(kind):
+    if pa.types.is_floating(data_type):
         return pc.replace_substring_regex(texts, r"^(-?\d+)$", r"\1.0")
     # DuckDB stores the date and the time "infinity" as the largest integer.
-    if _is_temporal(kind) and pc.any(pc.starts_with(texts, "<")).as_py():
+    if _is_temporal(data_type) and pc.any(pc.starts_with(texts, "<")).as_py():
         largest = f"^<value out of range: (-?)({(1 << 31) - 1}|{(1 << 63) - 1})>$"
         texts = pc.replace_substring_regex(texts, largest, r"\1infinity")
-    if pa.types.is_timestamp(kind) or pa.types.is_time(kind):
+    if pa.types.is_timestamp(data_type) or pa.types.is_time(data_type):
         return pc.replace_substring_regex(texts, r"\.0+($|[Z+-])", r"\1")
     return texts
 

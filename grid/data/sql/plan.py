@@ -285,10 +285,10 @@ def stage_reader(stage: int, partitions: int, schema: bytes, names: list[str]) -
     with a projection on top that renames the columns to `names`. The script fills in the files
     after that stage has run.
     """
-    unknown = field(STATISTICS_COLUMNS, b"") * len(names)
+    unknown_statistics = field(STATISTICS_COLUMNS, b"") * len(names)
     config = (
         field(CONFIG_SCHEMA, schema)
-        + field(CONFIG_STATISTICS, unknown)
+        + field(CONFIG_STATISTICS, unknown_statistics)
         + field(CONFIG_CONSTRAINTS, b"")
     )
     scan = Node(
@@ -347,14 +347,14 @@ def _check_window(body: bytes) -> None:
     These three don't show in the description, so they need their own check.
     """
     for function in every(body, WINDOW_FUNCTIONS):
-        name = get(function, FUNCTION_NAME).decode()
-        if lost := re.search(r" (FILTER|IGNORE NULLS) ", name):
+        call_text = get(function, FUNCTION_NAME).decode()
+        if lost := re.search(r" (FILTER|IGNORE NULLS) ", call_text):
             raise Unsplittable(f"a window function with {lost[1]} can't be sent to other tasks")
         directions = [
             "ASC" if get(key, KEY_ASCENDS) else "DESC" for key in every(function, FUNCTION_ORDER)
         ]
         is_positional = get(function, FUNCTION_KIND, b"") in (b"lag", b"lead", b"nth_value")
-        if is_positional and directions != re.findall(r"(ASC|DESC) NULLS", name):
+        if is_positional and directions != re.findall(r"(ASC|DESC) NULLS", call_text):
             raise Unsplittable("a window function that runs backwards can't be sent to other tasks")
 
 

@@ -224,14 +224,16 @@ class _Connection:
         if topic.error is not None:
             raise self._kafka.KafkaException(topic.error)
         # Every partition that was read before must still exist. A first read needs partition 0.
-        for number in position or [0]:
-            if number not in topic.partitions:
+        for partition in position or [0]:
+            if partition not in topic.partitions:
                 raise self._kafka_error(
-                    "UNKNOWN_TOPIC_OR_PART", f"partition {number} doesn't exist"
+                    "UNKNOWN_TOPIC_OR_PART", f"partition {partition} doesn't exist"
                 )
-        for number, partition in topic.partitions.items():
-            if partition.leader < 0:
-                raise self._kafka_error("LEADER_NOT_AVAILABLE", f"partition {number} has no leader")
+        for partition, metadata in topic.partitions.items():
+            if metadata.leader < 0:
+                raise self._kafka_error(
+                    "LEADER_NOT_AVAILABLE", f"partition {partition} has no leader"
+                )
         # A partition that was added while the stream ran began at 0. Asking for this offset shows
         # whether retention has deleted some of its messages.
         start = 0 if position else self._kafka.OFFSET_BEGINNING
@@ -241,7 +243,8 @@ class _Connection:
         """Collect one batch. Raises KafkaException, or OSError if messages were lost."""
         consumer = self._consumer
         backlog = Backlog(
-            offsets, lambda number: consumer.get_watermark_offsets(self._at(number), cached=True)[1]
+            offsets,
+            lambda partition: consumer.get_watermark_offsets(self._at(partition), cached=True)[1],
         )
         consumer.incremental_assign([self._at(*each) for each in offsets.items()])
         try:
@@ -253,7 +256,7 @@ class _Connection:
                     # Stop fetching the partitions whose further messages can't fit the batch.
                     if full_partitions := backlog.trim():
                         consumer.incremental_unassign(
-                            [self._at(number) for number in full_partitions]
+                            [self._at(partition) for partition in full_partitions]
                         )
                 now_s = time.monotonic()
                 # A partition is silent until it has given a message or its end. The batch waits for

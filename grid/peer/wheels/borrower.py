@@ -242,9 +242,9 @@ class Borrower:
         """
         entry = self.jobs.board.get(self.job)
         connected = sorted(self.mesh.connected())
-        holders = entry.holders if entry is not None else self.spec.replicas
+        replicas = entry.holders if entry is not None else self.spec.replicas
         self.rng.shuffle(connected)
-        likely = (self.supplier.last_good, first_leader(self.spec), *holders[: MEMBERS_MAX // 2])
+        likely = (self.supplier.last_good, first_leader(self.spec), *replicas[: MEMBERS_MAX // 2])
         members = [
             PeerId(peer)
             for peer in dict.fromkeys((*likely, *connected))
@@ -283,8 +283,8 @@ class Borrower:
             reason = f"it took longer than {MEMBER_S_MAX:.0f} s"
             with trio.move_on_after(MEMBER_S_MAX):
                 async with trio.open_nursery() as nursery:
-                    problem = await self._ask_until_answered(search, member, nursery)
-                reason = problem
+                    reason_if_in_time = await self._ask_until_answered(search, member, nursery)
+                reason = reason_if_in_time
             for key in search.missing:
                 search.note(key, member, reason)
         return search
@@ -324,13 +324,13 @@ class Borrower:
         """Return a member's answer, or the reason why there is none."""
         if member == self.services.me:
             return await self.supplier.supply(packages, self.spec.python, tags)
-        wanted = WheelsWanted(self.job, tuple(each.key for each in packages), tags)
+        question = WheelsWanted(self.job, tuple(each.key for each in packages), tags)
         try:
             with trio.fail_after(limits.STEAL_TIMEOUT_S):
                 await self.mesh.connect(member)
             if not self.mesh.supports(member, features.SUPPLY):
                 return "its release of peergrid can't supply wheels"
-            answer = await request(self.mesh, member, wanted, ANSWER_S_MAX)
+            answer = await request(self.mesh, member, question, ANSWER_S_MAX)
         except RemoteError:
             return "it has refused the request"
         except (TransportError, CodecError, trio.TooSlowError):

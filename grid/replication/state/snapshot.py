@@ -246,35 +246,35 @@ def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
     if not 0 <= history.unmerged <= len(history.volumes):
         raise ValueError(f"{history.unmerged} of {len(history.volumes)} volumes can't be unmerged")
     last = -1
-    for packed in snapshot.stages:
-        if not last < packed.opened.stage < snapshot.next_stage:
+    for encoded in snapshot.stages:
+        if not last < encoded.opened.stage < snapshot.next_stage:
             raise ValueError(
-                f"stage {packed.opened.stage} is out of order: its number must be above {last} "
+                f"stage {encoded.opened.stage} is out of order: its number must be above {last} "
                 f"and below {snapshot.next_stage}"
             )
-        last = packed.opened.stage
-        _restore_stage(job_state, names, packed)
+        last = encoded.opened.stage
+        _restore_stage(job_state, names, encoded)
     return job_state
 
 
-def _restore_stage(job_state: JobState, names: Names, packed: _Stage) -> None:
-    stage = StageRecord(names, packed.opened)
-    stage.total, stage.cancelled = packed.total, packed.cancelled
-    stage.cancelled_ranges = RangeSet.from_compact(packed.cancelled_ranges)
-    _fill(stage.segments, packed.segments)
+def _restore_stage(job_state: JobState, names: Names, encoded: _Stage) -> None:
+    stage = StageRecord(names, encoded.opened)
+    stage.total, stage.cancelled = encoded.total, encoded.cancelled
+    stage.cancelled_ranges = RangeSet.from_compact(encoded.cancelled_ranges)
+    _fill(stage.segments, encoded.segments)
     for row in stage.segments:
         stage.declared.add(row.lo, row.hi)
-    _fill(stage.results, packed.results)
-    stage.failures = {failure.index: failure for failure in packed.failures}
+    _fill(stage.results, encoded.results)
+    stage.failures = {failure.index: failure for failure in encoded.failures}
     stage.failed = RangeSet((index, index + 1) for index in stage.failures)
-    if packed.lost:
+    if encoded.lost:
         stage.lost = Results(names)
-        _fill(stage.lost, packed.lost)
-    if packed.left_segments or packed.left_results:
+        _fill(stage.lost, encoded.lost)
+    if encoded.left_segments or encoded.left_results:
         stage.left_segments, stage.left_results = Segments(names), Results(names)
-        _fill(stage.left_segments, packed.left_segments)
-        _fill(stage.left_results, packed.left_results)
-    stage.blobs = dict(packed.blobs)
+        _fill(stage.left_segments, encoded.left_segments)
+        _fill(stage.left_results, encoded.left_results)
+    stage.blobs = dict(encoded.blobs)
     _check(stage)
     # A snapshot omits two totals, so add this stage to them: tasks by peer, and inline bytes.
     for row in stage.results:
@@ -298,14 +298,16 @@ def _check(stage: StageRecord) -> None:
 
 def _fill(table: Results | Segments, rows: tuple[_Row, ...]) -> None:
     """Add `rows` to an empty table. Raises ValueError. The table's class lists the columns."""
-    end = 0
+    previous_hi = 0
     for lo, hi, columns, payload in rows:
         blob = columns[table.BLOB]
         # The last two columns are exempt from the bounds, because in `Segments` they hold a digest.
-        if not end <= lo < hi <= limits.TASKS_MAX or not all(
+        if not previous_hi <= lo < hi <= limits.TASKS_MAX or not all(
             -NUMBER_MAX <= number <= NUMBER_MAX for number in columns[:5]
         ):
-            raise ValueError(f"row [{lo}, {hi}) after task {end} is out of order or out of bounds")
+            raise ValueError(
+                f"row [{lo}, {hi}) after task {previous_hi} is out of order or out of bounds"
+            )
         if not NOWHERE <= blob < len(table.names.blobs) or (
             payload is not None and blob != NOWHERE
         ):
@@ -333,4 +335,4 @@ def _fill(table: Results | Segments, rows: tuple[_Row, ...]) -> None:
                     f"(first, count, size) = {columns[:3]}"
                 )
         table.put(lo, hi, columns, payload)
-        end = hi
+        previous_hi = hi

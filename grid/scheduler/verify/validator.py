@@ -189,7 +189,9 @@ class Validator:
         # Allow enough undecided results to earn trust (`probation`), or two for each slot.
         return max(0, max(self.mode.probation, 2 * slots) - self._undecided_by_author[peer])
 
-    def take(self, stage: int, votes: Mapping[int, Vote], now: Conditions) -> list[DecidedTask]:
+    def take(
+        self, stage: int, votes: Mapping[int, Vote], conditions: Conditions
+    ) -> list[DecidedTask]:
         """Add one peer's votes, and return the decisions that follow from them.
 
         `votes` is keyed by task, and holds only tasks whose outcome is not final yet.
@@ -226,10 +228,10 @@ class Validator:
             ballot.asked = [peer for peer in ballot.asked if peer != vote.peer]
             changed_tasks.append(task)
         if new_ballots:
-            escrows[new_ballots[0].author].add(new_ballots, now.now_s)
-        return self._decide(stage, changed_tasks, now)
+            escrows[new_ballots[0].author].add(new_ballots, conditions.now_s)
+        return self._decide(stage, changed_tasks, conditions)
 
-    def sweep(self, stage: int, now: Conditions) -> list[DecidedTask]:
+    def sweep(self, stage: int, conditions: Conditions) -> list[DecidedTask]:
         """Choose a new checker for each ballot whose checker is late, gone or missing.
 
         Returns the decisions that have become possible.
@@ -238,9 +240,9 @@ class Validator:
         stalled_tasks = [
             ballot.task
             for ballot in ballots
-            if ballot.deadline_s < now.now_s or ballot.checker not in now.able
+            if ballot.deadline_s < conditions.now_s or ballot.checker not in conditions.able
         ]
-        return self._decide(stage, sorted(stalled_tasks), now)
+        return self._decide(stage, sorted(stalled_tasks), conditions)
 
     def close(self, stage: int, task: int) -> list[Vote]:
         """Remove a ballot and return its votes."""
@@ -273,29 +275,29 @@ class Validator:
             self.due[ballot.checker].remove(stage, task, task + 1)
             ballot.checker = None
 
-    def _decide(self, stage: int, tasks: list[int], now: Conditions) -> list[DecidedTask]:
+    def _decide(self, stage: int, tasks: list[int], conditions: Conditions) -> list[DecidedTask]:
         """Advance the ballots of `tasks`, and release the results that have waited long enough.
 
         A result may be checked again when it leaves the escrow. That happens if one of its voters
         has been quarantined. It also happens if the author is no longer trusted, unless a quorum
         has already agreed on the result.
         """
-        decisions = self._advance(stage, tasks, now)
+        decisions = self._advance(stage, tasks, conditions)
         tasks_to_recheck = []
         escrows = self._escrows[stage]
         liars = self.trust.quarantined
-        expects_more_results = now.queued and self._open_count < BALLOTS_MAX
+        expects_more_results = conditions.queued and self._open_count < BALLOTS_MAX
         # The lag is the number of the author's later results that a held result waits for, since
         # their checks may expose the author. Held ballots are open, so all lags together must stay
         # within half of `BALLOTS_MAX`, or those later tasks could not start.
         full_lag = (
-            min(LAG_RESULTS, BALLOTS_MAX // 2 // len(now.able))
-            if expects_more_results and now.able
+            min(LAG_RESULTS, BALLOTS_MAX // 2 // len(conditions.able))
+            if expects_more_results and conditions.able
             else 0
         )
         for peer, escrow in escrows.items():
-            lag = full_lag if peer in now.able else 0
-            released = escrow.release(lag, now.now_s, self._disputes.get(peer, 0) > 0)
+            lag = full_lag if peer in conditions.able else 0
+            released = escrow.release(lag, conditions.now_s, self._disputes.get(peer, 0) > 0)
             trusted = None
             for ballot in released:
                 assert ballot.decision is not None
@@ -311,11 +313,11 @@ class Validator:
                     self._undecided_by_author[peer] += 1
                     tasks_to_recheck.append(ballot.task)
         return sorted(
-            [*decisions, *self._advance(stage, tasks_to_recheck, now)],
+            [*decisions, *self._advance(stage, tasks_to_recheck, conditions)],
             key=lambda decided: decided.task,
         )
 
-    def _advance(self, stage: int, tasks: list[int], now: Conditions) -> list[DecidedTask]:
+    def _advance(self, stage: int, tasks: list[int], conditions: Conditions) -> list[DecidedTask]:
         """Decide each task's ballot, or ask the ballot's next checker.
 
         Return a decision for each ballot that is closed as a result.
@@ -324,9 +326,10 @@ class Validator:
             return []
         # The random order of checkers is drawn by owner, so that an owner with many machines is not
         # chosen more often.
-        owner_ranks = {owner: self._rng.random() for owner in now.able.values()}
+        owner_ranks = {owner: self._rng.random() for owner in conditions.able.values()}
         checker_order = sorted(
-            now.able, key=lambda peer: (owner_ranks[now.able[peer]], self._rng.random())
+            conditions.able,
+            key=lambda peer: (owner_ranks[conditions.able[peer]], self._rng.random()),
         )
         decisions = []
         for task in tasks:
@@ -337,7 +340,7 @@ class Validator:
                 task,
                 ballot,
                 [peer for peer in checker_order if peer not in self.trust.quarantined],
-                now,
+                conditions,
             )
             if decision is not None:
                 # Update the voters' trust, and quarantine those that the decision shows to lie.
@@ -359,15 +362,15 @@ class Validator:
                     decisions.append(DecidedTask(task, decision, self.close(stage, task), liars))
             elif ballot.checker is not None:
                 # There is no decision yet, so queue the task for the checker that was chosen.
-                ballot.deadline_s = now.now_s + (
-                    PATIENCE_S + PATIENCE_TASKS * now.task_s
+                ballot.deadline_s = conditions.now_s + (
+                    PATIENCE_S + PATIENCE_TASKS * conditions.task_s
                 ) * 2 ** len(ballot.asked)
                 ballot.asked.append(ballot.checker)
                 self.due[ballot.checker].push(TaskRange(stage, task, task + 1))
         return decisions
 
     def _count_votes(
-        self, stage: int, task: int, ballot: Ballot, peers: list[PeerId], now: Conditions
+        self, stage: int, task: int, ballot: Ballot, peers: list[PeerId], conditions: Conditions
     ) -> Decision | None:
         """Count a ballot's votes and return its decision.
 
@@ -382,21 +385,21 @@ class Validator:
             self._disputes.update(ballot.disputants)
             self.disputed[stage].add(task, task + 1)
         if ballot.disputants:
-            return self._decide_dispute(ballot, votes, peers, now)
+            return self._decide_dispute(ballot, votes, peers, conditions)
         if count_owners(votes) >= self.mode.quorum:
             return Decision(Basis.AGREED, votes)
         # All votes agree, but too few owners have voted. Ask a machine of another owner. `asked`
         # lists a peer once for each unanswered request, so silent peers come last.
         owners = {vote.owner for vote in votes}
         ballot.checker = min(
-            (peer for peer in peers if now.able[peer] not in owners),
+            (peer for peer in peers if conditions.able[peer] not in owners),
             key=ballot.asked.count,
             default=None,
         )
         return None
 
     def _decide_dispute(
-        self, ballot: Ballot, votes: list[Vote], peers: list[PeerId], now: Conditions
+        self, ballot: Ballot, votes: list[Vote], peers: list[PeerId], conditions: Conditions
     ) -> Decision | None:
         """Return the decision on a disputed ballot.
 
@@ -423,7 +426,7 @@ class Validator:
         # Nobody is left to ask if all candidates were asked and peers have had time to connect.
         final = (
             all(peer in ballot.asked for peer in candidates)
-            and now.now_s >= self._connecting_until_s
+            and conditions.now_s >= self._connecting_until_s
         )
         # `decide` expects the most trusted peers first.
         votes.sort(key=lambda vote: -self.trust.streaks.get(vote.peer, 0))
@@ -436,7 +439,7 @@ class Validator:
                 key=lambda peer: (
                     peer != tie_breaker,
                     ballot.asked.count(peer),
-                    probes_by_owner[now.able[peer]],
+                    probes_by_owner[conditions.able[peer]],
                     agreement_rank.get(peer, 0),
                 ),
             )

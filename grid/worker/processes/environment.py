@@ -225,12 +225,12 @@ def python_minor() -> str:
     return f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
-def environment_key(lock_text: str, python: str = "") -> str:
-    """Return an environment's cache key. `python` is its version, or "" for this interpreter's."""
+def environment_key(lock_text: str, python_version: str = "") -> str:
+    """Return an environment's cache key. A `python_version` of "" means this interpreter's."""
     system = (sysconfig.get_platform(), *platform.libc_ver())
     parts = (
         lock_text,
-        python or sys.implementation.cache_tag,
+        python_version or sys.implementation.cache_tag,
         platform.python_version(),
         *system,
         base_python(),
@@ -240,7 +240,7 @@ def environment_key(lock_text: str, python: str = "") -> str:
 
 async def ensure(
     lock_text: str,
-    python: str,
+    python_version: str,
     cache_dir: Path,
     nursery: Nursery | None = None,
     installer: Installer | None = None,
@@ -249,7 +249,7 @@ async def ensure(
     """Return the environment for the packages in `lock_text`, building it first if it is not in
     `cache_dir`.
 
-    `python` is the job's Python version, such as "3.11". If this peer runs another version, uv
+    `python_version` is the job's, such as "3.11". If this peer runs another version, uv
     finds or installs the job's version. Without an `installer`, the packages are trusted and
     installed without a sandbox. `wheels` are those that travel with the job. One is fetched only if
     it fits this machine and the environment has to be built.
@@ -260,9 +260,9 @@ async def ensure(
     """
     # The version string is untrusted and is passed to uv. If it were a path, uv would execute that
     # file.
-    if not re.fullmatch(r"3\.[0-9]{1,2}", python):
+    if not re.fullmatch(r"3\.[0-9]{1,2}", python_version):
         raise EnvironmentFailed(
-            f"{python[:40]!r} is not a valid version of Python. "
+            f"{python_version[:40]!r} is not a valid version of Python. "
             "If peergrid packed this job, report that as a bug"
         )
     if lock_text.startswith(REFUSED):
@@ -275,13 +275,13 @@ async def ensure(
     cache_dir = _folder(cache_dir)
     job_wheels = [Wheel.local(wheel) if isinstance(wheel, Path) else wheel for wheel in wheels]
     job_installer = installer or Installer()
-    # `conda` is the lock's conda section, if any. `solution` lists its packages for this machine.
-    conda = lock.read(lock_text)
-    solution = conda.for_this_machine() if conda else None
+    # `conda_lock` is the lock's conda section, if any. `solution` is its list for this machine.
+    conda_lock = lock.read(lock_text)
+    solution = conda_lock.for_this_machine() if conda_lock else None
     # If conda supplies the job's Python, this machine needs no other copy of that version.
-    python = python_minor() if conda and conda.runs_job else python
+    python_version = python_minor() if conda_lock and conda_lock.runs_job else python_version
 
-    async def packages(venv: Path) -> None:
+    async def install_packages(venv: Path) -> None:
         """Fill a new virtual environment. There are three kinds of lock:
 
         - Without conda packages, everything goes into `venv`.
@@ -293,7 +293,7 @@ async def ensure(
         with the tool that installs conda packages, are assigned below before that.
         """
         # Workers need msgspec, and the peer's copy is compiled for the peer's Python only.
-        if python != python_minor():
+        if python_version != python_minor():
             await job_installer.install_own_package(venv)
         if solution is not None:
             from grid.worker.processes.conda import prefix
@@ -324,18 +324,22 @@ async def ensure(
     # Installed conda packages contain their absolute path, so the key covers `cache_dir`. What
     # their scripts do depends on network access, so it also covers the two settings that grant it.
     key_text += (
-        f"\n{cache_dir} {job_installer.builds} {job_installer.sandbox is None}" if conda else ""
+        f"\n{cache_dir} {job_installer.builds} {job_installer.sandbox is None}"
+        if conda_lock
+        else ""
     )
-    key = environment_key(key_text, python if python != python_minor() else "")
-    environment = _open(cache_dir, key, python)
-    if conda and environment is None:
-        # Building py-rattler's environment takes the build lock. `packages` runs under that lock,
-        # so asking for the environment there would deadlock.
+    key = environment_key(key_text, python_version if python_version != python_minor() else "")
+    environment = _open(cache_dir, key, python_version)
+    if conda_lock and environment is None:
+        # Building py-rattler's environment takes the build lock. `install_packages` runs under that
+        # lock, so asking for the environment there would deadlock.
         rattler_env = await rattler(cache_dir, nursery)
-    environment = environment or await _open_or_build(packages, python, cache_dir, key, nursery)
+    environment = environment or await _open_or_build(
+        install_packages, python_version, cache_dir, key, nursery
+    )
     venv = Path(environment.prefix)
-    if conda:
-        environment = _with_conda(environment, conda.runs_job)
+    if conda_lock:
+        environment = _with_conda(environment, conda_lock.runs_job)
     if nursery is None:
         await _compile(environment, venv, job_installer)
     else:
@@ -370,9 +374,11 @@ async def _compile(environment: Environment, venv: Path, installer: Installer) -
 async def _add_bytecode(conda: Prefix | None, venv: Path, installer: Installer) -> None:
     """Compile the packages, and move the bytecode into place. Needs the compile lock."""
     staging = venv.with_name("bytecode")
-    base = await trio.to_thread.run_sync(os.readlink, venv / "bin/python")
+    base_interpreter = await trio.to_thread.run_sync(os.readlink, venv / "bin/python")
     # `conda.version` is set if conda supplies the Python. The packages are then in its prefix.
-    python, root = (conda.python, Path(conda.path)) if conda and conda.version else (base, venv)
+    interpreter, root = (
+        (conda.python, Path(conda.path)) if conda and conda.version else (base_interpreter, venv)
+    )
 
     def finish() -> None:
         """Make the new bytecode read-only, share equal files, and move it into the environment."""
@@ -387,8 +393,10 @@ async def _add_bytecode(conda: Prefix | None, venv: Path, installer: Installer) 
     await trio.to_thread.run_sync(trees.remove, staging)
     staging.mkdir()
     try:
-        command = package_bytecode.command(python, root, staging)
-        await installer.in_sandbox(command, staging, [staging], base, readable=[str(root)])
+        command = package_bytecode.command(interpreter, root, staging)
+        await installer.in_sandbox(
+            command, staging, [staging], base_interpreter, readable=[str(root)]
+        )
         with await _locked(venv.with_name("build.lock")):
             await trio.to_thread.run_sync(finish)
     finally:
@@ -421,13 +429,13 @@ def _with_conda(environment: Environment, runs_job: bool) -> Environment:
 
 async def _open_or_build(
     install_packages: _InstallPackages,
-    python: str,
+    python_version: str,
     cache_dir: Path,
     key: str,
     nursery: Nursery | None,
 ) -> Environment:
     """Return the environment `key`, and build it first if necessary (see `ensure`)."""
-    environment = _open(cache_dir, key, python)
+    environment = _open(cache_dir, key, python_version)
     if environment is not None:
         return environment
     build_lock = await _locked(cache_dir / "build.lock")
@@ -439,7 +447,7 @@ async def _open_or_build(
     async def install() -> None:
         with build_lock:
             try:
-                outcome.append(await _install(install_packages, python, cache_dir, key))
+                outcome.append(await _install(install_packages, python_version, cache_dir, key))
             # The error is passed to the caller of `ensure`, unless that caller has been cancelled.
             # Raising the error here would cancel all other tasks in the nursery.
             except Exception as error:
@@ -457,13 +465,13 @@ async def _open_or_build(
 
 
 async def _install(
-    install_packages: _InstallPackages, python: str, cache_dir: Path, key: str
+    install_packages: _InstallPackages, python_version: str, cache_dir: Path, key: str
 ) -> Environment:
     """Build the environment unless another build just did, and return it. Needs the build lock."""
-    environment = _open(cache_dir, key, python)
+    environment = _open(cache_dir, key, python_version)
     if environment is None:
-        await _build(install_packages, python, cache_dir, key)
-        environment = _open(cache_dir, key, python)
+        await _build(install_packages, python_version, cache_dir, key)
+        environment = _open(cache_dir, key, python_version)
     await trio.to_thread.run_sync(_evict, cache_dir, key)
     assert environment is not None, f"environment {key} is missing after its build"
     return environment
@@ -481,7 +489,7 @@ def _folder(path: Path) -> Path:
     return Path(os.path.abspath(path))
 
 
-def _open(cache_dir: Path, key: str, python: str) -> Environment | None:
+def _open(cache_dir: Path, key: str, python_version: str) -> Environment | None:
     """Return a cached environment with a lease that prevents its eviction, or None if it is
     absent.
     """
@@ -497,7 +505,7 @@ def _open(cache_dir: Path, key: str, python: str) -> Environment | None:
         return None
     os.utime(fd)
     # A free-threaded build has a folder such as "python3.14t".
-    sites = sorted(map(str, folder.glob(f"lib/python{python}*/site-packages")))
+    sites = sorted(map(str, folder.glob(f"lib/python{python_version}*/site-packages")))
     return Environment(str(folder / "bin" / "python"), (), tuple(sites), str(folder), lease)
 
 
@@ -517,7 +525,7 @@ async def _locked(path: Path) -> IO[bytes]:
 
 
 async def _build(
-    install_packages: _InstallPackages, python: str, cache_dir: Path, key: str
+    install_packages: _InstallPackages, python_version: str, cache_dir: Path, key: str
 ) -> None:
     """Build an environment under a temporary name, and rename it into place. Needs the build
     lock.
@@ -531,7 +539,9 @@ async def _build(
         venv = work / "venv"
         with trio.move_on_after(BUILD_S_MAX) as scope:
             interpreter = (
-                base_python() if python == python_minor() else await _interpreter(work, python)
+                base_python()
+                if python_version == python_minor()
+                else await _interpreter(work, python_version)
             )
             await run_uv(
                 work, "venv", "--relocatable", "--no-project", "--python", interpreter, str(venv)
@@ -596,19 +606,19 @@ def _remove_stale(cache_dir: Path) -> None:
         trees.remove(folder)
 
 
-def _evict(cache_dir: Path, keep: str) -> None:
+def _evict(cache_dir: Path, kept_key: str) -> None:
     """Remove the least recently used environments above the limit. Needs the build lock."""
     markers_by_age = []
     for marker in cache_dir.glob("*.used"):
         if (cache_dir / marker.stem).is_dir():
             markers_by_age.append((marker.stat().st_mtime, marker))
-        elif marker.stem != keep:
+        elif marker.stem != kept_key:
             # A marker without an environment is left over from a failed build.
             marker.unlink(missing_ok=True)
     markers_by_age.sort()
     excess = len(markers_by_age) - ENVIRONMENTS_MAX
     for _, marker in markers_by_age:
-        if excess > 0 and marker.stem != keep and _evict_one(cache_dir, marker):
+        if excess > 0 and marker.stem != kept_key and _evict_one(cache_dir, marker):
             excess -= 1
     # Each environment has hard links to the downloads that it was built from, and to its own files.
     # A file with a single link is therefore used by no environment.

@@ -174,8 +174,8 @@ def _places_kept(node: exp.Expr) -> int | Decimal | None:
     """Return the number of places to which the value of `node` is rounded at once, or None."""
     if isinstance(outer := user_of(node), exp.Cast) and outer.to.is_type("decimal"):
         # DECIMAL(9, 2) keeps two places and DECIMAL(9) none. A bare DECIMAL is no rounding.
-        digits = outer.to.expressions
-        return int(digits[1].name) if digits[1:] else 0 if digits else None
+        parameters = outer.to.expressions
+        return int(parameters[1].name) if parameters[1:] else 0 if parameters else None
     if is_call(outer, "round"):
         return exact(outer.expressions[1]) if outer.expressions[1:] else 0
     return None
@@ -199,18 +199,18 @@ def _cast(node: exp.Expr, context: Context) -> None:
     The first tests go by the target type, and the last two by how the user has spelled it.
     """
     value = node.this
-    kind = node.args["to"]
-    if kind.is_type(*exp.DataType.INTEGER_TYPES) and _has_fraction(node):
+    target_type = node.args["to"]
+    if target_type.is_type(*exp.DataType.INTEGER_TYPES) and _has_fraction(node):
         context.doubt(TRUNCATION)
-    elif kind.is_type(*exp.DataType.INTEGER_TYPES) and _may_be_decimal_text(node):
+    elif target_type.is_type(*exp.DataType.INTEGER_TYPES) and _may_be_decimal_text(node):
         context.doubt(WHOLE_TEXT)
-    elif kind.is_type(*exp.DataType.TEXT_TYPES):
+    elif target_type.is_type(*exp.DataType.TEXT_TYPES):
         _check_as_text([value], context)
-    elif kind.is_type("decimal"):
+    elif target_type.is_type("decimal"):
         _check_float_literals([value], context)
-    elif kind.is_type("timestamptz") and not is_constant(value):
+    elif target_type.is_type("timestamptz") and not is_constant(value):
         user_of(node).meta["is_instant"] = True
-    spelling = kind.meta.get("text", "").upper()
+    spelling = target_type.meta.get("text", "").upper()
     if spelling in ("TIMESTAMP(0)", "TIMESTAMP(3)") and is_a(value, "timestamp", "text"):
         context.doubt(PRECISION)
     is_bare = spelling in ("DECIMAL", "NUMERIC")
@@ -384,16 +384,16 @@ def _numeric_call(node: exp.Expr, context: Context) -> None:
     """Note the doubts about rounding and averages, and flag a value that is rounded to a whole."""
     if not node.expressions:
         return
-    first, *rest = node.expressions
+    operand, *rest = node.expressions
     if is_call(node, *_ROUNDINGS):
         user_of(node).meta["has_no_fraction"] = not rest or exact(rest[0]) == 0
-        _check_float_literals([first], context)
-        constant = exact(first)
+        _check_float_literals([operand], context)
+        constant = exact(operand)
         # A literal such as 2.675 is a tie as a decimal, but not as a float.
         if rest and str(constant).endswith("5") and float(constant or 0) != constant:
             context.doubt(LITERAL)
-    elif is_call(node, "avg", "mean") and not isinstance(first, exp.Order):
-        value = first.expressions[0] if isinstance(first, exp.Distinct) else first
+    elif is_call(node, "avg", "mean") and not isinstance(operand, exp.Order):
+        value = operand.expressions[0] if isinstance(operand, exp.Distinct) else operand
         if is_a(value, "decimal") and not is_whole(value):
             _check_decimal_quotient(whole_call(node), (value,), context)
 
