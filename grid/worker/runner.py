@@ -103,12 +103,19 @@ class TaskRunner:
         current value for `wire.Run.stores_results`.
         """
         self.slots = slots
+        """The machine's capacity. `total` is its number of slots, and `working` is the same, but 0
+        while the machine runs no tasks. `offer` adds its memory, GPUs and tags.
+        """
         self.party = party
         """The job's owner, id and priority, by which `Slots` shares the machine among jobs."""
         self.scheduler = scheduler
         self.queue = TaskQueue()
         self.store = SegmentStore()
-        """Each stage's function, options, pace and segments. The queue has only task numbers."""
+        """Each stage's function, options, pace and segments. The queue has only task numbers.
+
+        `store.stages` maps a stage's number to its `HeldStage`. There, `segments` finds the
+        segments of a range, and `held` has their data, by the number of their first task.
+        """
         self.separates_gpu_tasks = False
         """True if only the tasks that ask for a GPU may see one, so that they need own workers."""
         self.closed = False
@@ -129,10 +136,16 @@ class TaskRunner:
         self.throttle = Throttle(self)
         """Holds tasks back, or stops them, if memory is short."""
         self.spool = spool
+        """The folder through which large payloads pass between this peer and its workers."""
         self.fetches = Fetches(nursery, fetch, lambda works: self.push(works, head=True))
         self.tracer = WorkerTracer(self.store, slots.totals)
         self.supervisor = WorkerSupervisor(self, processes, nursery, requests)
         self.workers = self.supervisor.workers
+        """The job's worker processes. A worker's `bundles` are its unfinished ones, of which the
+        oldest is `running`. It is `blocked` while its task waits for calls of its own, and `gone`
+        once it is dying. `end(reason)` kills it, and the reasons "dropped" and "idle" blame no
+        task.
+        """
         self._nursery = nursery
         self._last_bundle = 0
         """The number of the latest bundle."""
@@ -190,6 +203,7 @@ class TaskRunner:
             for bundle in worker.bundles.values():
                 if bundle.stage != stage or bundle.at >= hi or lo >= bundle.hi:
                     continue
+                # `bundle.dropped` collects the tasks that must not return to the queue.
                 if bundle.dropped is None:
                     bundle.dropped = RangeSet()
                 bundle.dropped.add(max(lo, bundle.lo), min(hi, bundle.hi))
@@ -248,6 +262,7 @@ class TaskRunner:
     def held(self) -> StageTasks:
         """Return the ranges that this runner has not reported yet, by stage."""
         works = [*self.queue.ranges(), *self.fetches, *self.supervisor.reruns]
+        # These tasks have stopped here, but must not run elsewhere yet.
         works += self.checkpoints.held()
         works += [
             TaskRange(bundle.stage, bundle.at, bundle.hi)
@@ -431,6 +446,7 @@ class TaskRunner:
         supervisor = self.supervisor
         if worker := self._idle_worker(kind):
             if self._assign(worker, demand.needs):
+                # A bundle may have taken many tasks, so count the rest again.
                 demand.tasks = self._waiting().get(demand.needs, 0)
                 return True
             if demand.promised >= len(self.fetches):
@@ -513,6 +529,7 @@ class TaskRunner:
         A worker without a lease may see all GPUs, so any change of the offer makes it outdated.
         """
         if worker.lease is None:
+            # `offered` has the GPUs that the machine offered when the worker started.
             return worker.offered != self.slots.gpus.devices
         return not self.slots.gpus.offers(worker.lease)
 
@@ -572,6 +589,7 @@ class TaskRunner:
             # sum counts the workers that have a bundle.
             if not self.room.admits(stage, sum(map(bool, map(_BUNDLES, self.workers)))):
                 return 0
+            # `grain` is the number of tasks for one bundle, going by their measured duration.
             return held_stage.pace.grain(
                 self.queue.count(stage),
                 self.slots.total,
@@ -624,14 +642,16 @@ class TaskRunner:
         if held_stage.options.task_timeout_s:
             self.slots.timed.set()  # This starts the calls of `check_timeouts`.
         elif held_stage.pace.largest > 1 and self._may_repeat(held_stage):
-            # These tasks have been short enough to share a bundle. The worker need not report one
-            # singly unless it is among the slowest, which the job's trace lists.
+            # `largest` is the most tasks that one measurement has covered, so these tasks have been
+            # short enough to share a bundle. The worker need not report one singly unless it takes
+            # `slow_us`, which puts it among the slowest that the job's trace lists.
             bundle.slow_us = self.tracer.lane.slow_us
         cpus = min(held_stage.needs.cpus, self.slots.total)
         # A worker's tasks share the objects that were stored with `grid.put`, and the worker checks
         # that no task has modified one. If the worker postpones that check and then finds a change,
         # the tasks that ran in the meantime must run again. The check may therefore be postponed
-        # only for pure tasks (those that are safe to repeat).
+        # only for pure tasks (those that are safe to repeat), and only until some worker has found
+        # such a change (`was_tainted`).
         checks_late = held_stage.options.pure and not self.supervisor.was_tainted
         if not worker.bundles:
             worker.busy_since_s = bundle.began_s = trio.current_time()
@@ -664,6 +684,7 @@ class TaskRunner:
     def _has_proved_long(worker: WorkerHandle) -> bool:
         """Return True if a worker's task has run for so long that it is evidently not short."""
         index, started_ns = worker.child.progress()
+        # `index` is the number of the running task, or -1 for none.
         return index >= 0 and time.monotonic_ns() - started_ns > OUTLASTED_S * 1e9
 
     def would_outlast(self, stage: int) -> bool:

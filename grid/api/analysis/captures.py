@@ -72,7 +72,9 @@ _ALWAYS_MISSING = repeat(_MISSING)
 
 
 _DATA = Policy(lambda obj: by_address(obj) if isinstance(obj, _DEFINITIONS) else NotImplemented)
-"""Functions and classes are watched separately, so only their addresses count as data."""
+"""The rules by which `dump_data` pickles. Functions and classes are watched separately, so only
+their addresses are written. `NotImplemented` means that an object is pickled as usual.
+"""
 
 
 class Captures:
@@ -178,6 +180,7 @@ class Captures:
             for name in cloudpickle._extract_code_globals(definition.__code__):
                 value = definition.__globals__.get(name, _MISSING)
                 self._recorded_values(definition.__globals__)[name] = value
+                # `is_own` is true if `grid.setup` assigned this global, and it is unchanged since.
                 if own_variables.is_own(
                     module := definition.__globals__.get("__name__"), name, value
                 ):
@@ -234,7 +237,8 @@ class Captures:
             if cloudpickle._get_cell_contents(cell) is not value:
                 return True
         for module, name, value in self._setup_globals:
-            # `is_own` compares a checksum, to see whether the value is as `grid.setup` left it.
+            # A global that has changed since `grid.setup` must be sent from now on. `is_own` finds
+            # out by a checksum, which reads the whole value.
             if not own_variables.is_own(module, name, value):
                 return True
             if self._is_warning_due(size := own_variables.size(module, name)):
@@ -248,6 +252,7 @@ class Captures:
         )
 
     def _data_changed(self, thing: Any) -> bool:
+        """Return True if the mutable data gives another pickle than `_original_dump`."""
         try:
             new_dump = self._dump(thing)
         except Exception:
@@ -315,6 +320,7 @@ def _same_bytes(new_bytes: bytes | memoryview, old_bytes: bytes) -> bool:
 
 
 def _replaced(function: types.FunctionType, code_and_defaults: tuple[Any, Any, Any]) -> bool:
+    """Return True if a function's code or defaults are no longer the recorded objects."""
     code, defaults, keyword_defaults = code_and_defaults
     return (
         function.__code__ is not code

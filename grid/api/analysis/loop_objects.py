@@ -95,6 +95,7 @@ def is_plain(kind: Any) -> bool:
     is_special = (
         is_array(kind) or _is_random_generator(kind) or is_library(kind) or kinds.is_service(kind)
     )
+    # `is_compared_by_content` accepts common data types, such as `dict`, and the user's classes.
     has_content = kinds.is_compared_by_content(kind) or kind is functools.partial
     return has_content and not (is_special or issubclass(kind, _CONSTANTS))
 
@@ -201,6 +202,7 @@ def _hides_contents(kind: Any) -> bool:
         io.StringIO,
         io.BytesIO,
     )
+    # `is_own` is true for a class that is defined in the user's own code.
     return is_plain(kind) and not (has_attributes or is_own(kind) or issubclass(kind, CONTAINERS))
 
 
@@ -293,8 +295,9 @@ class Watch:
         ]
         """The random generators, tensors and large arrays inside the objects of libraries."""
         libraries = [part for part in outer_parts.values() if is_library(type(part))]  # type: ignore[arg-type]
-        # `Original` ignores an object whose pickle is too large. With `_inner_parts` left out, a
-        # model's weights don't count towards that limit.
+        # An `Original` is a copy of a library object, for later comparison. It doesn't look into
+        # the `opaque` objects, and ignores an object whose pickle is too large. With `_inner_parts`
+        # left out, a model's weights don't count towards that limit.
         opaque = [*self._restored.values(), *self._inner_parts]
         # The `View` selects the object's items and public attributes, including any new ones.
         originals = [
@@ -339,6 +342,7 @@ class Watch:
             if is_array(type(part))
             else _checksum(part, self._restored.values())
             for part, contents in self._walk(value)
+            # Plain data without contents was not entered, because the walk reached `PARTS_MAX`.
             if _is_large(part) or (contents is None and is_plain(type(part)))  # type: ignore[arg-type]
         ]
 
@@ -418,6 +422,7 @@ def _summary(part: Any, contents: list[Any]) -> Any:
 def _checksum(value: Any, opaque: Iterable[Any] = ()) -> int | None:
     """Hash a value, without looking into the objects in `opaque`. Return None if that fails."""
     value_snapshot = snapshot(value, opaque=opaque)
+    # `plain` is a tuple if the value could be pickled, and otherwise only the value's address.
     return hash(value_snapshot) if isinstance(value_snapshot.plain, tuple) else None
 
 

@@ -175,6 +175,8 @@ def _statements_from(node: ast.AST, place: Position, program: Program) -> Iterat
         if isinstance(part, ast.ExceptHandler | ast.match_case):
             yield from _statements_from(part, place, program)
         elif isinstance(part, ast.stmt) and end_of(part) > place:
+            # Definitions are left out unless `place` is inside them, since their bodies don't run
+            # here.
             body = getattr(part, "body", None)
             encloses = isinstance(part, ast.If | ast.With | ast.Try) and program.saves(part)
             if body and (start_of(body[0]) <= place or encloses):
@@ -204,8 +206,8 @@ def _uses(node: ast.AST) -> list[Use]:
         # `x += 1` reads `x` before it assigns it.
         case ast.AugAssign(target):
             return [*(Use(use.path) for use in uses(target)), *uses(*children)]
-        # An `if` that mentions `checkpoint` is read as if it always ran, because variables are
-        # compared only in the iterations that save.
+        # An `if` that mentions `checkpoint` skips this case and is read as if it always ran,
+        # because variables are compared only in the iterations that save.
         case ast.If() if "checkpoint" not in words(node):
             return _uses_in_branches(node)
         case ast.Lambda(arguments, body):
@@ -283,8 +285,9 @@ def _callees(*nodes: ast.AST) -> set[str]:
 
 def loading(source: LoopSource) -> list[Any]:
     """Return the call of `resume`, and the statements before the loop that use its result."""
-    # If no statement precedes the loop, `resume` is in its head, as in `for i in
-    # range(grid.resume(0), n)`. A `while` has no iterable, and gets a placeholder.
+    # The first statement of `before` is the one that calls `resume`. If there is none, the call is
+    # in the loop's head, as in `for i in range(grid.resume(0), n)`. A `while` has no iterable, and
+    # gets a placeholder.
     loading_nodes: list[Any] = source.before[:1] or [getattr(source.loop, "iter", ast.Pass())]
     for statement in source.before[1:]:
         # The result is followed through assignments: after `weights = saved[0]`, a statement that

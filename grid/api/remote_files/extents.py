@@ -150,6 +150,8 @@ class ExtentReader(io.RawIOBase):
     def _positioned(self, wanted_bytes: int) -> io.FileIO:
         """Return an open file at the current position, and fetch about `wanted` bytes if needed."""
         if self._file is None or self._position not in self._window:
+            # Reading on from the window's end is sequential, so the window doubles. After a seek
+            # elsewhere, it starts small again.
             ahead_bytes = (
                 min(2 * len(self._window), AHEAD_BYTES_MAX)
                 if self._position == self._window.stop
@@ -195,6 +197,9 @@ def is_at_hand(extent: Extent) -> bool:
 
 def _open(extent: Extent) -> tuple[io.FileIO, bool]:
     """Open a file with the extent's bytes. Return it, and whether it holds the whole source."""
+    # `into` is an unused path for a temporary file with only the extent's bytes. It lies in the
+    # spool, the folder through which a job's processes exchange files with the peer. `staging_path`
+    # gives such a path even outside a job. An input file is opened in place and needs none.
     if extent.holders == IN_CATALOGUE:
         into = fs_link.staging_path()
     else:
@@ -209,8 +214,9 @@ def _open(extent: Extent) -> tuple[io.FileIO, bool]:
 def _fetch(extent: Extent, into: str = "") -> str:
     """Fetch an extent, and return the path of a file that contains it.
 
-    If the returned path equals `into`, the file holds only the extent. Otherwise it holds the whole
-    source.
+    `into` is an unused path. If the source is not on this machine, only the extent's bytes are
+    written there, and `into` is returned. Any other result is a file with the whole source. If
+    `into` is "", the whole source is fetched, which must then not be `External`.
     """
     source, size, offset, length, holders = extent
     if isinstance(source, External):
@@ -224,9 +230,11 @@ def _fetch(extent: Extent, into: str = "") -> str:
     if not isinstance(source, str):
         return os.fspath(source)
     if holders == IN_CATALOGUE:
+        # The request has only the file's name, so that is how we recognize `into` in the answer.
         name = os.path.basename(into)
         path: str = fs_link.ask(file_requests.Read(source, size, offset, length, name))
         return into if os.path.basename(path) == name else path
+    # `ask` numbers the request, sends it to the peer and waits for the reply.
     return (
         current()
         .requests.ask(
@@ -253,8 +261,9 @@ def materialize(name: str, extents: Sequence[Extent]) -> str:
     if not has_whole_sources:
         return _copy(extents, str(scratch(name)))
     is_one_blob = len(blobs) == 1
-    # In a sandbox, the blobs' folder is mounted read-only. We therefore ask the peer to create the
-    # link that gives the blob its file name.
+    # A blob's file is named after its hash. Links with other names go into a folder whose name is
+    # that hash plus `NAMES_SUFFIX`. `loans_folder` is set only in a sandbox, and is the read-only
+    # folder in which we see blobs. There we ask the peer for the link, by a `Fetch` with a `name`.
     if is_one_blob and current().setup.loans_folder:
         path = os.path.join(_fetch(extents[0]) + wire.NAMES_SUFFIX, name)
         with contextlib.suppress(GridError):

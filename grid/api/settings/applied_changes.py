@@ -50,6 +50,7 @@ from grid.api.settings.module_snapshot import (
 )
 
 _UNSAVED: Final = object()
+"""The value of `_Edit.saved` while there is no state to return to."""
 _TABLES: Final = frozenset({dict, list, set, tuple})
 
 
@@ -76,6 +77,9 @@ class _Copy(NamedTuple):
 
     value: Any
     origin: Address
+    """A pair (target, path): a name, and the keys and attributes that lead from its value to the
+    object. The path is () for the value itself.
+    """
     is_changed: bool
     """True if the caller has changed anything within the value of the origin's name."""
 
@@ -86,12 +90,26 @@ class AppliedChanges:
     def __init__(self, snapshots: dict[str, Snapshot], history: History, log: ImportLog) -> None:
         self.changes: Changes = {}
         self.history = history
+        """The caller's record of its imports.
+
+        `origins` maps the address of an object in `changes` to the pair (origin, is_changed) of a
+        `_Copy`. `crcs` has the checksum that each origin's name had after the caller's import.
+        `imports` has, for each module, the changes that had been made when the caller imported it.
+        There, `LATEST` stands for the name's present value.
+        """
         self.names: dict[Target, _Edit] = {}
         """The edits of the names in the modules that are imported so far."""
         self._objects: list[_Edit] = []
         """The edits of the originals' contents, in the order in which they were made."""
         self._snapshots = snapshots
+        """The state in which this worker's import left each module and class, by owner. An owner is
+        missing until it is imported. `original(name)` gives a name's object as of that import, and
+        `read(name)` its present one.
+        """
         self._log = log
+        """This worker's own imports. `by_imports` maps each name that an import has changed to the
+        imported module.
+        """
         self._copies: dict[Address, _Copy] = {}
         """The copies that are waiting for the import of their originals' modules, by origin."""
         self._backups: Changes = {}
@@ -105,6 +123,7 @@ class AppliedChanges:
         self._agreed: set[Target] = set()
         """The names for which `_imports_agree`."""
         self._pinned_ids: set[int] = set()
+        """The ids of the pinned copies."""
         self._in_use: dict[int, _Copy] = {}
         """The copies that no original has replaced, by the ids of their values."""
         self._may_have_spread = False
@@ -116,9 +135,11 @@ class AppliedChanges:
     def begin(self, changes: Changes, singletons: dict[int, tuple[Any, contents.Contents]]) -> None:
         """Apply freshly unpickled changes to the modules that are imported already.
 
-        `singletons` is `Modules._singletons`: the originals that may be their own copies.
+        Unpickling an object whose class defines `__new__` may return the original itself, and
+        overwrite it. `singletons` has each such original, by id, with its contents from before.
         """
         self.changes = changes
+        # A value may become a backup if it is its own origin, and the caller has not changed it.
         self._backups = {
             target: changes[target]
             for target in changes
@@ -157,6 +178,7 @@ class AppliedChanges:
         """Return True if a name's original has the contents that the caller's import gave it."""
         owner, name = target
         snapshot = self._snapshots[owner]
+        # The original must be unchanged since our import, which must have agreed with the caller's.
         is_intact = dump(snapshot.original(name)) == snapshot.pickles.get(name)
         return is_intact and snapshot.checksums[name].crc == self.history.crcs[target]
 
@@ -186,13 +208,15 @@ class AppliedChanges:
         def is_due(target: Target) -> bool:
             return target[0] in self._snapshots and (not module or module_of(target[0]) == module)
 
-        # A name that had another value only during an import needs an edit too.
+        # A name that had another value only during an import needs an edit too, so that `_show` can
+        # give it that value. Many modules share one entry of `imports`, which is read once.
         targets = dict(self.changes)
         for at_import in {id(each): each for each in self.history.imports.values()}.values():
             targets |= {target: None for target in at_import if at_import[target] is not LATEST}
         due_targets = list(filter(is_due, targets))
         due_origins = [origin for origin in self._copies if is_due(origin[0])]
         if due_targets or due_origins:
+            # If an import is under way, return to the present state while the edits are made.
             with self._showing(None):
                 self._update_originals(list(map(self._copies.pop, due_origins)))
                 # That may have changed a part of a backup's original, so these are compared last.
@@ -209,6 +233,8 @@ class AppliedChanges:
     def _references(self, copy: _Copy) -> list[Callable[[], Any]]:
         """Return the references to the objects that this worker's import put at a copy's origin."""
         (owner, name), path = copy.origin
+        # Calling a reference gives its object, or None if there is none. The first is the original,
+        # and any others are copies that `undo` has added.
         return self._snapshots[owner].parts.get((name, path), [lambda: None])
 
     def _imports_agree(self, copy: _Copy) -> bool:
@@ -256,6 +282,8 @@ class AppliedChanges:
         target, _ = origin
         if (module := self._log.by_imports.get(target)) and module not in self.history.imports:
             return True
+        # A table whose name marks it as a cache is expected to fill itself again. `rebound` gives
+        # the module's names that were assigned since its import.
         may_be_loaded = is_empty and not is_cache_name(str(origin))
         return may_be_loaded and bool(self._snapshots[target[0]].rebound())
 
@@ -277,7 +305,8 @@ class AppliedChanges:
         pairs = []
         self._agreed.update(copy.origin[0] for copy in copies if self._imports_agree(copy))
         for copy in copies:
-            # An object that is pickled by name is its own copy, and so is among the holders.
+            # `fits` is true if the original can take the copy's contents. An object that is pickled
+            # by name is its own copy, and so is among the holders.
             originals = [
                 original
                 for reference in self._references(copy)
@@ -297,6 +326,7 @@ class AppliedChanges:
         for holder in self._holders.values() if replacements else ():
             if contents.is_updatable(holder):
                 contents.substitute(holder, replacements)
+        # The script's own globals and its functions' defaults may refer to copies too.
         script_aliases.substitute(replacements)
         for target, value in self.changes.items():
             self.changes[target] = replacements.get(id(value), value)
@@ -354,6 +384,8 @@ class AppliedChanges:
             return
         self._pair_backups()
         self._shown = at_import
+        # First save the present state of each edit, unless an outer import has done so. Then write
+        # the state to show, latest edit first.
         edits = [*self._objects, *self.names.values()]
         for edit in edits if at_import is not None else ():
             # An array may be very large, so it is copied only if it must be undone.
@@ -382,7 +414,7 @@ class AppliedChanges:
         return edit.saved if value is LATEST else value
 
     def commit(self, targets: tuple[Target, ...]) -> None:
-        """Never undo the contents of these names' values, because a set-up has built on them."""
+        """Never undo the contents of these names' values, on which `grid.setup` has built."""
         self._pair_backups()
         self._objects = [edit for edit in self._objects if edit.target not in targets]
         self._in_use = {

@@ -141,6 +141,8 @@ def write_csv(reader: Any, out: IO[bytes], delimiter: str = ",") -> None:
     """
 
     def cells(column: Any) -> Any:
+        # Quote the texts that are empty or contain a quote, a line break or the delimiter. The last
+        # argument of `binary_join_element_wise` is the separator.
         texts = as_text(column)
         if (
             not _is_number(column.type)
@@ -167,6 +169,7 @@ def watched_for_formulas(reader: Any) -> Any:
     A spreadsheet runs such text when it opens a CSV file, even if the text is in quotes.
     """
 
+    # `warn` returns True if it has printed a warning.
     def warn(name: str, column: Any) -> bool:
         if column.type not in (pa.string(), pa.large_string(), pa.string_view()):
             return pa.types.is_dictionary(column.type) and warn(name, column.dictionary_decode())
@@ -258,6 +261,7 @@ def _is_temporal(data_type: Any) -> bool:
 
 
 def _without_intervals(column: Any) -> Any:
+    """Return the column with its intervals as text, including those inside lists and structs."""
     return nested.converted(column, types.is_interval, types.interval_texts)
 
 
@@ -304,10 +308,12 @@ def as_text(column: Any) -> Any:
     # Append ".0" to whole numbers, so that they are read back as floats.
     if pa.types.is_floating(data_type):
         return pc.replace_substring_regex(texts, r"^(-?\d+)$", r"\1.0")
-    # DuckDB stores the date and the time "infinity" as the largest integer.
+    # DuckDB stores the date and the time "infinity" as the largest integer, which Arrow writes as
+    # "<value out of range: N>".
     if _is_temporal(data_type) and pc.any(pc.starts_with(texts, "<")).as_py():
         largest = f"^<value out of range: (-?)({(1 << 31) - 1}|{(1 << 63) - 1})>$"
         texts = pc.replace_substring_regex(texts, largest, r"\1infinity")
+    # Drop a fraction of a second that has only zeros.
     if pa.types.is_timestamp(data_type) or pa.types.is_time(data_type):
         return pc.replace_substring_regex(texts, r"\.0+($|[Z+-])", r"\1")
     return texts
@@ -331,5 +337,6 @@ def _width(text: str) -> int:
     """Return the number of terminal columns that `text` occupies."""
     if text.isascii():
         return len(text)
+    # A combining character takes no column, and a wide (W) or full-width (F) one takes two.
     spacing = (char for char in text if not unicodedata.combining(char))
     return sum(2 if unicodedata.east_asian_width(char) in "WF" else 1 for char in spacing)

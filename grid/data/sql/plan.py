@@ -65,6 +65,7 @@ class Kind(enum.IntEnum):
 SCANS = (Kind.PARQUET_SCAN, Kind.ARROW_SCAN)
 JOINS = (Kind.HASH_JOIN, Kind.CROSS_JOIN, Kind.LOOP_JOIN, Kind.MERGE_JOIN)
 _INPUTS: dict[Kind, tuple[int, ...]] = {
+    # Most operators have their input in field 1. The later entries override this.
     **dict.fromkeys(Kind, (1,)),
     **dict.fromkeys((*SCANS, Kind.EMPTY, Kind.ONE_ROW, Kind.SERIES, Kind.VALUES), ()),
     **dict.fromkeys(JOINS, (1, 2)),
@@ -125,6 +126,7 @@ class Split(NamedTuple):
     def span(self) -> tuple[int, int]:
         """The byte range to read. A Parquet row group is read if it starts within this range."""
         span = get(self.settings, FILE_RANGE, None)
+        # Fields 1 and 2 of the range are its start and its end.
         return (0, self.size) if span is None else (get(span, 1), get(span, 2))
 
 
@@ -180,6 +182,7 @@ class Node:
     @property
     def kinds(self) -> set[Kind]:
         """The kinds of all operators in this subtree, ignoring runtime filters."""
+        # The first input of a runtime filter supplies the keys, and the second the filtered rows.
         if self.is_runtime_filter:
             return self.inputs[1].kinds
         return {self.kind}.union(*(node.kinds for node in self.inputs))
@@ -192,6 +195,8 @@ class Node:
     @property
     def collects(self) -> bool:
         """True if each output partition needs all partitions of the operator's first input."""
+        # In mode 1, both inputs are partitioned by the join's keys. `get` gives 0 for an absent
+        # field, which is the mode that collects the left input.
         if self.kind == Kind.HASH_JOIN:
             return bool(get(self.settings, JOIN_IS_PARTITIONED) != 1)
         return self.kind in (
@@ -285,12 +290,14 @@ def stage_reader(stage: int, partitions: int, schema: bytes, names: list[str]) -
     with a projection on top that renames the columns to `names`. The script fills in the files
     after that stage has run.
     """
+    # The scan gets one empty entry of statistics for each column, which means "unknown".
     unknown_statistics = field(STATISTICS_COLUMNS, b"") * len(names)
     config = (
         field(CONFIG_SCHEMA, schema)
         + field(CONFIG_STATISTICS, unknown_statistics)
         + field(CONFIG_CONSTRAINTS, b"")
     )
+    # The scan has no inputs and no text, and an empty group of files for each partition.
     scan = Node(
         Kind.ARROW_SCAN, field(SCAN_CONFIG, config), (), partitions, "", ((),) * partitions, stage
     )
@@ -347,12 +354,14 @@ def _check_window(body: bytes) -> None:
     These three don't show in the description, so they need their own check.
     """
     for function in every(body, WINDOW_FUNCTIONS):
+        # DataFusion names a window function by the text of its call, including the clauses.
         call_text = get(function, FUNCTION_NAME).decode()
         if lost := re.search(r" (FILTER|IGNORE NULLS) ", call_text):
             raise Unsplittable(f"a window function with {lost[1]} can't be sent to other tasks")
         directions = [
             "ASC" if get(key, KEY_ASCENDS) else "DESC" for key in every(function, FUNCTION_ORDER)
         ]
+        # A function was reversed if its sort keys run in other directions than its text says.
         is_positional = get(function, FUNCTION_KIND, b"") in (b"lag", b"lead", b"nth_value")
         if is_positional and directions != re.findall(r"(ASC|DESC) NULLS", call_text):
             raise Unsplittable("a window function that runs backwards can't be sent to other tasks")

@@ -154,7 +154,8 @@ class _Connection:
         if self._kafka.libversion()[1] >= 0x02020000:
             # By default, the client pauses for a second whenever its queue has been full.
             settings["fetch.queue.backoff.ms"] = 10
-        # A password may really begin with "$", so an unset variable is no error by itself.
+        # `_unset` lists the variables in the URL that are not set. A password may really begin with
+        # "$", so they are no error by themselves, and only change the advice of `_failure`.
         self._unset: list[str] = []
         for name, value in parse_qsl(parts.query):
             settings[name] = os.path.expandvars(value)
@@ -165,7 +166,8 @@ class _Connection:
 
     def _connect(self) -> None:
         """Create the client. Raises OSError if it rejects the settings."""
-        # This table gets the latest error of each kind that the client's connections meet.
+        # The client reports the errors of its connections to a callback, and only during `poll` or
+        # `consume`. `_reports` keeps the latest error of each name, for `_cause`.
         reports: dict[str, Any] = {}
         self._reports = reports
         try:
@@ -194,8 +196,8 @@ class _Connection:
         self._reports.clear()
         while True:
             try:
-                # The client can't report a failed login during a request, so we start with a
-                # short timeout.
+                # A failed login shows only after the request has timed out (see `_cause`). The
+                # timeout therefore starts short, and grows with each attempt.
                 return self._fetch(self._offsets(position, min(4 * pause_s, CONNECT_S)), follow)
             except self._kafka.KafkaException as raised:
                 error = self._cause(raised.args[0])
@@ -242,6 +244,8 @@ class _Connection:
     def _fetch(self, offsets: Offsets, follow: bool) -> Batch:
         """Collect one batch. Raises KafkaException, or OSError if messages were lost."""
         consumer = self._consumer
+        # `backlog` holds the messages fetched so far, and chooses those that fit into the batch.
+        # Its second argument gives the offset at which a partition ends.
         backlog = Backlog(
             offsets,
             lambda partition: consumer.get_watermark_offsets(self._at(partition), cached=True)[1],
@@ -262,6 +266,8 @@ class _Connection:
                 # A partition is silent until it has given a message or its end. The batch waits for
                 # all of them, and fails if no further one answers for `CONNECT_S`.
                 if not backlog.silent:
+                    # Complete means that each partition has reached its end, or has more than fits.
+                    # With `follow`, an empty batch still waits for messages.
                     done = backlog.is_complete() and (backlog.size or not follow)
                     if done or now_s - began_s > WAIT_S:
                         break
@@ -333,4 +339,5 @@ class _Connection:
         return error
 
     def _at(self, *partition_and_offset: int) -> Any:
+        """Return the client's object for a partition of the topic, with an offset if given."""
         return self._kafka.TopicPartition(self._topic, *partition_and_offset)

@@ -98,7 +98,7 @@ REASONS: Final = {
     "ended": "the job has ended",
     "busy": "it has too many downloads",
 }
-"""The phrase for each code of `Wheels.lacking`."""
+"""The phrase for each code by which a member says why it lacks a package (`Wheels.lacking`)."""
 OTHER_REASON: Final = "its download has failed, as its peer.log says"
 log = logging.getLogger(__name__)
 
@@ -108,7 +108,7 @@ class _Search:
     """The state of one search for wheels."""
 
     missing: dict[str, Wanted]
-    """The packages that have not arrived yet, by key."""
+    """The packages that have not arrived yet, by their `key`, such as "numpy==2.1.0"."""
     tags: tuple[str, ...]
     """The wheel tags that the job's Python can load, best first, such as "py3-none-any"."""
     ranks: Ranks
@@ -145,6 +145,8 @@ class Borrower:
         The attempt is skipped if the index was recently unreachable.
         """
         if not self.supplier.index.is_suspect:
+            # `watched` notes whether uv reaches the index, which sets `is_suspect`. `IMPATIENT` has
+            # the environment variables that turn off uv's retries.
             with suppress(IndexFailed), self.supplier.index.watched():
                 await install(IMPATIENT)
                 return True
@@ -164,8 +166,9 @@ class Borrower:
         # Step 1.
         if await self.try_index(partial(from_index, pins)):
             return []
-        # Step 2. The quick attempt has failed or was skipped. Leave out the pins for other
-        # platforms, and those that have a URL instead of a version.
+        # Step 2. The quick attempt has failed or was skipped. `target` describes the job's
+        # interpreter and platform. Pins for other platforms are dropped. A pin that has a URL
+        # instead of a version is left to step 3.
         target = await Target.of(python, folder.parent)
         pins = await trio.to_thread.run_sync(list, filter(target.needs, pins))
         package_by_pin = {pin: Wanted.of(pin) for pin in pins if pin.version}
@@ -181,7 +184,7 @@ class Borrower:
         supplied_pins = [
             pin for pin, package in package_by_pin.items() if package.key not in search.missing
         ]
-        # Step 3. `watched` notes whether uv reaches the index, which sets `is_suspect`.
+        # Step 3. The index gets a second chance for the pins that no member has supplied.
         if remaining_pins := [pin for pin in pins if pin not in supplied_pins]:
             try:
                 with index.watched():
@@ -240,6 +243,8 @@ class Borrower:
         The last member that supplied a wheel comes first. Next is the submitter, which has most
         likely reached an index. The job's replicas and random neighbours follow.
         """
+        # The board is this peer's table of the jobs that it has heard of. An entry names the job's
+        # present leader and the `holders` of its log. `first_leader` is the submitter.
         entry = self.jobs.board.get(self.job)
         connected = sorted(self.mesh.connected())
         replicas = entry.holders if entry is not None else self.spec.replicas
@@ -278,8 +283,8 @@ class Borrower:
         for member in members:
             if not search.missing:
                 break
-            # This reason stands unless both the questions and the fetches in the nursery end in
-            # time.
+            # The member's fetches run in the nursery, and may outlast its last answer. The timeout
+            # remains the reason unless they too end in time. `note` keeps any more specific reason.
             reason = f"it took longer than {MEMBER_S_MAX:.0f} s"
             with trio.move_on_after(MEMBER_S_MAX):
                 async with trio.open_nursery() as nursery:

@@ -225,6 +225,7 @@ def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
     names = job_state.names
     names.blobs += snapshot.blobs
     names.peers += snapshot.peers
+    # Rebuild the lookup from a name to its index.
     names.index()
     job_state.next_stage, job_state.next_turn = snapshot.next_stage, snapshot.next_turn
     job_state.output_length = dict(zip(FDS, snapshot.lengths, strict=True))
@@ -235,6 +236,8 @@ def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
             raise CodecError(f"stream {fd} holds {len(kept)} bytes, but only {length} were written")
         job_state.output[fd] = bytearray(kept)
     job_state.checkpoints = {checkpoint.loop: checkpoint for checkpoint in snapshot.checkpoints}
+    # `tallies` counts the tasks that each peer has completed. It starts with those of the stages
+    # that have left the state (`dropped`), and `_restore_stage` adds the others.
     job_state.dropped, job_state.tallies = snapshot.dropped, dict(snapshot.dropped.tallies)
     job_state.answers += snapshot.answers
     job_state.notes, job_state.needs = snapshot.notes, snapshot.needs
@@ -243,6 +246,8 @@ def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
     job_state.compacted_history = history = (
         codec.decode(snapshot.history, SealedWork) if snapshot.history else SealedWork()
     )
+    # A volume is a blob with old stages that have left the state. `unmerged` counts the latest
+    # volumes, which may still be merged into one.
     if not 0 <= history.unmerged <= len(history.volumes):
         raise ValueError(f"{history.unmerged} of {len(history.volumes)} volumes can't be unmerged")
     last = -1
@@ -262,6 +267,7 @@ def _restore_stage(job_state: JobState, names: Names, encoded: _Stage) -> None:
     stage.total, stage.cancelled = encoded.total, encoded.cancelled
     stage.cancelled_ranges = RangeSet.from_compact(encoded.cancelled_ranges)
     _fill(stage.segments, encoded.segments)
+    # `declared` and `failed` are not encoded. The declared tasks are those that have arguments.
     for row in stage.segments:
         stage.declared.add(row.lo, row.hi)
     _fill(stage.results, encoded.results)
@@ -276,7 +282,8 @@ def _restore_stage(job_state: JobState, names: Names, encoded: _Stage) -> None:
         _fill(stage.left_results, encoded.left_results)
     stage.blobs = dict(encoded.blobs)
     _check(stage)
-    # A snapshot omits two totals, so add this stage to them: tasks by peer, and inline bytes.
+    # A snapshot omits two totals, so add this stage to them: the completed tasks by peer, and the
+    # bytes that are stored inline, which are the stage's `weight`.
     for row in stage.results:
         peer = names.peers[row.columns[PEER]]
         job_state.tallies[peer] = job_state.tallies.get(peer, 0) + row.hi - row.lo
@@ -288,6 +295,7 @@ def _check(stage: StageRecord) -> None:
     """Raise ValueError if the stage's outcomes or its total are impossible."""
     settled = [*stage.cancelled_ranges, *((row.lo, row.hi) for row in stage.results), *stage.failed]
     covered = RangeSet(settled)
+    # A set counts overlapping ranges once, so a smaller count means that a task has ended twice.
     if covered.count != sum(hi - lo for lo, hi in settled) or not all(
         stage.declared.covers(lo, hi) for lo, hi in covered
     ):

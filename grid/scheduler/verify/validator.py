@@ -136,7 +136,13 @@ class Validator:
         self.mode = mode
         self.trust = trust
         self.ballots: dict[int, dict[int, Ballot]] = {}
-        """The open ballots, by stage and then by task."""
+        """The open ballots, by stage and then by task. In a ballot:
+
+        - `asked` lists a peer once for each request that it has not answered.
+        - `checker` is the peer that was asked last, and that has until `deadline_s` to answer.
+        - `disputants` are the peers that had voted when a difference appeared, or is empty.
+        - `held` is True while the ballot is in its author's escrow.
+        """
         self.open: defaultdict[int, RangeSet] = defaultdict(RangeSet)
         """The tasks that have an open ballot, by stage."""
         self.disputed: defaultdict[int, RangeSet] = defaultdict(RangeSet)
@@ -205,7 +211,8 @@ class Validator:
             ballot = ballots.get(task)
             # The task's first vote opens its ballot.
             if ballot is None:
-                # One random draw covers a range of results (see `DRAW_RESULTS`).
+                # One random draw covers a range of results (see `DRAW_RESULTS`). An escrow's
+                # `count` is the number of results that its peer has returned in the stage.
                 if len(new_ballots) % (1 + escrows[vote.peer].count // DRAW_RESULTS) == 0:
                     is_sampled = self._rng.random() < self.mode.share
                 ballot = ballots[task] = Ballot(task, vote.peer, [])
@@ -265,6 +272,7 @@ class Validator:
             self.disputed,
             self._escrows,
             self._varying_task_counts,
+            # These are the peers that are not trusted in one stage, whatever their streak.
             self.trust.watched,
         ):
             table.pop(stage, None)
@@ -297,12 +305,14 @@ class Validator:
         )
         for peer, escrow in escrows.items():
             lag = full_lag if peer in conditions.able else 0
+            # While the author is in a dispute, its results are held for longer.
             released = escrow.release(lag, conditions.now_s, self._disputes.get(peer, 0) > 0)
             trusted = None
             for ballot in released:
                 assert ballot.decision is not None
                 if trusted is None:  # Most escrows release nothing, so this is looked up late.
                     trusted = self._trusts(peer, stage)
+                # The basis `AGREED` means that a quorum of owners has returned this result.
                 is_believed = trusted or ballot.decision.basis is Basis.AGREED
                 if is_believed and not any(vote.peer in liars for vote in ballot.votes):
                     decisions.append(
@@ -346,8 +356,9 @@ class Validator:
                 # Update the voters' trust, and quarantine those that the decision shows to lie.
                 liars = self.trust.learn(stage, decision, self.mode)
                 # `VARIES` means that the results differ without anybody being blamed. `dissent`
-                # gives the cause of each difference. The task counts towards `VARYING_MIN` only if
-                # all causes are convincing, unlike those in `DOUBTS` and a failure on some machine.
+                # pairs each losing vote with the cause of its difference. The task counts towards
+                # `VARYING_MIN` only if all causes are convincing. Those in `DOUBTS` are not, and
+                # neither is `FAILS`, a failure on some machine.
                 if decision.basis is Basis.VARIES:
                     self._varying_task_counts[stage] += all(
                         why not in (*DOUBTS, FAILS) for _, why in decision.dissent
@@ -388,8 +399,8 @@ class Validator:
             return self._decide_dispute(ballot, votes, peers, conditions)
         if count_owners(votes) >= self.mode.quorum:
             return Decision(Basis.AGREED, votes)
-        # All votes agree, but too few owners have voted. Ask a machine of another owner. `asked`
-        # lists a peer once for each unanswered request, so silent peers come last.
+        # All votes agree, but too few owners have voted. Ask a machine of another owner, and prefer
+        # the one with the fewest unanswered requests.
         owners = {vote.owner for vote in votes}
         ballot.checker = min(
             (peer for peer in peers if conditions.able[peer] not in owners),
@@ -423,7 +434,8 @@ class Validator:
             for peer in peers
             if peer not in probes and (peer == tie_breaker or not has_enough_probes)
         ]
-        # Nobody is left to ask if all candidates were asked and peers have had time to connect.
+        # `final` tells `decide` that nobody is left to ask: all candidates were asked, and peers
+        # have had time to connect.
         final = (
             all(peer in ballot.asked for peer in candidates)
             and conditions.now_s >= self._connecting_until_s

@@ -199,10 +199,13 @@ class Environment:
         # A fixed hash seed gives sets the same order in all workers.
         if not env.get("PYTHONHASHSEED", "").isdigit():
             env["PYTHONHASHSEED"] = "0"
+        # `features.variables` passes on `GRID_FORCE_FALLBACKS`, if this process has it.
         return env | features.variables()
 
     def variables(self) -> dict[str, str]:
-        """Return the machine-specific environment variables for a job, such as HOME and PATH."""
+        """Return the machine-specific environment variables that a job's code sees, such as HOME
+        and PATH. `start_variables` has only those that the interpreter starts with.
+        """
         env = {"HOME": os.path.expanduser("~"), "PATH": os.environ.get("PATH") or os.defpath}
         # In a container, the user may have no name.
         with contextlib.suppress(KeyError, OSError):
@@ -278,7 +281,8 @@ async def ensure(
     # `conda_lock` is the lock's conda section, if any. `solution` is its list for this machine.
     conda_lock = lock.read(lock_text)
     solution = conda_lock.for_this_machine() if conda_lock else None
-    # If conda supplies the job's Python, this machine needs no other copy of that version.
+    # `runs_job` means that conda's Python runs the job's own processes. This machine then needs no
+    # other copy of that version, and makes the virtual environment with the peer's Python.
     python_version = python_minor() if conda_lock and conda_lock.runs_job else python_version
 
     async def install_packages(venv: Path) -> None:
@@ -300,11 +304,15 @@ async def ensure(
 
             conda_folder = cache_dir / f"{key}.conda"
             downloads = cache_dir / _DOWNLOADS
+            # `prefix` is the module that installs conda packages, and `conda_prefix` describes the
+            # result. `rattler_env.prefix` is the folder of py-rattler's virtual environment, and
+            # `venv.parent` is the temporary folder of this build.
             conda_prefix = await prefix.install(
                 solution, rattler_env.prefix, job_installer, conda_folder, downloads, venv.parent
             )
             (conda_folder / _CONDA_RECORD).write_bytes(msgspec.json.encode(conda_prefix))
-            # The conda packages include a Python, so the other packages are installed for it.
+            # `version` is that of conda's Python, or "" without one. If there is one, the Python
+            # packages are installed for it.
             if conda_prefix.version:
                 await prefix.add_packages(
                     conda_prefix,
@@ -321,8 +329,9 @@ async def ensure(
     # platforms' wheels, so a job could send another platform's wheel under a false name. The broken
     # environment must not be shared with other jobs that have the same lock.
     key_text = "".join([lock_text, *(f"\n{wheel.name} {wheel.content_id}" for wheel in job_wheels)])
-    # Installed conda packages contain their absolute path, so the key covers `cache_dir`. What
-    # their scripts do depends on network access, so it also covers the two settings that grant it.
+    # Installed conda packages contain their absolute path, so the key covers `cache_dir`. Their
+    # install scripts run only in a sandbox, and have network access only if `builds` is set. Both
+    # affect the result, so the key covers them too.
     key_text += (
         f"\n{cache_dir} {job_installer.builds} {job_installer.sandbox is None}"
         if conda_lock
@@ -337,6 +346,7 @@ async def ensure(
     environment = environment or await _open_or_build(
         install_packages, python_version, cache_dir, key, nursery
     )
+    # Note the virtual environment's folder first, since `_with_conda` may replace `prefix`.
     venv = Path(environment.prefix)
     if conda_lock:
         environment = _with_conda(environment, conda_lock.runs_job)
@@ -394,6 +404,7 @@ async def _add_bytecode(conda: Prefix | None, venv: Path, installer: Installer) 
     staging.mkdir()
     try:
         command = package_bytecode.command(interpreter, root, staging)
+        # `staging` is passed both as the command's temporary folder and as a writable one.
         await installer.in_sandbox(
             command, staging, [staging], base_interpreter, readable=[str(root)]
         )

@@ -161,7 +161,10 @@ def _division(node: exp.Expr, context: Context) -> None:
 
 
 def _check_decimal_quotient(node: exp.Expr, sides: tuple[exp.Expr, ...], context: Context) -> None:
-    """Note a quotient of decimals, unless it is rounded to fewer places than it has."""
+    """Note a quotient of decimals, unless it is rounded to fewer places than it has.
+
+    `sides` are the dividend and the divisor, or for an average only its argument.
+    """
     places = _places_kept(node)
     # A quotient has four more places than its dividend. Rounding to fewer hides the cut. If a
     # literal such as 0.5 has entered, the quotient is a float, and nothing is cut off.
@@ -187,7 +190,8 @@ def _bit_operator(node: exp.Expr, context: Context) -> None:
         if any(is_a(each, "number") and not is_whole(each) for each in node.iter_expressions()):
             raise context.error("^ is the exclusive or. For a power, write a ** b", node)
         context.doubt(CARET)
-    # DuckDB groups from the left, so it never takes `b & c` for the right operand in `a | b & c`.
+    # `node` is the right operand of another bit operator, as `b & c` is in `a | b & c`. DuckDB
+    # groups from the left, and would read that as `(a | b) & c`.
     if type(node.parent) in BIT_PRECEDENCE and node.arg_key == "expression":
         context.doubt(BITS)
 
@@ -210,6 +214,7 @@ def _cast(node: exp.Expr, context: Context) -> None:
         _check_float_literals([value], context)
     elif target_type.is_type("timestamptz") and not is_constant(value):
         user_of(node).meta["is_instant"] = True
+    # The parser (`dialect.py`) keeps the text of a type in `meta["text"]`.
     spelling = target_type.meta.get("text", "").upper()
     if spelling in ("TIMESTAMP(0)", "TIMESTAMP(3)") and is_a(value, "timestamp", "text"):
         context.doubt(PRECISION)
@@ -315,7 +320,9 @@ def _calendar_field(node: exp.Expr, context: Context) -> None:
 def _is_given_a_zone(node: exp.Expr) -> bool:
     """Return whether `node` is a naive time to which AT TIME ZONE gave a zone other than UTC."""
     value = (item_behind(node) or node).unalias().unnest()
-    # `timestamps.py` sets this flag to False where AT TIME ZONE got a time without a zone.
+    # `unalias` strips `AS name`, and `unnest` strips brackets. `timestamps.py` sets "is_local" on
+    # each result of AT TIME ZONE, to whether the operand already had a zone. We go on only if the
+    # flag is there and is False.
     if value.meta.get("is_local", True) or zone_of(value) in UTC_NAMES:
         return False
     return not any(part.meta.get("is_instant") for part in value.walk())
@@ -348,7 +355,8 @@ def _check_float_literals(values: list[exp.Expr], context: Context) -> None:
     In `round(price * 0.35, 2)` with an integer `price`, only the literal makes the product a float.
     This function uses `values` as its stack, and so consumes the list.
     """
-    # Follow sums, products, CASE and the columns of subqueries down to their operands.
+    # Follow sums, products, CASE and the columns of subqueries down to their operands. `unnest`
+    # strips brackets, and `branches` lists the values that a CASE may yield.
     leaves: list[exp.Expr] = []
     followed: list[exp.Expr] = []
     while values:
@@ -360,6 +368,7 @@ def _check_float_literals(values: list[exp.Expr], context: Context) -> None:
             values += branches(node)
         elif isinstance(node, exp.Add | exp.Sub | exp.Mul | exp.Neg) or is_call(node, "sum"):
             values += node.iter_expressions()
+        # This is the argument of `sum(DISTINCT x)` or `sum(x ORDER BY y)`, which we don't follow.
         elif isinstance(node, exp.Distinct | exp.Order):
             return
         else:
@@ -386,6 +395,7 @@ def _numeric_call(node: exp.Expr, context: Context) -> None:
         return
     operand, *rest = node.expressions
     if is_call(node, *_ROUNDINGS):
+        # `rest` has the number of places, if the call gives one.
         user_of(node).meta["has_no_fraction"] = not rest or exact(rest[0]) == 0
         _check_float_literals([operand], context)
         constant = exact(operand)
@@ -395,6 +405,8 @@ def _numeric_call(node: exp.Expr, context: Context) -> None:
     elif is_call(node, "avg", "mean") and not isinstance(operand, exp.Order):
         value = operand.expressions[0] if isinstance(operand, exp.Distinct) else operand
         if is_a(value, "decimal") and not is_whole(value):
+            # `whole_call` includes the clauses after the call, such as OVER. A rounding would
+            # enclose those too.
             _check_decimal_quotient(whole_call(node), (value,), context)
 
 
