@@ -144,10 +144,11 @@ def put(
         # This maps the path in grid:// of each file to its local path.
         files: dict[str, str] = {}
         for source, grid_root in zip(sources, grid_roots, strict=True):
-            for local, path in _walk(source, grid_root, ()):
-                if files.setdefault(path, local) != local:
+            for local, grid_path in _walk(source, grid_root, ()):
+                if files.setdefault(grid_path, local) != local:
                     raise UsageError(
-                        f"{files[path]} and {local} would both be stored at grid://{path}",
+                        f"{files[grid_path]} and {local} would both be stored at "
+                        f"grid://{grid_path}",
                         "put them into different folders",
                     )
         if not files:
@@ -158,8 +159,8 @@ def put(
         progress = _Progress(len(files), sum(map(os.path.getsize, files.values())))
         folders = [
             grid_root
-            for each, grid_root in zip(sources, grid_roots, strict=True)
-            if os.path.isdir(each)
+            for source, grid_root in zip(sources, grid_roots, strict=True)
+            if os.path.isdir(source)
         ]
         _warn_of_absent(next(iter(files)))
         copies = _store(files, folders, progress, not no_clobber)
@@ -205,15 +206,15 @@ def _store(files: dict[str, str], folders: list[str], progress: _Progress, overw
     copies = set()
 
     def changed(hashes: HashCache) -> Iterator[tuple[str, str]]:
-        for path, local in files.items():
+        for grid_path, local in files.items():
             # A new file is hashed too, so that the next put needn't read it.
             digest = _digest(local, hashes) if folders else ""
-            info = stored.get(path)
+            info = stored.get(grid_path)
             if info is not None and info.copies and _stored_digest(info) == digest:
                 copies.add(info.copies)
                 progress.add(1, info.size)
             else:
-                yield local, path
+                yield local, grid_path
 
     with closing(HashCache()) as hashes:
         copies.add(fs.put(changed(hashes), overwrite, progress.add, pack_with=pack_with))
@@ -264,10 +265,10 @@ def _name(source: str) -> str:
     return "." if name == ".." else name
 
 
-def _walk(local: str, path: str, ancestors: tuple[str, ...]) -> Iterator[tuple[str, str]]:
+def _walk(local: str, grid_path: str, ancestors: tuple[str, ...]) -> Iterator[tuple[str, str]]:
     """Yield the local path and the grid path of each file at or below `local`.
 
-    `path` is the grid path of `local`. Symbolic links are followed, and `ancestors` holds the
+    `local` is stored at `grid_path`. Symbolic links are followed, and `ancestors` holds the
     enclosing folders so that loops are detected. Raises OSError for a loop or a special file.
     """
     if os.path.isdir(local):
@@ -279,9 +280,9 @@ def _walk(local: str, path: str, ancestors: tuple[str, ...]) -> Iterator[tuple[s
                 local,
             )
         for name in sorted(os.listdir(local)):
-            yield from _walk(os.path.join(local, name), f"{path}/{name}", (*ancestors, real))
+            yield from _walk(os.path.join(local, name), f"{grid_path}/{name}", (*ancestors, real))
     elif os.path.isfile(local):
-        yield local, fs.normal(path)
+        yield local, fs.normal(grid_path)
     else:
         # A missing file or a dangling link raises its own, more exact error here.
         os.stat(local)

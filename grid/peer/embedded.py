@@ -173,8 +173,8 @@ async def _serve(
     workspace = Workspace(job, folder, spool, data, processes, runner, setup)
     extensions = start_extensions(scheduler, workspace, nursery)
     for extension in extensions:
-        for task in extension.tasks:
-            nursery.start_soon(task)
+        for background_task in extension.tasks:
+            nursery.start_soon(background_task)
     slots.runners.append(runner)
     for _ in range(min(PRESTARTED, slots.total)):
         runner.start_worker()

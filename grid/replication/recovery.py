@@ -124,12 +124,12 @@ class QuorumRecovery:
             [Replica, Branch, bytes, tuple[bytes, ...], list[PeerId]], Awaitable[Replica | None]
         ],
         knowledge: Knowledge,
-        found: bool,
+        was_on_disk: bool,
         name: NameOf,
         started_s: float,
         must_wait: Callable[[], bool],
     ) -> None:
-        """Prepare to watch `replica`. `found` is true if the replica was loaded from disk.
+        """Prepare to watch `replica`. `was_on_disk` is true if the replica was loaded from disk.
 
         `client` sends the surveys. `open_branch` founds a branch. It is called with the replica,
         the new branch, the encoded state of the job, the log entries after that state, and the
@@ -142,7 +142,7 @@ class QuorumRecovery:
         self._name = name
         self.waiting = ""
         """A message for users that says why the job has no leader, or "" if none is needed."""
-        self.may_be_superseded = found
+        self.may_be_superseded = was_on_disk
         """True if a branch may have been opened without this replica's knowledge. That is possible
         after a restart, a suspension or a period without a leader.
         """
@@ -153,9 +153,9 @@ class QuorumRecovery:
         self._knowledge = knowledge
         self._awake_since_s = self._last_check_s = clock()
         """The end of the last suspension (or this task's start), and the end of the last check."""
-        self._last_leaderless_s = clock() if found else -math.inf
+        self._last_leaderless_s = clock() if was_on_disk else -math.inf
         """The last time at which the replica counted as leaderless, as it does after a restart."""
-        self._open_after_s = started_s + (RESTART_S if found else 0.0)
+        self._open_after_s = started_s + (RESTART_S if was_on_disk else 0.0)
         """The earliest time at which a branch may be opened (see `RESTART_S`)."""
 
     @property
@@ -287,8 +287,8 @@ class QuorumRecovery:
         if any(answer.overtaken for answer in answers.values()):
             replica.stop(StopReason.SUPERSEDED)
             return
-        holders = [PeerId(node.peer) for node, answer in answers.items() if answer.final]
-        if holders and await self._knowledge.learn_outcome(replica, holders):
+        outcome_holders = [PeerId(node.peer) for node, answer in answers.items() if answer.final]
+        if outcome_holders and await self._knowledge.learn_outcome(replica, outcome_holders):
             replica.stop(StopReason.FINAL)
             return
         # `is_ending` means that the job needs a leader only to record its cancellation, so a branch
@@ -298,8 +298,8 @@ class QuorumRecovery:
         if replica.is_ending:
             answers = {node: answer for node, answer in answers.items() if not answer.final}
         raft_log = replica.raft.log
-        end = raft_log.last_term, raft_log.last_index
-        verdict = judge(replica.node, end, raft_log.config, answers, strict, replica.revoked())
+        log_end = raft_log.last_term, raft_log.last_index
+        verdict = judge(replica.node, log_end, raft_log.config, answers, strict, replica.revoked())
         lines = _waiting_message(replica, verdict, self._name), replica.explain_takeovers()
         self.waiting = "; ".join(filter(None, lines))
         log.debug(
@@ -341,7 +341,7 @@ class QuorumRecovery:
         # are not applied yet follow, because the old leader may have committed them.
         provisional = replica.job_state.branched(awaited)
         state = encode_state(replica.job_state, provisional)
-        payloads = replica.uncommitted()
+        unapplied_entries = replica.uncommitted()
         # The branch records the term (`epoch`) and sequence number (`version`) of the old group's
         # last announcement. A later one would prove that the old group still has a majority, and
         # the branch would then lose. The slack allows for a dead leader's messages in transit.
@@ -349,7 +349,7 @@ class QuorumRecovery:
         branch = replica.standing_branch.child(
             raft_log.last_term,
             raft_log.last_index,
-            codec.encode((state, payloads)),
+            codec.encode((state, unapplied_entries)),
             replica.node.peer,
             epoch,
             version + ANNOUNCEMENT_SLACK,
@@ -364,7 +364,7 @@ class QuorumRecovery:
         position = replica.position
         # No leader was heard since this machine started or woke up (see `_look_for_missed_end`).
         was_off = self._awake_since_s >= replica.loop.heard_s
-        if opened := await self._open_branch(replica, branch, state, payloads, survivors):
+        if opened := await self._open_branch(replica, branch, state, unapplied_entries, survivors):
             opened.is_cancelled = replica.is_cancelled
             opened.resumed_at = position if was_off else None
 
@@ -418,18 +418,22 @@ def _waiting_message(replica: Replica, verdict: Verdict, name: NameOf) -> str:
     names = ", ".join(
         sorted("revoked" if n.peer in revoked else name(PeerId(n.peer)) for n in verdict.missing)
     )
-    # `ending` completes a sentence such as "3 of 5 replicas can't be reached (<peers>): ...".
+    # `next_step` ends a sentence such as "3 of 5 replicas can't be reached (<peers>): ...".
     match verdict.step:
         case Step.STRICT if 2 * sum(node.peer in revoked for node in voters) > len(voters):
-            ending = "a strict job can't continue without them, so submit it again"
+            next_step = "a strict job can't continue without them, so submit it again"
         case Step.STRICT:
-            ending = (
+            next_step = (
                 "a strict job waits for a majority of them, so switch them on or reconnect them"
             )
         case Step.FOLLOW:
-            ending = f"{name(PeerId(verdict.opener.peer))} has the newest copy and will take over"
+            next_step = (
+                f"{name(PeerId(verdict.opener.peer))} has the newest copy and will take over"
+            )
         case Step.OPEN:
-            ending = "the job will continue from this machine's copy"
+            next_step = "the job will continue from this machine's copy"
         case _:
             return "a new leader is being elected"
-    return f"{len(verdict.missing)} of {len(voters)} replicas can't be reached ({names}): {ending}"
+    return (
+        f"{len(verdict.missing)} of {len(voters)} replicas can't be reached ({names}): {next_step}"
+    )

@@ -547,7 +547,7 @@ class JobRun:
         for file in files:
             self._services.store.discard(file.blob.id)  # type: ignore[arg-type]
 
-    def _finalize(self, outcome: Outcome, length: Mapping[int, int]) -> Outcome:
+    def _finalize(self, outcome: Outcome, bytes_by_fd: Mapping[int, int]) -> Outcome:
         """Return the outcome to store, with the end time and the lengths of stdout and stderr.
 
         If the job was ended early, the reason for that replaces the script's own outcome.
@@ -564,8 +564,8 @@ class JobRun:
         return msgspec.structs.replace(
             outcome,
             ended_s=time.time(),
-            stdout_bytes=length[1],
-            stderr_bytes=length[2],
+            stdout_bytes=bytes_by_fd[1],
+            stderr_bytes=bytes_by_fd[2],
             removed=(self._execution.kept or KeptOutput()).removed,
             # A log has a named branch if it was continued after losing its majority.
             recovered=self.replica is not None and bool(self.replica.branch.name),
@@ -675,8 +675,8 @@ class JobRun:
         # Each extension brings handlers for other peers' messages, and background trio tasks.
         for extension in execution.extensions:
             helpers.handlers |= extension.messages
-            for task in extension.tasks:
-                nursery.start_soon(task)
+            for background_task in extension.tasks:
+                nursery.start_soon(background_task)
         nursery.start_soon(helpers.run)
         nursery.start_soon(self._handle_early_messages, helpers)
         nursery.start_soon(self._report_progress)
@@ -777,8 +777,8 @@ class JobRun:
         holders = self.copies.discard(freed)
         helpers.discard(holders)
         # Each item is (stage, task index, blob).
-        if stored := tuple((*task, blob) for blob in holders for task in freed[blob]):
-            helpers.scheduler.recorder.again(Discarded(stored))
+        if deletions := tuple((*task, blob) for blob in holders for task in freed[blob]):
+            helpers.scheduler.recorder.again(Discarded(deletions))
         return list(holders)
 
     def hold(self, peer: PeerId, message: Message) -> None:

@@ -405,11 +405,13 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         is_main = self._table is None and func.__globals__ is main_module.namespace()
         sent_globals: main_module.Namespace = {}
         if not is_main or self.part is not main_module.DEFINITIONS:
-            values = func.__globals__
+            module_globals = func.__globals__
             sent_globals = {
-                name: own_variables.to_send(values.get("__name__"), name, values[name])
+                name: own_variables.to_send(
+                    module_globals.get("__name__"), name, module_globals[name]
+                )
                 for name in cloudpickle._extract_code_globals(func.__code__)
-                if name in values
+                if name in module_globals
             }
         state = function_state.state_of(func, sent_globals)
         # `base_globals` holds only attributes of the module, such as `__name__` and `__file__`.
@@ -474,8 +476,8 @@ def cloud_dumps(value: Any) -> bytes:
     # If arrays overlap, pickle again, this time as views of shared buffers (see `arrays.py`).
     if pickler.arrays.join():
         out = io.BytesIO()
-        packed_arrays = pickler.arrays
+        joined_arrays = pickler.arrays
         pickler = CloudPickler(out)
-        pickler.arrays = packed_arrays
+        pickler.arrays = joined_arrays
         pickler.dump(value)
     return paths.relocatable(out.getvalue())

@@ -375,8 +375,8 @@ def reduce_constant(value: Any) -> Reduced | None:
         return None
     if kind.__reduce__ is not plain.__reduce__ or not is_bare(value):
         return None
-    name = constant_name(value)
-    return None if name is None else (_find_constant, name)
+    import_name = constant_name(value)
+    return None if import_name is None else (_find_constant, import_name)
 
 
 def reduce_compiled(value: Any) -> Reduced | None:
@@ -441,7 +441,7 @@ def _names_in(modules: Mapping[str, Any], kind: type) -> _NamesById:
     return names_by_id
 
 
-def reduce_singleton(value: Any, classes: Callable[[Any], list[type]]) -> Reduced | None:
+def reduce_singleton(value: Any, classes_in: Callable[[Any], list[type]]) -> Reduced | None:
     """Reduce a singleton of an installed package, such as `mpmath.mp`, to its name. Return None for
     any other value.
 
@@ -449,7 +449,7 @@ def reduce_singleton(value: Any, classes: Callable[[Any], list[type]]) -> Reduce
     global counts as a singleton if it uses such a class. A copy of the global would use copies of
     those classes, so it would be incompatible with the package.
 
-    `classes` takes an object, and returns the classes that its pickle would include by value.
+    `classes_in` takes an object, and returns the classes that its pickle would include by value.
     """
     kind = type(value)
     # Once for each type, find its instances among the globals of its module and of that module's
@@ -462,21 +462,24 @@ def reduce_singleton(value: Any, classes: Callable[[Any], list[type]]) -> Reduce
             module = module.rpartition(".")[0]
         _singletons[kind] = {address: (names[0], None) for address, names in names_by_id.items()}
     candidates = _singletons[kind]
-    name, is_singleton = candidates.get(id(value), (None, False))
-    if name is None or getattr(sys.modules.get(name[0]), name[1], None) is not value:
+    import_name, is_singleton = candidates.get(id(value), (None, False))
+    if (
+        import_name is None
+        or getattr(sys.modules.get(import_name[0]), import_name[1], None) is not value
+    ):
         return None
     if is_singleton is None:
-        # `classes` pickles the value, which calls this function again. This entry ends the
+        # `classes_in` pickles the value, which calls this function again. This entry ends the
         # recursion.
-        candidates[id(value)] = name, False
+        candidates[id(value)] = import_name, False
         class_modules = [
-            class_.__module__ for class_ in classes(value) if class_.__module__ != "__main__"
+            class_.__module__ for class_ in classes_in(value) if class_.__module__ != "__main__"
         ]
         is_singleton = any(
             owner in sys.modules and not is_own_module(owner) for owner in class_modules
         )
-        candidates[id(value)] = name, is_singleton
-    return (_find_constant, name) if is_singleton else None
+        candidates[id(value)] = import_name, is_singleton
+    return (_find_constant, import_name) if is_singleton else None
 
 
 def _find_constant(module: str, name: str) -> Any:

@@ -201,8 +201,10 @@ class Completions:
                 continue
             blob, size = EXCEPTION_BLOB.unpack(failure.exception)
             if size <= frames.BODY_BYTES_MAX:
-                body = ResultRange(failure.stage, failure.function, lo, hi, lo, b"", blob, size, 0)
-                transfers.append(_Transfer(peer, body, failure))
+                exception_range = ResultRange(
+                    failure.stage, failure.function, lo, hi, lo, b"", blob, size, 0
+                )
+                transfers.append(_Transfer(peer, exception_range, failure))
         if transfers:
             session.fetching += 1
             self._transfers.update(dict.fromkeys(transfers))
@@ -236,13 +238,13 @@ class Completions:
 
     def _acknowledge(self, key: _SessionKey, session: _Session) -> None:
         """Acknowledge a session's batches: at once without a log, or else in `run`."""
-        peer, number = key
+        peer, session_number = key
         if self._scheduler.recorder.keeps:
             self._unacknowledged[key] = session
             self._wake.unpark_all()
         else:
             self._outgoing.post(
-                peer, Accepted(self._scheduler.job, session.acknowledgeable_through, number)
+                peer, Accepted(self._scheduler.job, session.acknowledgeable_through, session_number)
             )
 
     # ---- results ----
@@ -399,26 +401,26 @@ class Completions:
         """
         is_huge = transfers[0].result.size > ALONE_BYTES
         async with batch.session.huge_fetch if is_huge else batch.session.fetches:
-            for download in transfers:
-                if self._is_awaited(download.result):
-                    with download.cancel_scope:
-                        await self._fetch_one(batch, download)
-                del self._transfers[download]
+            for transfer in transfers:
+                if self._is_awaited(transfer.result):
+                    with transfer.cancel_scope:
+                        await self._fetch_one(batch, transfer)
+                del self._transfers[transfer]
         batch.session.fetching -= 1
         self._note_batch_complete(batch)
 
-    async def _fetch_one(self, batch: _Batch, download: _Transfer) -> None:
-        peer = download.peer
-        result = download.result
+    async def _fetch_one(self, batch: _Batch, transfer: _Transfer) -> None:
+        peer = transfer.peer
+        result = transfer.result
         try:
             path = await self._data.path(result.blob, result.size, [peer], trace.RESULTS)
         # The peer is gone, or it does not have the blob that it announced.
         except Exception as error:
             self._on_missing(peer, f"a result could not be fetched: {error}")
             return
-        if download.failure:
+        if transfer.failure:
             self._pass_on_failure(
-                peer, replace(download.failure, exception=path.read_bytes()), batch.epoch
+                peer, replace(transfer.failure, exception=path.read_bytes()), batch.epoch
             )
         else:
             body = payloads.whole_file(self._scheduler.spool.link(str(path)))
@@ -435,15 +437,15 @@ class Completions:
         self._stop_withholding()
         pending_bytes = Counter[PeerId]()
         arrivals: list[Arrival] = []
-        for download in self._transfers:
-            peer = download.peer
-            result = download.result
+        for transfer in self._transfers:
+            peer = transfer.peer
+            result = transfer.result
             if not self._is_awaited(result):
-                download.cancel_scope.cancel()
+                transfer.cancel_scope.cancel()
                 continue
             # If a peer's oldest transfer has no chunk yet, the wait so far bounds its rate.
             if peer not in pending_bytes and result.size > 0:
-                waited_s = max(trio.current_time() - download.since_s, 1e-6)
+                waited_s = max(trio.current_time() - transfer.since_s, 1e-6)
                 self._rate_bounds[peer] = min(result.size, CHUNK_BYTES) / waited_s
             # A peer's transfers end in order, so each waits for the missing bytes of those before.
             writer = self._data.store.writing.get(BlobId(result.blob))

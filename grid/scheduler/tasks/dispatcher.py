@@ -212,7 +212,7 @@ class Dispatcher:
         me: PeerId,
         defaults: StageOptions,
         spool: payloads.Spool,
-        worked: Callable[[], None],
+        wake_helpers: Callable[[], None],
         next_stage: int,
     ) -> None:
         self.recorder = Recorder()
@@ -245,7 +245,7 @@ class Dispatcher:
         self._argument_memory = 0
         """The part of `argument_bytes` that is in memory."""
         self._owners: dict[int, StageOwner] = {}
-        self._wake_helpers = worked
+        self._wake_helpers = wake_helpers
         """Called when there are queued tasks that helpers could take."""
         self.throttled: dict[StageOwner, None] = {}
         """The owners that were asked to pause, because too many of their tasks are unsettled."""
@@ -357,18 +357,22 @@ class Dispatcher:
         # 2. Cut the page into segments, and put them where the workers find their arguments.
         next_task = lo
         for number, (count, length, refs) in enumerate(pieces):
-            piece: Payload
+            segment_body: Payload
             if isinstance(body, FileSlice):
-                piece = FileSlice(body.file, body.offset + offset, length)
+                segment_body = FileSlice(body.file, body.offset + offset, length)
             else:
-                piece = body if length == page_bytes else body[offset : offset + length]
+                segment_body = body if length == page_bytes else body[offset : offset + length]
                 self._argument_memory += length
             self.argument_bytes += length
             digest = digests[number] if digests else b""
             # Only a small segment gets its hash as its blob's name at this point.
             blob = digest if length <= limits.SEGMENT_INLINE_BYTES else b""
             self.runner.store.hold(
-                stage.index, Segment(next_task, count, length, refs), piece, blob, digest=digest
+                stage.index,
+                Segment(next_task, count, length, refs),
+                segment_body,
+                blob,
+                digest=digest,
             )
             next_task += count
             offset += length
@@ -430,18 +434,18 @@ class Dispatcher:
         The check is needed because a helper may have received the task from an earlier leader,
         whose run of the script passed different arguments.
         """
-        stored_stage = self.runner.store.stages[self.ledger.stage(index).index]
-        segment = stored_stage.segments.at(task)
+        held_stage = self.runner.store.stages[self.ledger.stage(index).index]
+        segment = held_stage.segments.at(task)
         if segment is None:
             return
-        segment_data = stored_stage.held[segment.first]
-        if not (segment_data.digest or self.recorder.keeps):
+        held_segment = held_stage.held[segment.first]
+        if not (held_segment.digest or self.recorder.keeps):
             return
         # `self.recorder`, which writes the job's log, hashes large segments in the background. If
         # it has not finished this segment yet, we compute the hash here.
-        if not segment_data.digest and segment_data.body is not None:
-            segment_data.digest = payloads.hash_of(segment_data.body)
-        if segment_name(segment.first, segment_data.digest) != name:
+        if not held_segment.digest and held_segment.body is not None:
+            held_segment.digest = payloads.hash_of(held_segment.body)
+        if segment_name(segment.first, held_segment.digest) != name:
             raise RefusedError(
                 f"task {task} of stage {index} was run with other arguments, which are outdated"
             )
@@ -515,15 +519,15 @@ class Dispatcher:
         self, stage: StageState, failure: wire.Failed, exception: bytes, peer: bytes
     ) -> None:
         """Settle a task with a final failure on `peer`, from an earlier leader's record."""
-        index = failure.index
-        if index in stage.settled:
+        task = failure.index
+        if task in stage.settled:
             return
-        stage.settled.add(index, index + 1)
+        stage.settled.add(task, task + 1)
         stage.failed += 1
         stage.recorded += 1
         self.tracer.failed(peer, stage, failure, again=False)
-        self._owners[stage.index].settle(stage, index, index + 1, Item(None, 0, failure, exception))
-        self._settled(stage, index, index + 1)
+        self._owners[stage.index].settle(stage, task, task + 1, Item(None, 0, failure, exception))
+        self._settled(stage, task, task + 1)
 
     def compare(
         self, number: int, stage: StageState, first: int, count: int, old: bytes, new: bytes
@@ -601,11 +605,11 @@ class Dispatcher:
         if by != self.me:
             self.runner.drop(stage.index, lo, hi)
         self.claims.settle(stage.index, lo, hi, by)
-        stored_stage = self.runner.store.stages[stage.index]
-        for segment in stored_stage.segments.overlapping(lo, hi):
+        held_stage = self.runner.store.stages[stage.index]
+        for segment in held_stage.segments.overlapping(lo, hi):
             if stage.settled.covers(segment.first, segment.end):
                 self.argument_bytes -= segment.size
-                self._argument_memory -= stored_stage.release(segment)
+                self._argument_memory -= held_stage.release(segment)
         # Under an executor's `max_workers`, the end of one task lets another start.
         if stage.index in self.runner.queue.limits and self.runner.queue:
             self.runner.slots.fill()
@@ -638,8 +642,8 @@ class Dispatcher:
                 # Recorded outcomes and instant failures say nothing about how long a task takes.
                 ended = stage.done + stage.failed - stage.recorded - stage.failed_at_once
                 estimate = self._estimates[index] = old_estimates.get(index) or Estimate()
-                timed_s = self.runner.store.stages[index].pace.per_task_s or 0.0
-                estimate.sample(now_s, ended, running[index], stage.unsettled, timed_s)
+                per_task_s = self.runner.store.stages[index].pace.per_task_s or 0.0
+                estimate.sample(now_s, ended, running[index], stage.unsettled, per_task_s)
                 if self.left_s(index, stage.declared):
                     self._report_until_s = now_s + RESOLUTION_S
         # An estimate also changes between results, and commands must see it disappear.

@@ -156,15 +156,18 @@ class GrantIntake:
             self.accepting -= 1
 
     async def _accept(self, granter: PeerId, give: Give) -> tuple[Grant, list[TaskRange]]:
-        functions = dict(give.functions)
+        pickles_by_hash = dict(give.functions)
         for signed in give.declarations:
             declaration = check_declaration(signed, self._job, self._epoch, self._leader)
-            code = functions.get(declaration.function)
-            if code is not None and payloads.hash_of(code) != declaration.function:
+            pickled_function = pickles_by_hash.get(declaration.function)
+            if (
+                pickled_function is not None
+                and payloads.hash_of(pickled_function) != declaration.function
+            ):
                 raise RefusedError(
                     f"the function of stage {declaration.stage} does not match its signed hash"
                 )
-            await self._declare(granter, signed, declaration, code)
+            await self._declare(granter, signed, declaration, pickled_function)
         grant, works = check_grant(give.grant, granter, self._me, self._job, self._epoch)
         if len(give.inline) != len(grant.segments):
             raise RefusedError(
@@ -188,9 +191,9 @@ class GrantIntake:
             self._inherited.discard((ref.stage, ref.first))
         # Copy what the granter knows about the tasks. `HeldStage` explains these fields.
         stages = store.stages
-        for stage, index, attempt in grant.attempts:
+        for stage, task, attempt in grant.attempts:
             if stage in stages:
-                stages[stage].attempts[index] = attempt
+                stages[stage].attempts[task] = attempt
         for stage, lo, hi in grant.probed:
             if stage in stages and lo < hi:
                 probed = stages[stage].probed = stages[stage].probed or RangeSet()
@@ -204,7 +207,11 @@ class GrantIntake:
         return grant, works
 
     async def _declare(
-        self, granter: PeerId, signed: Signed, declaration: Declaration, code: bytes | None
+        self,
+        granter: PeerId,
+        signed: Signed,
+        declaration: Declaration,
+        pickled_function: bytes | None,
     ) -> None:
         """Store a stage as the current leader declares it, downloading its function if necessary.
 
@@ -214,7 +221,7 @@ class GrantIntake:
         stage = declaration.stage
         digest = declaration.function
         store = self._runner.store
-        function = store.add_function(digest, code)
+        function = store.add_function(digest, pickled_function)
         if function.body is None:
             path = await self._data.path(digest, declaration.function_size, [granter, self._leader])
             function.body = payloads.whole_file(str(path), owned=False)
@@ -242,10 +249,10 @@ class GrantIntake:
         epoch = self._epoch
         conflicts: list[tuple[int, Segment]] = []
         for ref in refs:
-            stage = self._runner.store.stages[ref.stage]
-            for existing in stage.segments.overlapping(ref.first, ref.first + ref.count):
+            held_stage = self._runner.store.stages[ref.stage]
+            for existing in held_stage.segments.overlapping(ref.first, ref.first + ref.count):
                 same_bounds = (existing.first, existing.count) == (ref.first, ref.count)
-                if same_bounds and stage.held[existing.first].blob == ref.blob:
+                if same_bounds and held_stage.held[existing.first].blob == ref.blob:
                     continue
                 if (ref.stage, existing.first) not in self._inherited:
                     raise RefusedError(f"a segment of stage {ref.stage} overlaps another segment")
@@ -258,8 +265,8 @@ class GrantIntake:
                         f"a task of {existing} in stage {ref.stage} is still running"
                     )
                 conflicts.append((ref.stage, existing))
-        for index, segment in conflicts:
-            await self._replace(index, segment.first, segment.end)
+        for stage, segment in conflicts:
+            await self._replace(stage, segment.first, segment.end)
         self._check_epoch(epoch)
 
     def _has_long_task(self, stage: int, segment: Segment) -> bool:

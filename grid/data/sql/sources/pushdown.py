@@ -51,8 +51,10 @@ _MIRRORED = {"=": "=", "!=": "!=", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
 """The operator that means the same once the operands are swapped: `1 < x` is `x > 1`."""
 
 
-def plan_reads(query: str, tables: Tables, asked: Mapping[str, Described]) -> dict[str, Statement]:
-    """Return the statement to run for each database table in `asked`. This runs as a task.
+def plan_reads(
+    query: str, tables: Tables, database_tables: Mapping[str, Described]
+) -> dict[str, Statement]:
+    """Return the statement to run for each of the `database_tables`. This runs as a task.
 
     A table that the optimized query never reads gets no statement. Raises SqlError if the query is
     invalid.
@@ -60,12 +62,12 @@ def plan_reads(query: str, tables: Tables, asked: Mapping[str, Described]) -> di
     from grid.data.sql.language.checker import Checker
 
     def sample(key: str, name: str) -> list[str]:
-        return _sample(asked[key], name) if key in asked else []
+        return _sample(database_tables[key], name) if key in database_tables else []
 
     check = Checker(sample, is_final=False).check
     with local.scratch() as folder, session.explaining(query):
         context = session.open_session(folder, session.SPLIT)
-        markers = {key: f"grid_database_{number}" for number, key in enumerate(asked)}
+        markers = {key: f"grid_database_{number}" for number, key in enumerate(database_tables)}
         # The plan labels each scan with the registered name of the scanned files. Register each
         # table under a unique marker, so that its scans can be found even inside views.
         for key, marker in markers.items():
@@ -73,7 +75,9 @@ def plan_reads(query: str, tables: Tables, asked: Mapping[str, Described]) -> di
             context.register_parquet(marker, f"{folder / marker}/", schema=tables[key].schema)
             context.register_view(text.quoted(key), context.table(marker))
         file_tables = {
-            key: table for key, table in tables.items() if key not in asked and not table.view
+            key: table
+            for key, table in tables.items()
+            if key not in database_tables and not table.view
         }
         paths = local.footers(files_of(file_tables), folder)
         catalog.register(context, file_tables, paths, folder)
@@ -81,14 +85,14 @@ def plan_reads(query: str, tables: Tables, asked: Mapping[str, Described]) -> di
         plan = session.frame_of(context, query, tables, check=check).optimized_logical_plan()
         queries = queries_of(query, tables)
         has_clock = any(CLOCKS & text.names(each) for each in queries)
-        _warn_of_text_order(plan.display_indent(), asked)
+        _warn_of_text_order(plan.display_indent(), database_tables)
         statements = {}
         for key, marker in markers.items():
             scans = list(_scans(plan, marker))
             if scan_count := len(re.findall(rf"TableScan: {marker}\b", plan.display_indent())):
                 # `_scans` can't reach a scan inside a subquery expression. If the plan's text shows
                 # such a scan, fetch the whole table.
-                statements[key] = _StatementWriter(asked[key], has_clock).statement(
+                statements[key] = _StatementWriter(database_tables[key], has_clock).statement(
                     scans if len(scans) == scan_count else []
                 )
         return statements
@@ -109,11 +113,11 @@ def _sample(table: Described, name: str) -> list[str]:
     return catalog.sample(Table(read.result()), name)
 
 
-def _warn_of_text_order(plan: str, asked: Mapping[str, Described]) -> None:
+def _warn_of_text_order(plan: str, database_tables: Mapping[str, Described]) -> None:
     """Warn if the text of a logical `plan` orders values that are text here but not in their
     database. For example, the text '2 days' is greater than '10 days'.
     """
-    for table in asked.values():
+    for table in database_tables.values():
         for name, why in table.empty.why_text.items():
             column = rf"\.{re.escape(name)}"
             if re.search(
@@ -123,12 +127,12 @@ def _warn_of_text_order(plan: str, asked: Mapping[str, Described]) -> None:
                 warn(f"{name} is ordered alphabetically: {why}")
 
 
-def _scans(plan: Any, mark: str) -> Iterator[Any]:
-    """Yield the scans of the table that is registered as `mark` in the logical `plan`."""
-    if re.match(rf"TableScan: {mark}\b", plan.display()):
+def _scans(plan: Any, marker: str) -> Iterator[Any]:
+    """Yield the scans of the table that is registered as `marker` in the logical `plan`."""
+    if re.match(rf"TableScan: {marker}\b", plan.display()):
         yield plan
     for child in plan.inputs():
-        yield from _scans(child, mark)
+        yield from _scans(child, marker)
 
 
 def _all(conditions: list[str]) -> str:
@@ -207,15 +211,15 @@ class _StatementWriter:
 
     def _condition(self, expression: Any, depth: int = 0) -> str:
         """Translate a filter into a condition that accepts at least the same rows."""
-        kind = expression.variant_name()
+        variant = expression.variant_name()
         if (
-            kind not in ("BinaryExpr", "InList", "Like", "IsNull", "IsNotNull", "Not")
+            variant not in ("BinaryExpr", "InList", "Like", "IsNull", "IsNotNull", "Not")
             or depth > DEPTH_MAX
         ):
             # A boolean column is a condition by itself. Anything else is not passed on.
             return self._column(expression)
         node = expression.to_variant()
-        if kind == "BinaryExpr":
+        if variant == "BinaryExpr":
             left = node.left()
             sign = node.op()
             right = node.right()
@@ -228,9 +232,9 @@ class _StatementWriter:
             return self._comparison(left, sign, [right]) or self._comparison(
                 right, _MIRRORED[sign], [left]
             )
-        if kind == "InList":
+        if variant == "InList":
             return self._comparison(node.expr(), "NOT IN" if node.negated() else "IN", node.list())
-        if kind == "Like":
+        if variant == "Like":
             # Pass on only a simple LIKE: not negated, case-sensitive, and without escapes.
             is_plain = (
                 not node.negated()
@@ -239,10 +243,10 @@ class _StatementWriter:
             )
             return self._comparison(node.expr(), "LIKE", [node.pattern()]) if is_plain else ""
         column = self._column(node.expr())
-        if column and kind == "IsNull":
+        if column and variant == "IsNull":
             # We read PostgreSQL's NaN in a decimal column as null, so fetch those rows too.
-            declared = self.table.columns[node.expr().to_variant().name()].kind
-            if str(declared).startswith("decimal"):
+            arrow_type = self.table.columns[node.expr().to_variant().name()].kind
+            if str(arrow_type).startswith("decimal"):
                 return f"({column} IS NULL OR {column} = 'NaN')"
         return (
             column
@@ -250,7 +254,7 @@ class _StatementWriter:
                 "IsNull": f"{column} IS NULL",
                 "IsNotNull": f"{column} IS NOT NULL",
                 "Not": f"NOT {column}",
-            }[kind]
+            }[variant]
         )
 
     def _comparison(self, subject: Any, sign: str, constants: list[Any]) -> str:
