@@ -60,6 +60,8 @@ def matches(url: str) -> Matches:
     For example, `grid://logs/202*` may give {"logs/2024": [all files below that folder]}.
     """
     pattern = remote(url)
+    # `glob` lists only files, including those below a matching folder. Each is assigned here to the
+    # path that has matched. The pattern "" is the root folder, which may be empty.
     files = _warn_if_stale(fs.glob(pattern))
     fits_pattern = matcher(pattern, whole=True)
     if pattern and not files:
@@ -79,7 +81,10 @@ def matches(url: str) -> Matches:
 
 
 def _warn_if_stale(listing: fs.Listing) -> fs.Listing:
-    """Warn the user if the listing may be out of date, and return it."""
+    """Warn the user if the listing may be out of date, and return it.
+
+    A listing is `stale` if most of the machines that keep the list of files were unreachable.
+    """
     if listing.stale:
         console.alert(f"{fs.STALE} until they are back. To see which machines: grid fsck")
         name_unreachable()
@@ -116,11 +121,13 @@ def ls(
     except FileNotFoundError:
         if not has_magic(url):
             raise
+        # No file or folder has this very name, so treat it as a pattern.
         entries = []
         for matched_path, files in matches(fs_link.SCHEME + fs.normal(url)).items():
             if recursive or files[0].path == matched_path:
                 entries += files
             else:
+                # The match is a folder, which is an `Info` that has only a path.
                 entries.append(fs.Info(matched_path))
     if json:
         console.record(Entries([_entry(info) for info in entries]))
@@ -284,7 +291,11 @@ def _cache_use(peer: Store) -> str:
 
 
 def _explain_absence(report: FileReport) -> None:
-    """Name the machines that a report of `grid fsck` lacks, and say what to do about them."""
+    """Name the machines that a report of `grid fsck` lacks, and say what to do about them.
+
+    `absent` has the members that did not answer, and `unreachable` the machines that are known to
+    be running but are cut off. `unavailable` counts the files that have no reachable copy.
+    """
     if report.stale:
         console.alert(f"{fs.STALE}, and no space is freed.")
     _say_unreachable(report.unreachable)
@@ -297,6 +308,8 @@ def _explain_absence(report: FileReport) -> None:
                 "If a peer has stopped, type grid join -d on its machine."
             )
         )
+    # A machine `keeps_names` if it has a replica of the list of files. One such survivor can
+    # continue the list. Without any, the list must be created.
     if report.stale and any(peer.keeps_names for peer in report.peers):
         console.alert("If those machines are permanently lost: grid fsck --accept-loss")
     elif report.stale:

@@ -210,6 +210,7 @@ def _store(files: dict[str, str], folders: list[str], progress: _Progress, overw
             # A new file is hashed too, so that the next put needn't read it.
             digest = _digest(local, hashes) if folders else ""
             info = stored.get(grid_path)
+            # `info.copies` counts only reachable machines. A file without any is uploaded again.
             if info is not None and info.copies and _stored_digest(info) == digest:
                 copies.add(info.copies)
                 progress.add(1, info.size)
@@ -227,6 +228,7 @@ def _can_pack(count: int) -> bool:
     try:
         fs.check_packs()
     except OSError as error:
+        # ENOTSUP means that a machine's release is too old for packs. Its text says what to do.
         if error.errno != errno.ENOTSUP:
             return False
         if count > UNPACKED_MAX:
@@ -242,6 +244,7 @@ def _digest(local: str, hashes: HashCache) -> str:
     # The cache is keyed by the file's inode, size and times. It needs `began_ns` to reject a file
     # that changed so recently that a further change might leave those times the same.
     began_ns = time.time_ns()
+    # A key is a list of files' states, which here has only one.
     states = [FileState.of(os.stat(local))]
     if (digest := hashes.get(states)) is None:
         with open(local, "rb", buffering=0) as file:
@@ -360,6 +363,7 @@ def get(
     finally:
         stopped.append(True)
         pool.shutdown(cancel_futures=True)
+        # Note on disk which names were replaced, and warn the user of them.
         names.finish()
     progress.end(f"fetched to {os.path.commonpath(list(files) or [Path(dest)]) or dest}")
 
@@ -370,7 +374,8 @@ def _fetch(files: list[_Download], stopped: list[bool]) -> tuple[int, int]:
     The download is abandoned as soon as the list `stopped` is not empty.
     """
     first = files[0][1]
-    # Open the whole blob, which for a pack holds each file at its `offset`.
+    # Open the whole blob, as if it were one file. A pack holds each file at its `offset`. For a
+    # file that is a blob of its own, `pack_size` and `offset` are 0.
     with fs.Info(first.path, first.pack_size or first.size, first.blob).open() as source:
         for local, info in files:
             local.parent.mkdir(parents=True, exist_ok=True)

@@ -136,6 +136,7 @@ async def _serve(
         # Tasks that ask for no GPU keep the script's own variables, as its subprocesses would.
         return gpu_devices.variables(slots.gpus, leased, sees_all=False) if leased else {}
 
+    # `data` answers the processes' requests for blobs, which they pass as files in `exchange`.
     data = JobData(job, store, count_slots=count_slots)
     data.exchange = spool.exchange
     setup = _setup(job, origin, options, spool)
@@ -165,12 +166,14 @@ async def _serve(
             driver.post(wire.Broken(str(error)))
         return
 
-    # 4. Create the runner, which feeds the scheduler's tasks to the workers.
+    # 4. Create the runner, which feeds the scheduler's tasks to the workers. A `Party` identifies a
+    # job that competes with others for slots. There are no others here, so it stays blank.
     fetch = functools.partial(fetch_segment, data)
     runner = scheduler.runner = OnlyRunner(
         driver, slots, processes, spool, scheduler, nursery, fetch, data.serve, Party()
     )
     workspace = Workspace(job, folder, spool, data, processes, runner, setup)
+    # Extensions are optional features of a job. Their `tasks` are coroutines, not grid tasks.
     extensions = start_extensions(scheduler, workspace, nursery)
     for extension in extensions:
         for background_task in extension.tasks:
@@ -178,8 +181,9 @@ async def _serve(
     slots.runners.append(runner)
     for _ in range(min(PRESTARTED, slots.total)):
         runner.start_worker()
-    # 5. Send the driver its `Setup`, and serve its calls. If the script has been interrupted
-    # meanwhile, `post` raises ChildGone and `serve_driver` returns at once.
+    # 5. Send the driver its `Setup`, and serve its calls. It needs no `inherited` settings, because
+    # they came from it. If the script has been interrupted meanwhile, `post` raises ChildGone and
+    # `serve_driver` returns at once.
     with contextlib.suppress(ChildGone):
         driver.post(
             msgspec.structs.replace(
@@ -223,8 +227,11 @@ def _setup(
         workdir=origin["cwd"],
         spool=str(spool.folder),
         name=socket.gethostname().split(".")[0],
+        # The script's process-wide settings, such as its warning filters, for workers to apply.
         inherited=bytes.fromhex(origin["inherited"]),
+        # The text that tasks print is not stored.
         logged=False,
+        # These flags name requests that this process supports, and that an older peer may not.
         traces=True,
         counts_ended=True,
         limits_calls=True,
@@ -246,7 +253,10 @@ def _defaults(options: dict[str, Any]) -> StageOptions:
 
 
 async def _offer_gpus_on_demand(scheduler: Scheduler, slots: Slots, nursery: trio.Nursery) -> None:
-    """Offer this machine's GPUs as soon as the script's header or one of its calls asks for one."""
+    """Offer this machine's GPUs as soon as the script's header or one of its calls asks for one.
+
+    A process sends a `wire.Need` before it uses a feature, and `hooks.need` answers that request.
+    """
 
     async def answer(request: wire.Need, post: Post) -> None:
         if request.feature == features.GPUS:

@@ -197,8 +197,9 @@ class QuorumRecovery:
     async def _check(self, now_s: float) -> None:
         """Stop a replica that has no purpose left, or start a survey if its leader is silent."""
         replica = self._replica
-        # `heard_s` is when a leader was last heard. Time spent suspended is not silence. Below,
-        # `grace_s` is the extra patience that Raft has derived from recent delays.
+        # `heard_s` is when a leader was last heard. Time spent suspended is not silence. Below, an
+        # `empty` replica is one that has received nothing from its group yet, and `grace_s` is the
+        # extra patience that Raft has derived from recent delays.
         silent_s = now_s - max(replica.loop.heard_s, self._awake_since_s)
         if replica.empty:
             if silent_s > EMPTY_S:
@@ -243,6 +244,8 @@ class QuorumRecovery:
         for peer in old_voters:
             # Ask the old voters that have not joined this branch. `ages` lists the connected peers.
             if peer not in replica.members and peer in self._client.ages():
+                # `position` is a (branch, term, index). Here it is `resumed_at`, the point that the
+                # old history had reached. `answer.final` means that the peer has the outcome.
                 survey = Survey(replica.job, *replica.position)
                 answer = await self._client.survey(peer, survey, SURVEY_TIMEOUT_S)
                 if answer and answer.final and await self._knowledge.learn_outcome(replica, [peer]):
@@ -300,6 +303,7 @@ class QuorumRecovery:
         raft_log = replica.raft.log
         log_end = raft_log.last_term, raft_log.last_index
         verdict = judge(replica.node, log_end, raft_log.config, answers, strict, replica.revoked())
+        # `explain_takeovers` adds a line if the leader has kept changing without progress.
         lines = _waiting_message(replica, verdict, self._name), replica.explain_takeovers()
         self.waiting = "; ".join(filter(None, lines))
         log.debug(
@@ -314,7 +318,8 @@ class QuorumRecovery:
             and not self._has_live_leader_elsewhere()
             and not self._must_wait()
         ):
-            # An incarnation identifies one stored copy of the log, and 0 means no usable copy.
+            # The survivors are the members that still have a usable copy of the log, which an
+            # `incarnation` other than 0 shows.
             await self._branch(
                 [PeerId(node.peer) for node, answer in answers.items() if answer.incarnation],
                 awaited_voters(replica, verdict.missing, answers),
@@ -334,7 +339,10 @@ class QuorumRecovery:
         return age_s < RECOVERY_S and not may_lack(branch, self._replica)
 
     async def _branch(self, survivors: list[PeerId], awaited: tuple[bytes, ...]) -> None:
-        """Open a branch from this replica's log, which most of `awaited` must join to confirm."""
+        """Open a branch from this replica's log, with the `survivors` as further members.
+
+        The branch is confirmed once most of the old voters in `awaited` have joined it.
+        """
         replica = self._replica
         raft_log = replica.raft.log
         # The branch's log starts with the applied state, marked as provisional. The entries that
@@ -379,13 +387,15 @@ def may_lack(branch: Branch, replica: Replica) -> bool:
     stands in for its parent, whose log the replica has deleted. `precedes` ranks rivals: it prefers
     a confirmed one, and then the one that copied more of the common ancestor's log.
     """
+    # `standing_branch` is the replica's branch, marked with whether users may have seen its output.
     return may_lack_log(branch, replica.standing_branch, replica.final_end)
 
 
 def may_lack_log(branch: Branch, own: Branch, end: tuple[int, int]) -> bool:
     """Do what `may_lack` does, for a log of the branch `own` that ends with this term and index."""
-    # If one history continues the other, only the point of the fork matters. Otherwise they are
-    # rivals, and `branch` counts as lacking entries if `own` ranks higher.
+    # `path` lists a branch's ancestors and the branch itself. If one history continues the other,
+    # only the point of the fork matters. Otherwise they are rivals, and `branch` counts as lacking
+    # entries if `own` ranks higher.
     if own.name in path(branch) or branch.name in own.ancestors:
         return branch.lacks(own.name, *end)
     return precedes(own, branch)
@@ -398,6 +408,7 @@ def base(replica: Replica, knowledge: Knowledge) -> tuple[int, int]:
     If the replica knows of a leader in a later term, return that term and 0.
     """
     announcement = knowledge.standing(replica.job)
+    # `led_term` is the latest term that this replica knows to have had a leader.
     local_base = replica.loop.led_term, 0
     if announcement is not None:
         (branch, term, sequence_number, _), _, _ = announcement

@@ -394,6 +394,7 @@ class JobRun:
             # has been removed.
             if ending is None or ending.code in ("disk", "limit"):
                 raise
+            # Start no further tasks on this machine.
             place.runner.closed = True
             # These two values stay only if the deadline interrupts `_keep_files`.
             files: tuple[OutputFile, ...] = ()
@@ -406,6 +407,7 @@ class JobRun:
             ) as self._final_scope:
                 files, loss_message, *_ = await self._keep_files(place)
             if loss_message and self._recorder is not None:
+                # `tell` adds a notice to the script's stderr, once per job for each key.
                 self._recorder.tell("output-lost", loss_message)
             # Only the files matter here, because `_finalize` takes the rest from `_ending`.
             outcome = Outcome(FAILED, None, files=files)
@@ -499,13 +501,15 @@ class JobRun:
         """Wait until the outcome's files are on the disks of enough machines."""
         kept = self._execution.kept or KeptOutput()
         spread = self._execution.spread
-        # First wait for the blobs that go to all replicas, and then for the spread ones.
+        # First wait for the blobs that go to all replicas. `kept.contents` has the blobs with the
+        # files' contents, which may be too many for `files` to name.
         refs = (*(file.blob for file in files), *kept.contents)
         blobs = {ref.id: ref.size for ref in refs if ref.id not in spread}
         await _copy_files(blobs, copies, replica)
+        # Then wait for the spread ones. `settled` returns the fewest copies that any of them got.
         if await copies.settled(spread) < FILE_COPIES:
-            # Some spread blob has too few copies. The one on this machine may be the only one, even
-            # if it is the submitter's, which `settled` doesn't count. Pin it and flush it to disk.
+            # The copy on this machine may be the only one, even if it is the submitter's, which
+            # `settled` doesn't count. Pin it and flush it to disk.
             for blob in map(BlobId, spread):
                 if self._services.store.has(blob):
                     await self._services.store.secure(blob, self._output_owner)
@@ -603,6 +607,7 @@ class JobRun:
                 # The workspace closes at the end of the `enter` block, which kills its processes,
                 # unless `_bequeath` has passed it on to this machine's next role in the job.
                 tenancy = self._execution.tenancy = self._workspace(scheduler)
+                # The workspace calls this to learn from which peers to download a blob.
                 tenancy.find = self.find
                 async with tenancy.enter():
                     try:
@@ -661,6 +666,8 @@ class JobRun:
         execution = self._execution
         execution.place, scheduler.runner, scheduler.spool = place, place.runner, place.spool
         place.processes.on_exceeded = self._exceeded
+        # `place.data` manages the job's blobs on this machine. With it, `room` holds tasks back
+        # while the disk has no room for their output files.
         place.runner.room.data = place.data
         if self.replica is not None:
             self._attach_log(self.replica, recorded, scheduler, place, nursery)
@@ -722,14 +729,17 @@ class JobRun:
             replica,
             self._services.store,
             place.spool,
+            # The recorder calls these to get copies of results and of output files.
             copies.made,
             copies.spread,
         )
+        # A blob that a task stores here is logged with that task's result.
         place.data.stored = partial(recorder.stored, self._services.me)
         nursery.start_soon(recorder.run)
         # Log this peer as the leader of its epoch, and get the list of the earlier leaders.
         leaders = recorder.succeed(first_leader(self.spec), self.epoch)
-        # The *exposure* is a set of flags that say what the tasks could reach outside the job.
+        # The *exposure* is a set of flags that say what the tasks could reach outside the job. It
+        # is logged so that a later job with `--reuse` can judge their results.
         recorder.exposure.begin(self.epoch, replica.job_state.notes)
         scheduler.exposure = lambda: place.data.exposure
         scheduler.record_to(recorder, replica.job_state, leaders)
@@ -752,7 +762,8 @@ class JobRun:
         self._execution.written = DriverOutput(
             recorder, replica.job_state, self.output, self.disk_failed
         )
-        # `start_again` resigns the leadership, so that the next leader replays the script.
+        # `start_again` resigns the leadership, so that the next leader replays the script. With an
+        # empty `why`, the user gets no notice of that.
         restart = partial(start_again, replica, recorder, why="", times_max=LOST_MAX)
         lost_blobs = self._execution.lost_blobs = LostBlobs(
             replica.job_state,
@@ -857,6 +868,7 @@ class JobRun:
             elapsed_s = max(0.0, time.time() - self.began_s) if self.epoch > 1 else 0.0
             nursery.start_soon(self._time_out, spec.options.timeout_s, elapsed_s)
         slots = self._services.slots
+        # Cores that are reserved for this job count as free.
         free_slots = slots.free + slots.reservations.held_by(self.job).cpus
         # Start up to two workers now, so that they are ready for the script's first call.
         for _ in range(min(2, free_slots) - len(place.runner.workers)):
@@ -866,7 +878,8 @@ class JobRun:
         for extension in self.extensions:
             await extension.prepare()
         execution = self._execution
-        # There is a script already if this run has adopted the process of an earlier term.
+        # There is a script already if this machine led the job in an earlier epoch, and this run
+        # has adopted the process that was left running.
         if (script := execution.script) is None:
             assert execution.tenancy is not None
             driver, pipes = await start_driver(place, spec.stdin)
@@ -890,6 +903,7 @@ class JobRun:
             await driver.exited.wait()
             self.output.advance(Event.SCRIPT_EXITED)
             if scheduler.replayer is not None and not driver_error:
+                # Tell the user of the recorded results that the script did not get again.
                 scheduler.replayer.end()
             output_nursery.cancel_scope.deadline = trio.current_time() + OUTPUT_LINGER_S
         # If SIGKILL has ended the script, `how` says where, and how much memory it was using.
@@ -937,12 +951,18 @@ class JobRun:
         return Path(driver.root)
 
     def _root(self, place: Workspace) -> Path:
-        """Return the script's own copy of the job's folder."""
+        """Return the script's own copy of the job's folder, even if the script isn't running.
+
+        Without a process that names its copy, this is the folder that the workspace has set for it.
+        """
         driver = self._execution.driver
         return Path(driver.root if driver is not None and driver.root else place.setup.code)
 
     async def _keep_files(self, place: Workspace) -> KeptOutput:
-        """Stop the script, store the files that it has left, and begin to spread the large ones."""
+        """Stop the script, store the files that it has left, and begin to spread the large ones.
+
+        The result begins with the outcome's files, and an error that is "" if all were stored.
+        """
         execution = self._execution
         recorder = self._recorder
         store = self._services.store
@@ -956,6 +976,7 @@ class JobRun:
             """Extend the deadline for storing the files, because there was progress."""
             self._final_scope.deadline = trio.current_time() + LEFT_S
 
+        # Storing moves the files, so it can't be repeated. A second call gets the first's result.
         kept = execution.kept = await script.store_once(
             partial(keep_output, place, root, self._services, self._output_owner, postpone)
         )

@@ -236,8 +236,10 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         # 1. Take shortcuts for frequent objects, which need none of the searches below.
         if id(obj) in _BY_NAME:
             return NotImplemented
+        # A `Place` is the source position of one frame of a traceback.
         if type(obj) is exceptions.Place or type(obj) is paths.PortablePath:
             return obj.__reduce_ex__(5)
+        # This is a bound method that a library offers as a function, such as `random.randint`.
         if type(obj) in _METHODS and is_library_function(obj):
             return reducers.reduce_library_function(obj)
         # For these types, only a bound class method needs special treatment.
@@ -261,6 +263,8 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if not isinstance(obj, type):
             if isinstance(obj, types.FunctionType) and cloudpickle._should_pickle_by_reference(obj):
                 return NotImplemented
+            # The first two return None unless `obj` is an array or tensor that needs special
+            # treatment, or a function of Boost.Python.
             return (
                 self.arrays.reduce(obj) or reducers.reduce_compiled(obj) or self._reduce_named(obj)
             )
@@ -268,9 +272,10 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         # metaclass of ctypes can't be imported, so it is written as `type(ctypes.Structure)`, say.
         if obj in foreign.NAMELESS_TYPES:
             return type, (foreign.NAMELESS_TYPES[obj],)
-        # A class that a library made for `Box[int]` is written as that expression. This fails if
-        # `Box` itself refers to `Box[int]`, because `Box` would be subscripted while still empty.
-        # A trial pickle of `parts`, which is (Box, int), detects that cycle.
+        # A class that a library made for `Box[int]` is written as that expression, whose `parts`
+        # are (Box, int). Loading would fail if `Box` itself refers to `Box[int]`, because `Box`
+        # would be subscripted while still empty. A trial pickle of `parts` detects that cycle. The
+        # trial sets `copies_generics`, so that it doesn't start a trial of its own.
         parts = None if self.copies_generics else libraries.generic_parts(obj)
         if parts and obj not in _classes_in(parts, copies_generics=True):
             return operator.getitem, parts
@@ -279,7 +284,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         return foreign.reduce_type(obj) or self._reduce_class(obj)
 
     def _reduce_class(self, obj: type[Any]) -> Any:
-        """Reduce a class that other processes can't import, as the module's table describes.
+        """Reduce a class that other processes can't import, as this module's docstring lays out.
 
         To write it by value, we take cloudpickle's reduction and correct it. That reduction makes
         an empty class with `make(*arguments)`, and then sets its `attributes`.
@@ -379,11 +384,13 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if isinstance(obj, types.FunctionType):
             reduced = self._dynamic_function_reduce(obj)
         elif name:
+            # This is a named object other than a function, such as a `TypeVar` or a sentinel.
             reduced = reducers.reduce(obj, self.dispatch_table)
         else:
             # A module's sentinel or singleton must keep its identity, so it must not be copied.
             reduced = reducers.reduce_constant(obj) or reducers.reduce_singleton(obj, _classes_in)
-        # Only a named object outside an argument or a result becomes a global of the receiver.
+        # With a `_table`, this pickle is an argument or a result, which must not define globals in
+        # the receiver. An object without a name defines none either.
         if not name or self._table is not None or not isinstance(reduced, tuple):
             return reduced or NotImplemented
         # Wrap the creation in `define`, which also binds the name in the worker's `__main__`.
@@ -400,12 +407,15 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if func.__name__ == "__annotate__" and "__classdict__" in func.__code__.co_freevars:
             return function_state.make_annotate, (function_state.evaluate(func),)
         self.by_value.append(func)
-        # With `is_main`, the loaded function uses the worker's `__main__` as its globals. One
-        # inside an argument or a result gets separate globals, and so can't overwrite those.
+        # With `is_main`, the loaded function uses the worker's `__main__` as its globals. A
+        # function in an argument or a result (there is a `_table`) gets separate globals, so that
+        # loading it can't overwrite the worker's.
         is_main = self._table is None and func.__globals__ is main_module.namespace()
         sent_globals: main_module.Namespace = {}
         if not is_main or self.part is not main_module.DEFINITIONS:
             module_globals = func.__globals__
+            # `to_send` gives the value, or only a reference if each worker keeps its own value of
+            # the variable, as after `grid.setup`.
             sent_globals = {
                 name: own_variables.to_send(
                     module_globals.get("__name__"), name, module_globals[name]
@@ -421,9 +431,13 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
                 base_globals[name] = _portable(base_globals[name])
         set_state = cloudpickle._function_setstate
         if is_main:
+            # All of the script's functions share this placeholder, which a worker loads as the
+            # dictionary of its `__main__`.
             if self._globals is None:
                 self._globals = main_module.Globals(base_globals)
             if self.part is not main_module.DEFINITIONS:
+                # Provide for globals that the code finds only at run time, as through `eval`.
+                # `state[1]` holds the function's special attributes and `sent_globals`.
                 function_state.add_looked_up(func, state[1])
             base_globals = self._globals
             set_state = main_module.settle_function

@@ -338,6 +338,7 @@ def reduce(value: Any, table: Mapping[type, _Reducer]) -> Reduced:
     """
     if SENTINEL and isinstance(value, SENTINEL):
         make = functools.partial(SENTINEL, repr=repr(value))
+        # A state of the form (None, attributes) makes pickle set the attributes with `setattr`.
         return make, (value.__name__,), (None, {"__module__": "__main__"})
     reducer = table.get(type(value))
     reduced: Reduced = reducer(value) if reducer is not None else value.__reduce_ex__(5)
@@ -355,6 +356,7 @@ def is_bare(value: Any) -> bool:
     except Exception:
         # The object can't be pickled at all.
         return False
+    # The reduction must only call `__new__` on the class, with no arguments, state or items.
     return (
         reduced[0] is copyreg.__newobj__ and reduced[1] == (type(value),) and not any(reduced[2:])  # type: ignore[attr-defined]
     )
@@ -366,7 +368,8 @@ def reduce_constant(value: Any) -> Reduced | None:
     """
     kind: Any = type(value)
     plain: Any = object
-    # A sentinel has no state and no pickling method. `main_module.name_of` handles the script's.
+    # A sentinel has no state and no pickling method of its own. One of a class that the script
+    # defines is left to `main_module.name_of`.
     if (
         kind.__module__ == "__main__"
         or getattr(value, "__dict__", None)
@@ -387,7 +390,8 @@ def reduce_compiled(value: Any) -> Reduced | None:
     if type(value).__module__ != "Boost.Python" or not callable(value):
         return None
     name = value.__name__
-    # In some versions, a function doesn't know its module or class.
+    # In some versions, a function doesn't know its module or class, so search all extension modules
+    # and their classes for it.
     for _, module in sorted(sys.modules.items()):
         values = vars(module) if type(module) is types.ModuleType else {}
         if str(values.get("__file__")).endswith(".so"):
@@ -453,7 +457,8 @@ def reduce_singleton(value: Any, classes_in: Callable[[Any], list[type]]) -> Red
     """
     kind = type(value)
     # Once for each type, find its instances among the globals of its module and of that module's
-    # parent packages. These are the candidates.
+    # parent packages. These are the candidates. The user's own modules (`is_own_module`) are not
+    # installed packages, and are not searched.
     if kind not in _singletons:
         module = str(kind.__module__)
         names_by_id = {}
@@ -463,6 +468,7 @@ def reduce_singleton(value: Any, classes_in: Callable[[Any], list[type]]) -> Red
         _singletons[kind] = {address: (names[0], None) for address, names in names_by_id.items()}
     candidates = _singletons[kind]
     import_name, is_singleton = candidates.get(id(value), (None, False))
+    # The candidates are cached, so check that the global still holds this very object.
     if (
         import_name is None
         or getattr(sys.modules.get(import_name[0]), import_name[1], None) is not value

@@ -129,10 +129,13 @@ class Journal:
         self.in_thread = disk.run
         """Runs a function that blocks on the disk, without holding up the peer's thread."""
         self.at = at
-        """The `FaultHook`, which does nothing outside tests."""
+        """The `FaultHook`: `self.at("step")` marks a point at which a test can simulate a crash."""
         self._chain = Chain()
+        """Builds the file's next frame, whose checksum continues those of the earlier frames."""
         self._generation = 0
+        """Grows with each rewrite, so that `mark` can name the version of `log` that it is for."""
         self._size = 0
+        """The number of bytes of `log` that are synced. The next frame goes there."""
         self._log_fd = self._mark_fd = -1
 
     @classmethod
@@ -306,6 +309,8 @@ def _read(place: Path, disk: Disk) -> tuple[_First, Durable]:
             raise JournalTooNew(
                 "a newer version of peergrid wrote this journal", "update peergrid on this machine"
             )
+        # A last frame that a crash has cut short is no damage, because it was never acknowledged.
+        # The second call of `damage` below checks that nothing is missing from the synced part.
         if why := frames.damage():
             raise JournalDamaged(f"this replica's journal is damaged: {why}")
         first = codec.decode(frames.payloads[0], _First)

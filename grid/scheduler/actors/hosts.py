@@ -72,10 +72,14 @@ class Service(Protocol):
     replayer: Replayer | None
     waits: Waits
 
+    # Records an event, passes on its calls or answers, and calls `Hosts.feed` for its actor.
+    # `parcels` are the pickled values in the event.
     def publish(self, event: ActorEvent, parcels: Sequence[wire.Parcel]) -> None: ...
 
+    # Ends a worker that has been replaced.
     def dismiss(self, link: Link) -> None: ...
 
+    # Fails the whole job.
     def fail(self, why: str) -> None: ...
 
 
@@ -86,7 +90,9 @@ class _Host:
     actor: bytes
     stage: StageState
     link: Link | None = None
-    """The connection to the actor's worker, or None while it has none."""
+    """The connection to the actor's worker, or None while it has none. `link.serves` points back:
+    it is the actor's id, or b"" once that process is not the actor's worker any more.
+    """
     sent: int = 0
     """The worker has got all calls before this number."""
     done: int = 0
@@ -129,6 +135,7 @@ class Hosts(StageOwner):
         """Queue an actor's task. `index` is its stage if an earlier leader has opened one."""
         scheduler = self._scheduler
         digest = blake3(created.function).digest()
+        # The pickle's hash also serves as the id that stays the same in every run of the script.
         function = Function(digest, digest, created.function, created.name)
         name = wire.ACTOR_PREFIX + created.name
         stage = scheduler.open_stage(
@@ -194,6 +201,7 @@ class Hosts(StageOwner):
         Nothing is logged, because the next leader may need the actors.
         """
         for host in list(self._hosts.values()):
+            # `recorded` settles the tasks [0, 1) as if the log had their result already.
             self._scheduler.recorded(host.stage, 0, 1, 0, b"", self._scheduler.me)
 
     def feed(self, actor: bytes | None = None) -> None:
@@ -247,7 +255,8 @@ class Hosts(StageOwner):
         """Read the compacted calls that include call `number`, and continue the rebuild."""
         volume_store = self._record.volume_store
         calls = dict[int, Received]()
-        # Volumes index an actor's calls under this key, and keep them in `lists[actor]`.
+        # Volumes are indexed by ranges of (path, call number), so `may_have` can name volumes that
+        # lack the call. In a volume, `lists[actor]` has that actor's calls by number.
         for blob in volume_store.may_have((ACTOR_PATH + host.actor, number)):
             if number in (
                 volume_calls := (await volume_store.read(blob)).lists.get(host.actor, {})
@@ -290,6 +299,7 @@ class Hosts(StageOwner):
         """
         actor = self._actor_of(host)
         # The snapshot's blobs now belong to the record, and not to the actor's task (task 0).
+        # Deleting them later thus doesn't count as a loss for which the task must run again.
         self._record.adopt((host.stage.index, 0), [snapshot])
         # A snapshot is ignored if it is no newer, or if the worker is still repeating old calls
         # from volumes.
@@ -298,6 +308,7 @@ class Hosts(StageOwner):
             replaced = [actor.snapshot, *(call.arguments for call in calls)]
             self._actors.publish(ActorSaved(host.actor, host.done, snapshot), [snapshot])
             self._record.free(replaced)
+        # The worker has covered the calls that `save` waits for, so wake that method.
         if host.done >= host.save_at:
             host.save_at = 0
             self._scheduler.changed()

@@ -145,7 +145,9 @@ class Completions:
     def take(self, peer: PeerId, signed: Signed, exposure: int = 0) -> None:
         """Take in a signed batch from `peer`.
 
-        `exposure` has the flags for what the peer's tasks could reach outside the job.
+        `exposure` has the flags for what the peer's tasks could reach outside the job. They are
+        logged so that a later job with `--reuse` can judge the results.
+
         Raises BadSignature, CodecError or RefusedError if the batch is invalid, and FencedError if
         it was meant for a later leader.
         """
@@ -167,7 +169,8 @@ class Completions:
             raise RefusedError(
                 f"the helper has too many unacknowledged batches ({session.fetching})"
             )
-        # A repeated batch is only acknowledged again.
+        # `add` is false for a number that is there already. Such a repeated batch is only
+        # acknowledged again.
         if not session.received.add(completion.number, completion.number + 1):
             self._acknowledge(key, session)
             return
@@ -201,6 +204,7 @@ class Completions:
                 continue
             blob, size = EXCEPTION_BLOB.unpack(failure.exception)
             if size <= frames.BODY_BYTES_MAX:
+                # Describe the blob as a large result, so that it is fetched like one.
                 exception_range = ResultRange(
                     failure.stage, failure.function, lo, hi, lo, b"", blob, size, 0
                 )
@@ -239,6 +243,7 @@ class Completions:
     def _acknowledge(self, key: _SessionKey, session: _Session) -> None:
         """Acknowledge a session's batches: at once without a log, or else in `run`."""
         peer, session_number = key
+        # `keeps` is True if the job has a log.
         if self._scheduler.recorder.keeps:
             self._unacknowledged[key] = session
             self._wake.unpark_all()
@@ -252,7 +257,12 @@ class Completions:
     def _pass_on_result(
         self, peer: PeerId, result: ResultRange, body: Payload, stored: Stored | None, batch: _Batch
     ) -> None:
-        """Pass a result to the scheduler, or keep it until its tasks are declared again."""
+        """Pass a result to the scheduler, or keep it until its tasks are declared again.
+
+        `body` has the pickled values. `stored` names the blob that they came in, and is None if
+        they came in the batch. `result.segment` identifies the tasks' arguments, or is empty if the
+        helper did not name them.
+        """
         if self._must_await_declaration(result):
             batch.session.undeclared[batch.number] += 1
             self._undeclared.setdefault(result.stage, deque()).append(
@@ -275,6 +285,7 @@ class Completions:
             # replay. A result under the old id counts if the files that it used are the same.
             if replayer and replayer.files.excuses(stage, result.lo, result.function, body):
                 result = replace(result, function=scheduler.ledger.stage(stage).function)
+            # The gate passes the result on at once, or with `--verify` after it has been checked.
             scheduler.gate.helper_result(peer, batch.public_key, result, body, stored)
         except RefusedError as error:
             log.debug("a result from %s was refused: %s", short_id(peer), error)
@@ -369,6 +380,8 @@ class Completions:
 
     def _pass_on_failure(self, peer: PeerId, failure: TaskFailure, epoch: int) -> None:
         """Pass a failure to the scheduler, unless the task may have run with other arguments."""
+        # The scheduler takes failures in the form of a local worker's report. The first field and
+        # `final` describe that worker's bundle of tasks, and are only placeholders here.
         failed = wire.Failed(
             0,
             failure.index,
@@ -427,6 +440,7 @@ class Completions:
             stored = Stored(result.blob, result.size, 0, result.size, (peer, self._scheduler.me))
             self._on_fetched(peer, result.blob)
             self._pass_on_result(peer, result, body, stored, batch)
+        # `path` has pinned the blob against deletion. Its content has been read or linked by now.
         self._data.store.unpin(self._data.owner, result.blob)  # type: ignore[arg-type]
 
     def sweep(self) -> list[Arrival]:
@@ -448,6 +462,8 @@ class Completions:
                 waited_s = max(trio.current_time() - transfer.since_s, 1e-6)
                 self._rate_bounds[peer] = min(result.size, CHUNK_BYTES) / waited_s
             # A peer's transfers end in order, so each waits for the missing bytes of those before.
+            # `writer` exists while the blob is being downloaded, and `have` holds its finished
+            # chunks.
             writer = self._data.store.writing.get(BlobId(result.blob))
             pending_bytes[peer] += result.size - (writer.have.count * CHUNK_BYTES if writer else 0)
             work = TaskRange(result.stage, result.lo, result.hi)
@@ -465,6 +481,7 @@ class Completions:
                 result.lo, max(result.lo, result.hi)
             )
         except RefusedError:
+            # The stage is not open, but a replay may still open it.
             return self._must_await_declaration(result)
 
 

@@ -105,7 +105,9 @@ class Function(NamedTuple):
     key: bytes = b""
     """Hashes that the log keeps with the stage, by which `--reuse` or a replay recognizes it."""
     code: int = 0
-    """The value of `wire.Define.code`."""
+    """A hash that is equal for functions which differ only in captured values, or 0 if unknown.
+    Their tasks are expected to take about equally long.
+    """
 
 
 class StageOwner:
@@ -131,7 +133,8 @@ class StageOwner:
     ) -> bool:
         """Ask the process which tasks have equal arguments in the segments `old` and `new`.
 
-        The answer arrives later. Return False if the process can't be asked.
+        A replay asks this about a recorded segment and its new version. The answer arrives later,
+        under the question's `number`. Return False if the process can't be asked.
         """
         return False
 
@@ -197,7 +200,7 @@ class Dispatcher:
 
         ledger     which tasks exist, and which are settled
         runner     this machine's queue and workers; its `store` has the functions and arguments
-        recorder   writes events to the job's log, and does nothing if the job has none
+        recorder   writes events to the job's log; `recorder.keeps` is False if the job has none
         claims     which tasks each helper holds, according to its heartbeats
         granted    which tasks each helper was given, and so may report on
         reruns     the attempt numbers of tasks that run again because their machine was lost
@@ -294,7 +297,8 @@ class Dispatcher:
 
         `parent` is the stage and number of the task that opens it, or None for the script. `index`
         is given if the stage continues one from an earlier leader's record. `submitted` is True if
-        the stage holds submitted calls, and False for a `map`.
+        the stage holds submitted calls, and False for a `map`. `ordered` is True if the owner reads
+        the results in order.
         """
         size = payloads.size_of(function.body)
         stage = self.ledger.open_stage(name, ordered, options, function.same, size, parent, index)
@@ -384,6 +388,7 @@ class Dispatcher:
             # During a replay, a helper may have sent results before the script declared their tasks
             # again. Those results can be used from here on.
             self.hooks.redeclared(stage.index)
+            # `runnable` leaves out the tasks that are settled or still lack their arguments.
             ranges_to_queue = [
                 TaskRange(stage.index, *part)
                 for work in ranges_to_run
@@ -397,7 +402,8 @@ class Dispatcher:
         if ranges_to_queue:
             self.runner.push(ranges_to_queue, head=stage.parent is not None)
         self.tracer.changed(stage)
-        # If the local workers have taken every task, there is no point in waking the helpers.
+        # Helpers can take tasks that are queued, or that wait for a download (`fetches`). If the
+        # local workers have taken every task, there is no point in waking the helpers.
         if self.runner.queue.total or self.runner.fetches:
             self._wake_helpers()
         self.changed()
@@ -435,10 +441,12 @@ class Dispatcher:
         whose run of the script passed different arguments.
         """
         held_stage = self.runner.store.stages[self.ledger.stage(index).index]
+        # A segment is freed once all its tasks are settled, and there is then nothing to check.
         segment = held_stage.segments.at(task)
         if segment is None:
             return
         held_segment = held_stage.held[segment.first]
+        # A job without a log hashes no segments, and has had no earlier leader.
         if not (held_segment.digest or self.recorder.keeps):
             return
         # `self.recorder`, which writes the job's log, hashes large segments in the background. If
@@ -464,10 +472,10 @@ class Dispatcher:
     ) -> int:
         """Settle tasks [lo, hi) of stage `index` with results from `peer`.
 
-        `body` holds the results from task `first` on, and the dispatcher takes ownership of it.
-        `stored` names a blob that holds the same bytes, if there is one. Returns the number of
-        tasks that were not settled before. Raises RefusedError if the stage has another function or
-        no such tasks.
+        `function` is the `Function.same` of what the peer ran. `body` holds the results from task
+        `first` on, and the dispatcher takes ownership of it. `stored` names a blob that holds the
+        same bytes, if there is one. Returns the number of tasks that were not settled before.
+        Raises RefusedError if the stage has another function or no such tasks.
         """
         stage = self.ledger.stage(index)
         newly_settled = self.ledger.complete(index, function, lo, hi)
@@ -532,10 +540,7 @@ class Dispatcher:
     def compare(
         self, number: int, stage: StageState, first: int, count: int, old: bytes, new: bytes
     ) -> bool:
-        """Ask the stage's owner which tasks have equal arguments in the segments `old` and `new`.
-
-        The answer arrives later. Return False if the owner can't be asked.
-        """
+        """Pass a replay's question on to the stage's owner. See `StageOwner.compare`."""
         return self._owners[stage.index].compare(number, stage.index, first, count, old, new)
 
     def deliver(self, index: int, lo: int, hi: int, item: Item) -> None:
@@ -557,6 +562,7 @@ class Dispatcher:
         """
         stage = self.ledger.stage(index)
         self.tallies[peer].executed += 1
+        # `index` is the number of the stage, and `failure.index` is that of the task.
         should_retry = self.ledger.fail(index, function, failure.index, failure.kind)
         if should_retry is None:  # The task was settled already.
             return
@@ -570,6 +576,7 @@ class Dispatcher:
                 # A shell command compares its attempt number with its limit of retries. A worker's
                 # death uses up no retry, so count only the command's own failures.
                 attempt = stage.attempts.get(failure.index, 0)
+            # The retry will run under this attempt number.
             self.runner.store.stages[index].attempts[failure.index] = attempt
             self.runner.push([TaskRange(index, failure.index, failure.index + 1)], head=True)
             return
@@ -601,7 +608,7 @@ class Dispatcher:
         `by` is the peer that ran the tasks, if any.
         """
         self.tracer.changed(stage)
-        # This machine may still have the tasks in its queue or in a worker.
+        # Unless it has run them itself, this machine may still have the tasks queued or running.
         if by != self.me:
             self.runner.drop(stage.index, lo, hi)
         self.claims.settle(stage.index, lo, hi, by)
@@ -610,7 +617,8 @@ class Dispatcher:
             if stage.settled.covers(segment.first, segment.end):
                 self.argument_bytes -= segment.size
                 self._argument_memory -= held_stage.release(segment)
-        # Under an executor's `max_workers`, the end of one task lets another start.
+        # `queue.limits` has the stages that may run only so many tasks at once, as under an
+        # executor's `max_workers`. The end of one such task lets another start.
         if stage.index in self.runner.queue.limits and self.runner.queue:
             self.runner.slots.fill()
             self._wake_helpers()
@@ -662,6 +670,8 @@ class Dispatcher:
     def requeue_lost(self, now_s: float) -> list[TaskRange]:
         """Queue and return the unsettled tasks that no peer holds."""
         missing = {stage.index: self.ledger.missing(stage.index) for stage in self.ledger.live}
+        # A task without an outcome (`missing`) is lost unless a helper claims it, or the leader has
+        # it here or in transit.
         leader_tasks = by_stage(self.in_transit(), self.runner.held())
         requeued = [TaskRange(*lost) for lost in self.claims.sweep(missing, leader_tasks, now_s)]
         if requeued:

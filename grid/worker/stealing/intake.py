@@ -83,12 +83,15 @@ class GrantIntake:
         """
         self._verified = verified
         self.declarations: dict[int, Signed] = {}
+        """The current leader's declarations, by stage."""
         self.functions: dict[int, bytes] = {}
         """The hash that identifies each stage's function. A new leader that declares the same
         function gives the same hash, so these hashes are kept when the epoch changes.
         """
         self.chains = HeldChains()
+        """The chains of grants through which this peer got its tasks. Each ends with one to it."""
         self.leaders: deque[Leadership] = deque([(leader, epoch)], LEADERS_MAX)
+        """The latest (leader, epoch) pairs of the job. A valid chain begins with one of them."""
         self._job = job
         self._me = me
         self._runner = runner
@@ -146,8 +149,10 @@ class GrantIntake:
     async def accept(self, granter: PeerId, give: Give) -> tuple[Grant, list[TaskRange]]:
         """Check a grant and store its functions and segments. Return the grant and its ranges.
 
-        The caller queues the ranges. Raises RefusedError, BadSignature or CodecError if the grant
-        is invalid, and FencedError if the leader changes during the call.
+        `give` is the message that carries the signed grant, the declarations, and those functions
+        and segments that are small. The caller queues the ranges. Raises RefusedError, BadSignature
+        or CodecError if the grant is invalid, and FencedError if the leader changes during the
+        call.
         """
         self.accepting += 1
         try:
@@ -169,6 +174,8 @@ class GrantIntake:
                 )
             await self._declare(granter, signed, declaration, pickled_function)
         grant, works = check_grant(give.grant, granter, self._me, self._job, self._epoch)
+        # Each `ref` in `grant.segments` gives a segment's tasks and its hash (`blob`). The matching
+        # entry of `give.inline` has the segment's bytes, or is empty if they must be downloaded.
         if len(give.inline) != len(grant.segments):
             raise RefusedError(
                 f"the grant lists {len(grant.segments)} segments, "
@@ -186,21 +193,26 @@ class GrantIntake:
         self.chains.add(links)
         store = self._runner.store
         for ref, inline in zip(grant.segments, give.inline, strict=True):
+            # `ref.refs` are further blobs that the arguments refer to. A segment without bytes will
+            # be downloaded from the granter or the leader.
             segment = Segment(ref.first, ref.count, ref.size, ref.refs)
             store.hold(ref.stage, segment, inline or None, ref.blob, (granter, self._leader))
             self._inherited.discard((ref.stage, ref.first))
-        # Copy what the granter knows about the tasks. `HeldStage` explains these fields.
         stages = store.stages
+        # Copy what the granter knows about the tasks, first the attempt numbers of retried ones.
         for stage, task, attempt in grant.attempts:
             if stage in stages:
                 stages[stage].attempts[task] = attempt
+        # These tasks gave differing results under `--verify`, so workers watch them for the cause.
         for stage, lo, hi in grant.probed:
             if stage in stages and lo < hi:
                 probed = stages[stage].probed = stages[stage].probed or RangeSet()
                 probed.add(lo, hi)
+        # The granter has measured this time per task.
         for stage, pace_us in grant.pace_us:
             if stage in stages:
                 stages[stage].pace.hint(pace_us / 1e6)
+        # Tasks that came here because this machine has their data may not be stolen for a while.
         for work in works if grant.stay_ms else ():
             if work.stage in stages:
                 stages[work.stage].stays_until_s = trio.current_time() + grant.stay_ms / 1e3
@@ -225,6 +237,8 @@ class GrantIntake:
         if function.body is None:
             path = await self._data.path(digest, declaration.function_size, [granter, self._leader])
             function.body = payloads.whole_file(str(path), owned=False)
+        # The pickle of one function may differ between runs of the script. `same` is then an id
+        # that stays equal, and it is empty if the pickle's hash will do.
         function_id = declaration.same or digest
         if self.functions.get(stage, function_id) != function_id:
             await self._replace(stage, 0, limits.TASKS_MAX)
@@ -232,6 +246,7 @@ class GrantIntake:
         self._check_epoch(declaration.epoch)
         if self.functions.get(stage, function_id) != function_id:
             store.stages.pop(stage, None)
+        # `add_stage` leaves a known stage as it is, so the new leader's values are set afterwards.
         held_stage = store.add_stage(stage, declaration.options, function, declaration.name)
         held_stage.options = declaration.options
         held_stage.function = function
@@ -270,6 +285,7 @@ class GrantIntake:
         self._check_epoch(epoch)
 
     def _has_long_task(self, stage: int, segment: Segment) -> bool:
+        """Return True if a worker with tasks of `segment` runs one that isn't known to be short."""
         return any(
             _runs(worker, stage, segment.first, segment.end) and self._runner.may_last(worker)
             for worker in self._runner.workers

@@ -56,16 +56,20 @@ def plan_reads(
 ) -> dict[str, Statement]:
     """Return the statement to run for each of the `database_tables`. This runs as a task.
 
-    A table that the optimized query never reads gets no statement. Raises SqlError if the query is
-    invalid.
+    `tables` has all of the query's tables and views, including those of databases, under the same
+    keys. A table that the optimized query never reads gets no statement. Raises SqlError if the
+    query is invalid.
     """
     from grid.data.sql.language.checker import Checker
 
     def sample(key: str, name: str) -> list[str]:
         return _sample(database_tables[key], name) if key in database_tables else []
 
+    # The checker warns of doubtful SQL. The query is checked again once its databases have been
+    # read, so this check (not `is_final`) reports only what samples of the databases show.
     check = Checker(sample, is_final=False).check
     with local.scratch() as folder, session.explaining(query):
+        # `SPLIT` holds DataFusion's settings for a plan whose parts may run in different processes.
         context = session.open_session(folder, session.SPLIT)
         markers = {key: f"grid_database_{number}" for number, key in enumerate(database_tables)}
         # The plan labels each scan with the registered name of the scanned files. Register each
@@ -79,6 +83,7 @@ def plan_reads(
             for key, table in tables.items()
             if key not in database_tables and not table.view
         }
+        # Planning reads no rows, so the footers of the Parquet files are enough.
         paths = local.footers(files_of(file_tables), folder)
         catalog.register(context, file_tables, paths, folder)
         session.register_views(context, tables, check=check)
@@ -118,6 +123,7 @@ def _warn_of_text_order(plan: str, database_tables: Mapping[str, Described]) -> 
     database. For example, the text '2 days' is greater than '10 days'.
     """
     for table in database_tables.values():
+        # `why_text` has a sentence for each such column, which says why we read it as text.
         for name, why in table.empty.why_text.items():
             column = rf"\.{re.escape(name)}"
             if re.search(
@@ -176,6 +182,7 @@ class _StatementWriter:
         if scans and all(" projection=[" in scan.display() for scan in scans):
             needed_names = {name for scan in scans for _, name in scan.to_variant().projection()}
             columns = {name: column for name, column in columns.items() if name in needed_names}
+        # A column's `selected` is its SQL in a SELECT list, and its `kind` is its Arrow type.
         selected = ", ".join(column.selected for column in columns.values())
         sql = f"SELECT {selected or 1} FROM {self.table.name}"
         filters_by_scan = [scan.to_variant().filters() for scan in scans]
@@ -203,6 +210,8 @@ class _StatementWriter:
         """Return the SQL for `expression` if it is a column on which the database may filter.
         Otherwise return an empty string.
         """
+        # `compared` is the column's SQL in a WHERE clause. It is empty if the database compares the
+        # column's values differently from DataFusion.
         return (
             self.table.columns[expression.to_variant().name()].compared
             if expression.variant_name() == "Column"
