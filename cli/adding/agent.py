@@ -100,11 +100,11 @@ def _login_variables() -> dict[str, str]:
     return dict(json.loads(line)) if line.startswith('{"') else {}
 
 
-def _is_release(release: str, since_s: float, *program: str | Path) -> bool:
-    """Return whether a `grid` program is `release`, with no file changed after time `since_s`."""
+def _is_release(release_hash: str, since_s: float, *program: str | Path) -> bool:
+    """Return whether a `grid` program has `release_hash`, and no file changed after `since_s`."""
     # `grid add --identify` prints the release's hash and the time of its files' latest change.
     program_release, _, changed_s = _run_for_last_line(*program, "add", "--identify").partition(" ")
-    return program_release == release and float(changed_s) <= since_s
+    return program_release == release_hash and float(changed_s) <= since_s
 
 
 def _run_grid(python: str, env: Mapping[str, str], *words: str, stdin: str = "") -> None:
@@ -156,7 +156,7 @@ def _start(home: Home, options: JoinOptions, invite: str) -> None:
         tell("note", text=f"its peer won't start again after a reboot, because {no_service_reason}")
 
 
-def _update(home: Home, options: JoinOptions, release: str) -> str:
+def _update(home: Home, options: JoinOptions, release_hash: str) -> str:
     """Bring the running peer to this release and these settings, and return the outcome.
 
     The peer keeps its variables, such as PATH and CUDA_VISIBLE_DEVICES. Raises ControlError.
@@ -169,7 +169,7 @@ def _update(home: Home, options: JoinOptions, release: str) -> str:
     # If the user has reinstalled peergrid since the peer started, the files on disk are new but the
     # peer still runs the old code. The lock file's time is that of the peer's start.
     is_current = python == sys.executable or _is_release(
-        release, lock.stat().st_mtime, python, "-P", "-m", "cli"
+        release_hash, lock.stat().st_mtime, python, "-P", "-m", "cli"
     )
     # `settle` fills in the saved settings, so empty options give the present ones.
     new_settings, old_settings = (
@@ -190,7 +190,7 @@ def _update(home: Home, options: JoinOptions, release: str) -> str:
             _run_grid(python, env, "join", start_flag)
         message = f"{error.message}. It was not upgraded, and its earlier peer is running"
         raise ControlError(error.code, message, error.hint) from None
-    _activate_release(release)
+    _activate_release(release_hash)
     # 3. Change the settings. A peer that can't start with them returns to its old ones by itself.
     if not has_same_settings:
         _run_grid(
@@ -206,15 +206,15 @@ def _saved_settings(options: JoinOptions) -> dict[str, Any]:
     return {name: getattr(options, name) for name in SAVED}
 
 
-def _is_used(release: Path) -> bool:
+def _is_used(release_folder: Path) -> bool:
     """Return whether any machine's link leads to this release, or another process runs it."""
     references = [str(link.resolve()) for link in LINKS.glob("*")]
     other_processes = (each for each in psutil.process_iter(["cmdline"]) if each.pid != os.getpid())
     references += [word for each in other_processes for word in each.info["cmdline"] or ()]
-    return any(release.name in each for each in references)
+    return any(release_folder.name in each for each in references)
 
 
-def _activate_release(release: str) -> None:
+def _activate_release(release_hash: str) -> None:
     """Make `grid` run this release on this machine, and remove the release that it ran before."""
     # 1. Point this machine's link at the new release. Delete the old release if `grid add`
     # installed it and nothing uses it.
@@ -238,7 +238,7 @@ def _activate_release(release: str) -> None:
     # 2. Install the launcher as ~/.local/bin/grid.
     is_ours = launcher.exists() and launcher.read_bytes() == LAUNCHER
     # The user's own `grid` stays if it is this release. Any other is kept as `grid.before`.
-    if not (is_ours or _is_release(release, float("inf"), launcher)):
+    if not (is_ours or _is_release(release_hash, float("inf"), launcher)):
         launcher.parent.mkdir(parents=True, exist_ok=True)
         with suppress(FileNotFoundError):
             launcher.rename(launcher.with_name("grid.before"))

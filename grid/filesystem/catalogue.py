@@ -372,7 +372,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         """
         conflicts = 0
         for key, entry in self.table.entries():
-            seen_by_other = [covers(other.clock, [file.dot]) for file, _, _ in origins(entry)]
+            seen_by_other = [covers(other.clock, [origin.dot]) for origin, _, _ in origins(entry)]
             # `other` can't have removed files that it never saw, or a block that it still has.
             if not any(seen_by_other) or other.blocks.get(key) == entry:
                 continue
@@ -408,19 +408,19 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         whole_blocks = []
         entries_to_expand = []
         for key, entry in other.table.entries():
-            new_files = [
-                file for file, _, _ in origins(entry) if not covers(self.clock, [file.dot])
+            new_origins = [
+                origin for origin, _, _ in origins(entry) if not covers(self.clock, [origin.dot])
             ]
-            for file in new_files:
-                self._add_holders(other.contents[file.blob])
+            for origin in new_origins:
+                self._add_holders(other.contents[origin.blob])
             # The paths in a less trusted peer's block must be checked, so it is never taken whole.
             if (
                 not keep
-                and len(new_files) == len(origins(entry))
+                and len(new_origins) == len(origins(entry))
                 and self._lacks_folder_of(key, entry)
             ):
                 whole_blocks.append((key, entry))
-            elif new_files:
+            elif new_origins:
                 entries_to_expand.append((key, entry))
         for key, entry in whole_blocks:
             self.table.link(key, entry)

@@ -314,11 +314,11 @@ class FileService:
             ]
             # `standings` has the other replicas' views of the catalogue's Raft group. This peer
             # counts as a member while any view lists it, or while none of them has a leader.
-            is_member = not standings or any(
-                peers.me in peers_of(each.members) for each in standings
+            is_in_group = not standings or any(
+                peers.me in peers_of(standing.members) for standing in standings
             )
             # `last_usage` is None only in the first pass, so each note is sent at most once.
-            if last_usage is None and is_member and standings:
+            if last_usage is None and is_in_group and standings:
                 await note(
                     "handing over the catalogue of grid://. If the other machines can't reach "
                     f"each other without this one, this step ends after about {STALLED_S:.0f} s"
@@ -332,7 +332,7 @@ class FileService:
                 last_progress_s = trio.current_time()
             if (
                 not other_statuses
-                or not (is_member or health.only_here)
+                or not (is_in_group or health.only_here)
                 or trio.current_time() - last_progress_s > STALLED_S
             ):
                 return health.only_here, not other_statuses

@@ -98,7 +98,7 @@ class RaftLoop:
     def __init__(
         self,
         raft: Raft,
-        first: list[fx.Effect],
+        first_effects: list[fx.Effect],
         journal: Journal,
         batch: Batch,
         post: Post,
@@ -106,7 +106,7 @@ class RaftLoop:
     ) -> None:
         """Prepare to drive `raft`.
 
-        `first` holds the effects that were produced when `raft` was created. `journal` is the
+        `first_effects` were produced when `raft` was created. `journal` is the
         member's log on disk, and `post` sends a message to a peer. `batch` holds the application's
         events, which the member will propose as log entries while it leads. Those events are
         not the events that the loop feeds to the state machine.
@@ -119,7 +119,7 @@ class RaftLoop:
         self.led_term = raft.log.last_term
         """The latest term that is known to have had a leader."""
         self.delays = Delays()
-        self._first_effects = first
+        self._first_effects = first_effects
         self._stickiness = Stickiness(raft)
         self._journal = journal
         self._batch = batch
@@ -210,10 +210,10 @@ class RaftLoop:
         """Count a reply towards the lease. Its delay matters only if the lease depends on it, so
         that one slow follower doesn't lengthen the timeouts of all.
         """
-        until_s = self.raft.quorum_until_s()
+        old_lease_end_s = self.raft.quorum_until_s()
         self.raft.heard(sender, reply, now_s)
         # The lease depended on this reply if the reply has extended it, or came after its end.
-        if self.raft.quorum_until_s() > until_s or now_s >= until_s:
+        if self.raft.quorum_until_s() > old_lease_end_s or now_s >= old_lease_end_s:
             self.delays.saw(now_s - reply.sent_us / 1e6, now_s)
 
     async def _send_pulses(self) -> None:

@@ -394,8 +394,8 @@ class Replica:
         """Return for how long the member on `peer` may be silent from now on without being lost."""
         now_s = self._clock()
         promises_s = [
-            progress.promised_s - now_s
-            for node, progress in self.raft.progress.items()
+            follower.promised_s - now_s
+            for node, follower in self.raft.progress.items()
             if node.peer == peer
         ]
         return max([ELECTION_S + self.raft.grace_s, *promises_s])

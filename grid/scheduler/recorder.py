@@ -615,12 +615,12 @@ class EventRecorder(Recorder):
                 self._task_blobs[task[0]][task[1]] = rest
             self._blob_count -= len(stored) - len(rest)
 
-    def succeed(self, first: PeerId, epoch: int) -> list[Leadership]:
+    def succeed(self, first_leader: PeerId, epoch: int) -> list[Leadership]:
         """Record that this peer leads the job in `epoch` (a numbered term of leadership).
 
-        Return the leaders that the log listed before. `first` is the peer that led epoch 1.
+        Return the leaders that the log listed before. `first_leader` led epoch 1.
         """
-        leaders = recorded_leaders(self._replica, first)
+        leaders = recorded_leaders(self._replica, first_leader)
         if (self._me, epoch) not in leaders:
             self._append(
                 Noted("leaders", codec.encode([*leaders, (self._me, epoch)][-LEADERS_MAX:]))
@@ -765,10 +765,10 @@ class EventRecorder(Recorder):
 
     async def _gather(self) -> None:
         """If the head of the queue needs a blob, wait briefly for more events to share it."""
-        first = self._queue[0]
-        if isinstance(first, _Unstored):
+        head = self._queue[0]
+        if isinstance(head, _Unstored):
             wait_s = min(max(GATHER_S, GATHER_PER_STORE * self._store_s), GATHER_S_MAX)
-            with trio.move_on_at(first.since_s + wait_s):
+            with trio.move_on_at(head.since_s + wait_s):
                 while self._queue and self._gathering:
                     await self._wake.park()
 
@@ -785,8 +785,8 @@ class EventRecorder(Recorder):
     async def _resolve_head(self) -> None:
         """Do the hashing or storing for which the first event in the queue is waiting."""
         async with self._storing:
-            if self._queue and isinstance(first := self._queue[0], _Unhashed):
-                self._queue[0] = await self._hash(first)
+            if self._queue and isinstance(head := self._queue[0], _Unhashed):
+                self._queue[0] = await self._hash(head)
             elif self._queue and isinstance(self._queue[0], _Unstored):
                 await self._store_batch()
             elif self._queue and isinstance(self._queue[0], _Uncopied):
@@ -906,11 +906,13 @@ class _Unstored:
 _PLACEHOLDERS: Final = (_Unstored, _Unhashed, _Uncopied)
 
 
-def recorded_leaders(replica: Replica, first: PeerId) -> list[Leadership]:
-    """Return the job's leaders according to its log. `first` is the peer that led epoch 1."""
+def recorded_leaders(replica: Replica, first_leader: PeerId) -> list[Leadership]:
+    """Return the job's leaders according to its log. `first_leader` led epoch 1."""
     noted = replica.job_state.notes.get("leaders")
     try:
-        return codec.decode(noted, list[Leadership])[-LEADERS_MAX:] if noted else [(first, 1)]
+        return (
+            codec.decode(noted, list[Leadership])[-LEADERS_MAX:] if noted else [(first_leader, 1)]
+        )
     # A malformed note from an earlier leader must not keep this peer from announcing the job.
     except codec.CodecError:
         return []

@@ -56,12 +56,12 @@ _FUTURE_VALUE = "grid.api.pickling.placeholders", "load_value"
 class Judge:
     """Pairs the stages of one run of a script with those of the earlier job."""
 
-    def __init__(self, known: Book, sources: Sources, fetch: Callable[[Data], bytes | None]):
-        """`known` describes the earlier job, and `sources` compares the two jobs' Python files.
+    def __init__(self, earlier_book: Book, sources: Sources, fetch: Callable[[Data], bytes | None]):
+        """`earlier_book` describes the earlier job. `sources` compares the two jobs' Python files.
 
         `fetch` returns the bytes of one of the earlier job's segments, or None if they are lost.
         """
-        self.book = known
+        self.book = earlier_book
         self.sources = sources
         self.fetch = fetch
         self.commands: tuple[Callable[[Any], Hashable], Callable[[Any], bool]] | None = None
@@ -72,7 +72,7 @@ class Judge:
         """
         self._unpaired: dict[str, list[book.Stage]] = {}
         """The earlier job's stages that have not been paired yet, by name."""
-        for stage in known.earlier.stages:
+        for stage in earlier_book.earlier.stages:
             self._unpaired.setdefault(stage.name, []).append(stage)
         self._lock = threading.Lock()
 
@@ -197,9 +197,9 @@ class Pairing:
             first += count
         failed_tasks = self._failed_tasks
         self._failed_tasks = ()
-        source = self._source.index if self._source else -1
+        source_index = self._source.index if self._source else -1
         return msgspec.msgpack.encode(
-            Verdict(source, self._is_vouched, tuple(judgements), failed_tasks)
+            Verdict(source_index, self._is_vouched, tuple(judgements), failed_tasks)
         )
 
     def _judge_segment(self, first: int, count: int, parts: Sequence[wire.Buffer]) -> Segment:
@@ -225,21 +225,21 @@ class Pairing:
 
     def _judge_reach(self, reach: Reach) -> Segment:
         """Judge the calls that have this reach, apart from the values of their arguments."""
-        files = self._judge.sources.follow(reach)
-        is_confined = reach.is_confined(names_of(files))
+        module_files = self._judge.sources.follow(reach)
+        is_confined = reach.is_confined(names_of(module_files))
         # A reused call would not repeat its effect on an actor, so not even vouching allows it.
         if not is_confined and self._judge.book.earlier.has_actors and _may_call_actor(reach):
             return Segment(book.ACTOR)
         if self._is_vouched:
             return Segment("", is_confined, is_seeded=False)
-        doubt = self._describe_change(reach, files, is_confined)
+        doubt = self._describe_change(reach, module_files, is_confined)
         # A call that is not confined may use its random seed through any library.
         return Segment(doubt, is_confined, reach.is_seeded or not is_confined)
 
-    def _describe_change(self, reach: Reach, files: list[Any], is_confined: bool) -> str:
+    def _describe_change(self, reach: Reach, module_files: list[Any], is_confined: bool) -> str:
         """Return why calls with this reach differ from the earlier stage's, or "".
 
-        `files` are the job's own modules that the calls may import. The checks cover, in order:
+        `module_files` are the job's own modules that the calls may import. The checks cover:
 
         1. Changes that affect every call, such as other packages (`Book.changed`).
         2. Code. A confined call can be affected by nothing else, so its checks end here.
@@ -250,14 +250,14 @@ class Pairing:
         earlier_book = self._judge.book
         sources = self._judge.sources
         earlier_key = Key.read(self._source.key)
-        is_opaque = reach.is_opaque(names_of(files))
+        is_opaque = reach.is_opaque(names_of(module_files))
         if earlier_book.changed:
             return earlier_book.changed
         # The calls can reach changed code: a module that they import, any of the script's
         # definitions if they are dynamic, or any module if they are opaque. The last test finds
         # `grid.context().job`, which differs in each job.
         if (
-            sources.any_changed(files)
+            sources.any_changed(module_files)
             or (reach.is_dynamic and earlier_key.script != self._key.script)
             or (is_opaque and sources.has_changed_modules)
             or {"context", "job"} <= reach.attributes
@@ -285,9 +285,9 @@ class Pairing:
     ) -> tuple[tuple[int, int, int], ...]:
         """Match a segment's tasks with earlier tasks that had the same arguments.
 
-        Each returned (lo, hi, source) matches the tasks [lo, hi) with the earlier tasks from
-        `source` on. A task's random seed depends on its position, so with `is_seeded`, it matches
-        only the earlier task at the same position.
+        Each returned (lo, hi, earlier_lo) matches the tasks [lo, hi) with the earlier tasks from
+        `earlier_lo` on. A task's random seed depends on its position, so with `is_seeded`, it
+        matches only the earlier task at the same position.
         """
         # Index the earlier tasks by their arguments, on first use.
         if not self._key_by_task:
@@ -298,17 +298,17 @@ class Pairing:
         runs: list[tuple[int, int, int]] = []
         for task, key in enumerate(self._item_keys(data) if self._key_by_task else (), first):
             # Prefer the earlier task at the same position, or else the next with these arguments.
-            source = task
+            earlier_task = task
             if self._key_by_task.get(task) != key:
                 if is_seeded or not self._tasks_by_key.get(key):
                     continue
-                source = self._tasks_by_key[key].popleft()
-            # Extend the last run if both the task and its source directly follow it.
-            lo, hi, source_lo = runs[-1] if runs else (0, -1, 0)
-            if hi == task and source_lo - lo == source - task:
-                runs[-1] = (lo, task + 1, source_lo)
+                earlier_task = self._tasks_by_key[key].popleft()
+            # Extend the last run if both the task and its match directly follow it.
+            lo, hi, earlier_lo = runs[-1] if runs else (0, -1, 0)
+            if hi == task and earlier_lo - lo == earlier_task - task:
+                runs[-1] = (lo, task + 1, earlier_lo)
             else:
-                runs.append((task, task + 1, source))
+                runs.append((task, task + 1, earlier_task))
         return tuple(runs)
 
     def _item_keys(self, data: bytes) -> Iterator[Hashable]:

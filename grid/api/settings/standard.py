@@ -324,9 +324,11 @@ def _unpack_filters(packed: list[Any], _base: Any) -> list[Any]:
         with contextlib.suppress(ImportError, AttributeError):
             filters.append(pickle.loads(entry) if isinstance(entry, bytes) else entry)
     unpacked = []
-    for action, text, kind, *place in filters:
-        category = _ByName.of(kind) if kind.__module__ == "__main__" else kind
-        unpacked.append((action, text, category, *place))
+    for action, text, sent_category, *module_and_line in filters:
+        category = (
+            _ByName.of(sent_category) if sent_category.__module__ == "__main__" else sent_category
+        )
+        unpacked.append((action, text, category, *module_and_line))
     return unpacked
 
 

@@ -139,13 +139,13 @@ class Commands:
             await self._submit_detached(call)
             return
         with _submission_errors():
-            # `accept` stores the job's files, pinned under the name `pins`, and signs its
+            # `accept` stores the job's files, pinned under the name `pin_owner`, and signs its
             # description (the spec). `found` then creates the job's Raft group.
-            pins = f"submit:{secrets.token_hex(8)}"
-            spec, signed, blobs, key = await self.submissions.accept(
-                call.params["submission"], pins
+            pin_owner = f"submit:{secrets.token_hex(8)}"
+            spec, signed_spec, blobs, env_key = await self.submissions.accept(
+                call.params["submission"], pin_owner
             )
-            job = await self.hosted.found(spec, signed, blobs, pins, key)
+            job = await self.hosted.found(spec, signed_spec, blobs, pin_owner, env_key)
         await call.event("accepted", Accepted(job.hex()))
         for note in self.submissions.notes(spec, call.params["submission"]):
             await call.note(note)
@@ -171,19 +171,19 @@ class Commands:
                 await call.event("copying", Copying(missing))
 
         submission = call.params["submission"]
-        pins = f"submit:{secrets.token_hex(8)}"
+        pin_owner = f"submit:{secrets.token_hex(8)}"
         script_machine = script_on(submission)
         queue = self.detaching.queue
         with _submission_errors():
-            spec, signed, blobs, key = await self.submissions.accept(
-                submission, pins, is_detached=True
+            spec, signed_spec, blobs, env_key = await self.submissions.accept(
+                submission, pin_owner, is_detached=True
             )
         # Until the steps are done, the queue of waiting jobs must neither move this one nor close
         # its replica. The id is computed from the spec, so that this holds from the moment that
         # `found` creates the job.
-        with queue.detaching(job_id(signed.payload)):
+        with queue.detaching(job_id(signed_spec.payload)):
             with _submission_errors():
-                job = await self.hosted.found(spec, signed, blobs, pins, key)
+                job = await self.hosted.found(spec, signed_spec, blobs, pin_owner, env_key)
             hosted_job = self.hosted.jobs.hosted.get(job)
             await call.event("submitted", Accepted(job.hex()))
             warning, reasons = await self.detaching.detach(

@@ -411,13 +411,13 @@ class JobState:
             parts = self._unfinished_parts(stage, lo, hi, event.turn)
             if not parts:
                 return
-        size = len(result) if isinstance(result, bytes) else 0
+        inline_size = len(result) if isinstance(result, bytes) else 0
         for part_lo, part_hi in parts:
             for row_lo, row_hi, turn in self._assign_turns(stage, lo, part_lo, part_hi, event.turn):
                 stage.results.record(
                     row_lo, row_hi, event.first, result, event.peer, event.elapsed_us, turn
                 )
-                self.inline_bytes += size
+                self.inline_bytes += inline_size
             self.tallies[event.peer] = self.tallies.get(event.peer, 0) + part_hi - part_lo
         # These are the blobs that the tasks themselves have stored, by offset from `lo`.
         for offset, blobs in event.blobs:
@@ -493,11 +493,13 @@ class JobState:
         turn_ranges = []
         if stage.lost is not None:
             for row in stage.lost.cut(start, end):
-                lost = stage.lost.read(row)
-                if start < lost.lo:
-                    turn_ranges.append((start, lost.lo, self._reserve_turns(lost.lo - start)))
-                turn_ranges.append((lost.lo, lost.hi, lost.turn))
-                start = lost.hi
+                lost_result = stage.lost.read(row)
+                if start < lost_result.lo:
+                    turn_ranges.append(
+                        (start, lost_result.lo, self._reserve_turns(lost_result.lo - start))
+                    )
+                turn_ranges.append((lost_result.lo, lost_result.hi, lost_result.turn))
+                start = lost_result.hi
         if start < end:
             turn_ranges.append((start, end, self._reserve_turns(end - start)))
         return turn_ranges
@@ -614,18 +616,18 @@ class JobState:
         """
         stage_ranges = [*event.parts, *((index, 0, limits.TASKS_MAX) for index in event.finished)]
         # Find all roots before any stage is removed, because `root_of` follows the parents.
-        parts = sorted(
+        rooted_ranges = sorted(
             (index, self.root_of(self.stages[index]), lo, hi)
             for index, lo, hi in stage_ranges
             if index in self.stages and 0 <= lo < hi <= limits.TASKS_MAX
         )
-        if not parts or not 0 <= event.size < NUMBER_MAX:
+        if not rooted_ranges or not 0 <= event.size < NUMBER_MAX:
             return
         compacted_history = self.compacted_history
         finished = {*event.finished}
-        compacted_history.add(event, [root for _, root, _, _ in parts])
-        dropped_parts = [(self.stages[index], lo, hi) for index, _, lo, hi in parts]
-        for (stage, lo, hi), (index, root, _, _) in zip(dropped_parts, parts, strict=True):
+        compacted_history.add(event, [root for _, root, _, _ in rooted_ranges])
+        dropped_parts = [(self.stages[index], lo, hi) for index, _, lo, hi in rooted_ranges]
+        for (stage, lo, hi), (index, root, _, _) in zip(dropped_parts, rooted_ranges, strict=True):
             room = FAILURES_KEPT_MAX - len(compacted_history.failures)
             failed = sorted(among(stage.failures, lo, hi))[:room]
             compacted_history.failures += [(root, stage.failures[task]) for task in failed]

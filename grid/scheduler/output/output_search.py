@@ -211,10 +211,14 @@ def submitted(place: Workspace) -> Submitted:
     through hard links, so their states are taken from the manifest.
     """
     states = changes.scan(place.setup.code)
-    placed = place.data.inputs.placed if place.data.inputs else {}
+    inputs_by_path = place.data.inputs.placed if place.data.inputs else {}
     for name, state in states.items():
-        if state.is_link and (file := placed.get(os.path.join(place.setup.code, name))):
-            states[name] = changes.State(stat.S_IFREG | mode_of(file), file.size, state.changed_ns)
+        if state.is_link and (
+            input_file := inputs_by_path.get(os.path.join(place.setup.code, name))
+        ):
+            states[name] = changes.State(
+                stat.S_IFREG | mode_of(input_file), input_file.size, state.changed_ns
+            )
     return states
 
 
