@@ -145,8 +145,13 @@ def _why_no_service(home: Home) -> str:
 
 
 def _start(home: Home, options: JoinOptions, invite: str) -> None:
-    """Start the peer, as a service if possible. Raises ControlError."""
+    """Start the peer, as a service if possible. Raises ControlError.
+
+    `invite` is "" if the host is a member already.
+    """
     no_service_reason = _why_no_service(home)
+    # `as_arguments` puts "-" in place of the invite, which is read from stdin. With
+    # `invites=NEVER`, the new peer doesn't print an invite of its own for further machines.
     words = [
         "-d" if no_service_reason else "--service",
         *as_arguments(replace(options, invite=invite, invites=NEVER)),
@@ -171,7 +176,8 @@ def _update(home: Home, options: JoinOptions, release_hash: str) -> str:
     is_current = python == sys.executable or _is_release(
         release_hash, lock.stat().st_mtime, python, "-P", "-m", "cli"
     )
-    # `settle` fills in the saved settings, so empty options give the present ones.
+    # `home.settle` completes options with the saved settings. Empty options thus give the peer's
+    # present settings.
     new_settings, old_settings = (
         _saved_settings(home.settle(each, save=False)) for each in (options, JoinOptions())
     )
@@ -262,7 +268,8 @@ def _enrol() -> str:
     Raises OSError, and ControlError if the host is in another grid, runs a newer release, or can't
     start its peer.
     """
-    # The orders name the grid, the new release, the peer's data folder (home) and its settings.
+    # The orders have the grid's id, the new release's hash, the peer's data folder (home) and its
+    # settings.
     orders = ask("orders")
     os.environ.update(_login_variables())
     home_path = orders["home"] or os.environ.get("GRID_HOME")
@@ -273,6 +280,7 @@ def _enrol() -> str:
     # which the user runs `grid add`.
     elif orders["account"] == account():
         return "skipped"
+    # `is_change` checks the settings as `grid set` does.
     options = SettingFlags(**orders["settings"]).checked(is_change=True)
     # This is the pair (membership, known addresses), or None if the host needs an invite. The file
     # `home.out` marks a membership that has ended.
@@ -308,6 +316,8 @@ def _enrol() -> str:
     if not stored_membership:
         ask("member", peer=identity_of(home).id.hex(), name=socket.gethostname())
     with Client.open(home.path) as client:
+        # Add the machines of `--trust` to those that the peer trusts. The answer has a warning if
+        # the host has no sandbox.
         if warning := client.ask(Trust, "trust", peers=options.trust).warning:
             tell("note", text=f"{warning}. For the remedy, type there: grid doctor")
     return outcome

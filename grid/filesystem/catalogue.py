@@ -113,6 +113,9 @@ Clock: TypeAlias = dict[bytes, int]
 class Catalogue(msgspec.Struct, array_like=True, dict=True):
     """The state of the catalogue. Its Raft snapshot consists of the encoded fields.
 
+    `files` and `blocks` are the entries of `table`, and are changed through it. `contents` has the
+    size and the holders of each blob. `outcomes` says how recent events ended, by their ids.
+
     `awaited` is empty unless this history was started without a majority of the previous Raft
     group. In that case the history is *unconfirmed*, and `awaited` lists the previous group's
     voters. A `Confirmed` event clears the list once those voters cannot continue a rival history.
@@ -184,6 +187,8 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         for content in write.contents:
             self._add_holders(content)
         files = dict(write.files)
+        # Only a file that defines an SQL view has a signature, and only a packed file has a part,
+        # which is its (offset, size) in the pack.
         signatures = dict(write.signatures)
         parts = write.parts if isinstance(write, WritePacked) else {}
         self.has_packs |= isinstance(write, WritePacked)
@@ -193,6 +198,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
             # One write must not use a path both as a file and as a folder.
             if blob not in self.contents or any(parent in files for parent in _parents(path)):
                 return Outcome(Errno.EINVAL, path)
+        # `cost` estimates the bytes that a path adds to the snapshot.
         growth = sum(cost(path) for path in files if self.table.get(path) is None)
         if self.table.bytes + growth > BYTES_MAX:
             return Outcome(Errno.ENFILE)
@@ -249,7 +255,8 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         if not source or not target or target.startswith(source + "/"):
             return Outcome(Errno.EINVAL, target)
         fault = self._obstacle(target, rename.overwrite)
-        # `_obstacle` assumes that a file is written, so its answer is adjusted for a folder.
+        # `_obstacle` assumes that a file is written, so its answer is adjusted for a folder. A
+        # folder may replace another only if both `overwrite` and `replace` are set.
         is_onto_folder = not is_file and fault == Errno.EISDIR
         if is_onto_folder and not rename.overwrite:
             fault = Errno.EEXIST
@@ -285,6 +292,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         self.contents[content.blob] = replace(record, holders=holders[-HOLDERS_MAX:])
 
     def _place(self, placed: Placed) -> None:
+        """Record that a peer has gained or lost copies of blobs."""
         for blob in placed.gained:
             if record := self.contents.get(blob):
                 self._add_holders(replace(record, holders=(placed.peer,)))
@@ -322,6 +330,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         self.has_packs |= bool(other.blocks)
         if _claims_future_entries(other.clock, dot):
             return self._quarantine(other, dot)
+        # `WORKER` means that the sender may not submit jobs, so its merge must destroy no file.
         return Outcome(files=self._merge(other, dot, keep=piece.source is Source.WORKER))
 
     def _quarantine(self, other: Catalogue, dot: Dot) -> Outcome:
@@ -355,7 +364,8 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         """Apply the changes that `other` has made since the two histories split. Return the number
         of conflicting paths.
 
-        If `keep` is true, files that `other` has removed or replaced are moved to `CONFLICTS`.
+        `keep` is true if `other` comes from a less trusted peer. Files that it has removed or
+        replaced are then kept in `CONFLICTS`.
 
         The outcome is decided file by file. To save time, a block is passed over if both sides
         have it, and is handled as a whole if only one side has its folder.
@@ -380,7 +390,8 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
             if not keep and all(seen_by_other) and other._lacks_folder_of(key, entry):
                 self.table.unlink_block(key)
                 continue
-            # Comparing with the other side's block first saves a lookup for each unchanged file.
+            # `neighbours` gives the files of the other side's block around `key`. Comparing with
+            # those first saves a lookup for each unchanged file.
             their_block_files = dict(other.table.neighbours(key))
             # With `keep`, a file that is already in `CONFLICTS` stays where it is.
             for path, our_file in files_of(key, entry):

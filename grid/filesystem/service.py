@@ -113,8 +113,9 @@ class FileService:
         """
         match request:
             case file_requests.List(path, depth, cursor):
-                # `ask` returns None if no reachable peer knows of a catalogue. The listing is then
-                # empty, and is marked as stale if too few members answered to be sure.
+                # `stale=False` asks for the leader's answer. `ask` returns None if no reachable
+                # peer knows of a catalogue. The listing is then empty, and is marked as possibly
+                # out of date (`stale`) if too few members answered to be sure.
                 page = await self.node.catalogue.ask(
                     List(stale=False, path=path, depth=depth, cursor=bytes.fromhex(cursor)), Page
                 ) or Page(stale=not self.node.catalogue.is_conclusive)
@@ -134,9 +135,11 @@ class FileService:
                 return str(staging.give(data_path, into) if data_path == range_path else data_path)
             case file_requests.Write(files, overwrite):
                 self._check_role(job)
+                # `files` pairs each path in grid:// with the name of a staged file. Small files may
+                # share one staged file, a *pack*, and `parts` then gives their places in it.
                 parts = request.parts if isinstance(request, file_requests.WritePacked) else None
                 with ExitStack() as stack:
-                    # Small files may share one staged file, a pack, which must be taken only once.
+                    # A pack is named several times, but must be taken only once.
                     names = dict.fromkeys(name for _, name in files)
                     staged_paths = {
                         name: stack.enter_context(staging.taking(name)) for name in names
@@ -166,7 +169,7 @@ class FileService:
         member is known to be running but can't be reached.
         """
         peers = self.node.peers
-        self._check_role(b"")
+        self._check_role(b"")  # The job id b"" stands for this machine's user.
         # Find out afresh which members are *cut off*: they are running, but can't be reached.
         await peers.members.test()
         if peers.cut_off():
@@ -197,6 +200,8 @@ class FileService:
         number = local.get(outcome.errno, outcome.errno)
         text = REASONS.get(number) or os.strerror(number)
         if number == errno.EAGAIN:
+            # The catalogue split off without a majority, so it can't promise that a name is free.
+            # `explain` names the absent machines, and advises `IF_LOST` unless one is running.
             text = "an unreachable machine may have a file of this name. "
             text += self.node.peers.explain(IF_LOST)
         if number == errno.ENOTSUP:
@@ -312,8 +317,9 @@ class FileService:
                 for status in other_statuses
                 if status.standing is not None and status.standing.leader
             ]
-            # `standings` has the other replicas' views of the catalogue's Raft group. This peer
-            # counts as a member while any view lists it, or while none of them has a leader.
+            # `standings` has the other replicas' views of the catalogue's Raft group, if they know
+            # a leader. This peer counts as in the group while any view lists it, or there is no
+            # view.
             is_in_group = not standings or any(
                 peers.me in peers_of(standing.members) for standing in standings
             )

@@ -64,10 +64,12 @@ KERNEL_MIN: Final = (5, 9)
 report when the last process that uses a filter has ended.
 """
 NARROW, WIDE = "narrow", "wide"
-"""The two messages that come with a filter's listener."""
+"""The kinds of message that hand a listener to the fork server. They say which filter it is for."""
 AT_START, LATER = "at start", "later"
-"""The two requests for the wide filter. Before the user's code runs, a process has started no
-program. Later, a program that it has started would lack the filter, so the fork server may refuse.
+"""The kinds of message that ask for permission to install the wide filter.
+
+`AT_START` is sent before any of the user's code has run, and is always granted. `LATER` is refused
+while a program that the process has started may be running, because that would lack the filter.
 """
 CHECK_FLAGS: Final = os.O_WRONLY | os.O_APPEND | os.O_ASYNC | os.O_NOCTTY | os.O_NOFOLLOW
 """No program opens a file with these flags. `was_interrupted` uses such a call to ask the fork
@@ -163,10 +165,12 @@ def is_supported() -> bool:
     return any(succeeded)
 
 
-# ---- in a worker or the driver ----
+# ---- in a worker or the script's process ----
 
 _connection: socket.socket | None = None
+"""The socket to the fork server, or None if this process can't install further filters."""
 _watched = Watched()
+"""This process's description, which is sent with each message."""
 _is_wide = _was_interrupted = False
 
 
@@ -231,7 +235,8 @@ def widen(request: str = LATER) -> bool:
     """
     global _is_wide
     if not _is_wide and _connection is not None:
-        # Only the narrow filter's listener knows what has happened to its calls.
+        # Ask now, so that `_was_interrupted` keeps the answer. The fork server's record of the
+        # narrow filter's calls ends with its listener.
         was_interrupted()
         ours, theirs = socket.socketpair()
         with contextlib.suppress(OSError), ours, theirs:
@@ -291,9 +296,9 @@ def _install(connection: socket.socket, kind: str, flags: int) -> bool:
 def _instructions(abi: Abi, is_wide: bool) -> _Program:
     """Return a filter's BPF program.
 
-    It allows all calls of a foreign architecture. It then compares the call's number with each one
-    in `abi.calls`, and skips that call's rule unless they are equal. Every rule ends the program,
-    with `_NOTIFY` (pause the call) or `_ALLOW`.
+    It allows all calls of an architecture other than `abi.audit`, which is ours. It then compares
+    the call's number with each one in `abi.calls`, and skips that call's rule unless they are
+    equal. Every rule ends the program, with `_NOTIFY` (pause the call) or `_ALLOW`.
     """
     program = [(_LOAD, 0, 0, _ARCHITECTURE_AT), (_EQUAL, 1, 0, abi.audit), _ALLOW]
     program.append((_LOAD, 0, 0, _NUMBER_AT))
@@ -314,6 +319,7 @@ def _rule(call: Call, is_wide: bool) -> _Program:
         # Pause an `open` that has a flag of `_WRITING`, and none of `_NOT_KEEPING`.
         tests = (_ANY_BIT, 2, 0, _NOT_KEEPING), (_ANY_BIT, 0, 1, _WRITING)
         return [load_flags, *tests, _NOTIFY, _ALLOW]
+    # These calls reach a file's content without a descriptor, as `execve` and `truncate` do.
     if call.purpose == USE:
         return [_NOTIFY if is_wide else _ALLOW]
     # The remaining calls matter only for merging a task's changes, so the script isn't paused.

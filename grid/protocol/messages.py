@@ -57,6 +57,7 @@ Ranges: TypeAlias = tuple[Range, ...]
 """Sorted, half-open ranges (lo, hi) of task numbers or stage numbers."""
 
 Position: TypeAlias = Annotated[int, msgspec.Meta(ge=-1, le=1 << 62)]
+"""An index, offset, count or size. Where a field allows it, -1 means "none"."""
 
 
 # ---- gossip ----
@@ -103,7 +104,7 @@ class LoneFailure(Announcement, tag=3, frozen=True):
     """The announcement of a failure that was reached without the majority of the job's replicas.
 
     It is sent only to peers with the feature `MINORITY_FAILURES`. Any other peer would let it end
-    the job's healthy histories.
+    the job on its healthy branches too.
     """
 
 
@@ -321,7 +322,9 @@ class Nothing(Message, tag=12, frozen=True):
     pause_ms: int = 0
     """The time that a leader wants the receiver to wait between requests, if many are idle."""
     away_ms: int = 0
-    """The time for which a leader with many helpers wants the receiver to ask its neighbours."""
+    """The time for which the receiver should steal only from its neighbours, and not from the
+    leader. A leader with many helpers sets this to get fewer requests.
+    """
 
 
 class GrantTaken(Message, tag=13, frozen=True):
@@ -393,8 +396,9 @@ class Completed(Message, tag=20, frozen=True):
 
     signed: Signed
     exposure: int = 1
-    """The flags that say what the helper's tasks could reach (`grid.ipc.reuse.book.OUTSIDE`). The
-    default is `UNREPORTED`, because earlier releases don't send this field.
+    """Bit flags for what the helper's tasks could reach outside the job, such as the network.
+    `--reuse` needs them (see `grid.ipc.reuse.book.OUTSIDE`). The default 1 is the flag
+    `UNREPORTED`, because earlier releases don't send this field.
     """
 
 
@@ -521,8 +525,10 @@ class TaskResume(Message, tag=150, frozen=True):
 
     job: bytes
     id: int
+    """The request's number, which the answer repeats."""
     stage: Position
     index: Position
+    """The task's number within `stage`."""
     runs: Annotated[bytes, msgspec.Meta(max_length=128)] = b""
     """The function's identifier and the name of the segment with which a helper runs the task."""
 
@@ -535,7 +541,7 @@ class TaskCheckpoint(Message, tag=151, frozen=True):
     stage: Position
     index: Position
     call: _Hash
-    """The value from the answer to `TaskResume`."""
+    """The digest `TaskSaved.call`, copied from the answer to `TaskResume`."""
     count: Position
     """The number of checkpoints that the task has saved, including those of earlier attempts."""
     blob: _Hash
@@ -575,7 +581,8 @@ Ordered: TypeAlias = (
 class UseHub(Message, tag=100, frozen=True):
     """A leader's offer to a helper to exchange their messages through the peer `hub`.
 
-    A hub combines the messages of several helpers, so that the leader receives fewer.
+    A hub combines the messages of several helpers, so that the leader receives fewer. Messages
+    are wrapped in a `Numbered`, which is encrypted as a `Letter`. Letters travel in a `Bundle`.
     """
 
     session: int
@@ -1062,6 +1069,7 @@ class Parts(Message, tag=161, frozen=True):
     """The state of each wanted part on the sender's machine, as one byte."""
 
     states: bytes
+    """Each byte is `ABSENT`, `CACHED` (readable, but may be evicted) or `KEPT`."""
     is_leaving: bool
 
 
@@ -1073,8 +1081,9 @@ class Adopt(Message, tag=162, frozen=True):
     lineage: Lineage
     """The proof that the receiver may answer for the job, if the sender has the job's record."""
     age_s: codec.Time
-    """The part of the job's retention period that has passed."""
+    """The seconds of the job's retention period that have passed."""
     is_fetched: bool
+    """True if a user has already downloaded the job's result."""
     parts: Annotated[tuple[SizedBlob, ...], msgspec.Meta(max_length=PARTS_ADOPTED_MAX)]
     """The name and the size of each part."""
     sources: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=PARTS_ADOPTED_MAX)]

@@ -141,6 +141,8 @@ class RaftLoop:
         On the leader itself, return whether a majority has answered it within the election timeout.
         """
         raft = self.raft
+        # `quorum_until_s()` is the end of a leader's lease, and `promised_s` is the end of a
+        # follower's promise. A follower starts an election up to `ELECTION_SPREAD_S` after that.
         if raft.role is Role.LEADER:
             return self._clock() < raft.quorum_until_s()
         return raft.leader is not None and self._clock() < raft.promised_s + ELECTION_SPREAD_S
@@ -157,9 +159,11 @@ class RaftLoop:
             # The sender's silence from now on is deliberate, and must not count as a delay.
             self.delays.excuse(sender)
             if sender == raft.leader and raft.grace_s:
-                # If the chosen successor fails, the next election need not wait for a grace period.
+                # Replace this member's promise by one without a grace period, so that an election
+                # starts sooner if the leader's chosen successor fails.
                 raft.promise(now_s, 0.0)
-            # The successor's request for a vote may have overtaken this message, and been held.
+            # The successor's request for a vote may have overtaken this message. `_stickiness` has
+            # then held it back, because the old leader still seemed to lead.
             if held_vote_request := self._stickiness.release(sender):
                 self.push(held_vote_request)
             return
@@ -192,6 +196,7 @@ class RaftLoop:
     def _answer_at_once(self, leader: NodeId, message: AppendEntries, now_s: float) -> None:
         """Answer a pulse, or a heartbeat that would otherwise wait for a slow round."""
         raft = self.raft
+        # Adopt the leader's grace period if it is longer than this member's own.
         self.delays.lengthen(message.grace_ms / 1000, now_s)
         is_held_up = not message.entries and now_s - self._round_began_s > SLOW_ROUND_S
         if (is_held_up or is_pulse(message)) and self._is_working(now_s):
@@ -219,7 +224,8 @@ class RaftLoop:
     async def _send_pulses(self) -> None:
         raft = self.raft
         while True:
-            # `progress` is empty unless this member leads and has followers.
+            # `raft.progress` has the leader's record of each follower, and is empty on other
+            # members.
             if not raft.progress:
                 await self._until_leading.park()
             await next_tick(HEARTBEAT_S)
@@ -297,6 +303,7 @@ class RaftLoop:
         elif isinstance(effect, fx.WakeAt):
             self._wake_s = effect.time_s
         else:
+            # Announce any stepping down, unless the cause is that a majority has stopped answering.
             if isinstance(effect, fx.SteppedDown) and effect.why is not fx.Why.LOST_QUORUM:
                 for node in self.raft.log.config.members:
                     if node != self.raft.node:
@@ -345,6 +352,7 @@ class RaftLoop:
         for _ in range(min(len(self._inbox), ROUND_EVENTS_MAX)):
             event, size = self._inbox.popleft()
             self._inbox_bytes -= size
+            # `admits` withholds a rival's messages while the present leader's claim still holds.
             if not isinstance(event, fx.Receive) or self._stickiness.admits(event, now_s):
                 effects += self.raft.handle(event, now_s)
         if now_s >= self._wake_s:

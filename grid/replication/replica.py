@@ -207,8 +207,9 @@ class Replica:
         self.is_cancelled = False
         """True if a user has asked this peer to cancel the job, and was allowed to."""
         self.resumed_at: Position | None = None
-        """If this peer has opened this branch after a restart or a suspension, this is the parent's
-        `position`. The job may have failed while the machine was off.
+        """The parent branch's `position`, if this peer has opened this branch after a restart or a
+        suspension. The job may have failed while the machine was off, and that failed history can't
+        include this branch. `position` therefore reports this value for the time being.
         """
         self.resigned_term = 0
         """The latest term in which `resign` was called."""
@@ -260,9 +261,10 @@ class Replica:
         """The version of `branch` that is shown to other peers.
 
         A new branch is provisional, and its output is held back until the branch is confirmed. That
-        happens when most of the old branch's voters have joined it, or after a timeout. For a
-        branch that may be confirmed, the field `Branch.shown` of the returned copy is set to say
-        that users may have seen its output.
+        happens when most of the old branch's voters have joined it, or after a timeout.
+
+        `Branch.shown` is the depth of the last branch, this one or an ancestor, whose output users
+        may have seen. If this branch may be confirmed, the returned copy has its own depth there.
         """
         branch = self.info.branch
         if self.empty or not self._may_be_confirmed():
@@ -292,7 +294,8 @@ class Replica:
     def latest_notes(self) -> dict[str, bytes]:
         """Return the log's notes, including those that are not known here to be committed.
 
-        A replica that is opened applies no entry until it has a leader, which may be never.
+        A note is a value that a leader has stored for later leaders. The applied state may lack
+        some, because a reopened replica applies no entry until it has a leader, which may be never.
         """
         noted = (event for event in self._unapplied_events() if isinstance(event, events.Noted))
         return self.job_state.notes | {event.key: event.data for event in noted}
@@ -387,12 +390,14 @@ class Replica:
         return (
             raft.role is Role.LEADER
             and self._leading_term == raft.term
-            and self._clock() < raft.quorum_until_s()
+            and self._clock() < raft.quorum_until_s()  # This is the end of the lease.
         )
 
     def patience_s(self, peer: PeerId) -> float:
         """Return for how long the member on `peer` may be silent from now on without being lost."""
         now_s = self._clock()
+        # `raft.progress` has the leader's record of each follower, with the time until which that
+        # has promised to ignore candidates. `grace_s` lengthens timeouts on a slow grid.
         promises_s = [
             follower.promised_s - now_s
             for node, follower in self.raft.progress.items()
@@ -595,6 +600,7 @@ class Replica:
         # this peer lacks. The peer is barred from the job anyway, so the error can be ignored.
         with suppress(RefusedError):
             self.needs.add(self.spec, needs)
+        # `self.needs.own` has the features that this peer supports.
         if missing := [name for name in needs if name not in self.needs.own]:
             log.warning(
                 "job %s needs %s: update peergrid on this machine",

@@ -209,13 +209,14 @@ class Recorder:
     async def flushed(self, patient: bool = True) -> None:
         """Wait until all events so far are on the disks of a majority of the replicas.
 
-        Raises NotLeadingError if this peer has lost the leadership.
+        Unless `patient`, the log shortens its batching delay for them. Raises NotLeadingError if
+        this peer has lost the leadership.
         """
 
     def stage(self, stage: StageState, submitted: bool, key: bytes = b"") -> None:
         """Record a new stage. `submitted` is True for submitted calls, and False for a `map`.
 
-        `key` is `wire.Stage.key`.
+        `key` has the digests of what the stage depends on, by which `--reuse` recognizes it.
         """
 
     def exposed(self, peer: PeerId, stage: int, flags: int) -> None:
@@ -263,7 +264,7 @@ class Recorder:
     ) -> None:
         """Note a blob that a running task has stored on `peer`, to record it with the result.
 
-        `is_file` is as in `Stored`.
+        `task` is (stage, task number). `is_file` marks a large file that the task has written.
         """
 
     def note(self, key: str, data: bytes, is_urgent: bool = False) -> None:
@@ -318,6 +319,7 @@ class EventRecorder(Recorder):
         `spread` gets copies made of a task's file (see `CopyManager.spread`).
         """
         self.owner = owner_of(job)
+        """The name under which the blob store pins this job's blobs, so that they stay."""
         self.length = dict(replica.job_state.output_length)
         """The number of bytes recorded for stdout (key 1) and stderr (key 2)."""
         self.keep: Callable[[BlobSizes], Awaitable[None]] | None = None
@@ -366,7 +368,7 @@ class EventRecorder(Recorder):
         self.appended = 0
         """The number of events that this leader has recorded."""
         self.retirements = 0
-        """The number of times that this leader has made stages obsolete, by a checkpoint."""
+        """The number of checkpoints that this leader has recorded. Each makes stages obsolete."""
         self._proposed = 0
         """The number of `appended` events that have been proposed. The others are in `_queue`."""
         self._told: set[str] = set()
@@ -581,7 +583,8 @@ class EventRecorder(Recorder):
     def _has_room_for(self, blobs: list[Stored]) -> bool:
         """Return True if the log can name all files among the blobs of finished tasks.
 
-        In either case, this also adds the files to `self.files`, up to `FILES_NAMED_MAX`.
+        `stored` has already counted these files in `_file_count`. Whatever the answer, they are
+        added to `self.files`, up to `FILES_NAMED_MAX`.
         """
         files = [each for each in blobs if each.is_file]
         self.files += files[: max(0, FILES_NAMED_MAX - len(self.files))]
@@ -708,6 +711,7 @@ class EventRecorder(Recorder):
         self._task_blobs = {}
         self._blob_count = 0
         self._argument_bytes = 0
+        # Of the tasks' large files, only those that the checkpoint's state needs still count.
         self._file_count = event.files
         await self.shorten(event)
 
@@ -732,6 +736,8 @@ class EventRecorder(Recorder):
         of the log. A rival branch could reach a different outcome, so this method first waits until
         the branch is confirmed. Raises NotLeadingError if the leadership is lost, in which case the
         outcome may or may not have been committed.
+
+        `shown` is the leader's final summary of the job for `grid show`.
         """
         while self._replica.job_state.provisional is not None and not self.lost:
             await self._replica.progress.park()
@@ -848,7 +854,9 @@ class EventRecorder(Recorder):
                     self._store.root, total, "the job has used up its share of the store"
                 )
             if len(items) == 1 and isinstance(body := items[0].body, FileSlice) and body.whole:
-                # The bytes already are a whole file, so offer the store a link to that file.
+                # The bytes already are a whole file, so give the store a hard link to it. `shared`
+                # promises that the other links are only read, so the store needn't copy the file.
+                # It copies it anyway with `guard`, when an untrusted process may have it open.
                 name = Path(self._spool.link(body.file.path))
                 blob = bytes(
                     await self._store.adopt(

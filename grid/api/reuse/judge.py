@@ -94,7 +94,8 @@ class Judge:
                 return bytes(serialize.map_file(path)[data.offset : data.offset + data.size])
             return None
 
-        # Compare the files as they were submitted, and not the copy that the script may change.
+        # Compare the files as they were submitted (`base_snapshot`), and not the copy that the
+        # script may change (`code`).
         workdir, script = (
             os.path.join(setup.base_snapshot, os.path.relpath(path, setup.code))
             for path in (setup.workdir, setup.script)
@@ -105,12 +106,15 @@ class Judge:
 
     def pair(self, name: str, described: Described) -> Pairing:
         """Pair a new stage with an earlier one. No earlier stage is paired twice."""
+        # `kept` has the values of `--keep-results-of`.
         vouched_names = self.book.kept
         # In a batch job, `--keep-results-of` names programs, not functions. The whole stage then
         # counts as vouched for, and `item_of` checks each command's program.
         is_vouched = bool(vouched_names) if self.commands else book.is_named(name, vouched_names)
         with self._lock:
             unpaired = self._unpaired.get(name, [])
+            # A `Key` has digests of what a stage depends on: its `function`, all definitions in the
+            # `script`, the files written to the job's `folder`, and the `subfolders` created there.
             same_function = (
                 stage
                 for stage in unpaired
@@ -121,6 +125,7 @@ class Judge:
             source = next(iter(unpaired) if is_vouched else same_function, None)
             if source is not None:
                 unpaired.remove(source)
+        # `source` is the paired earlier stage, and "" stands for "no doubt".
         if source:
             doubt = ""
         elif unpaired:
@@ -154,7 +159,7 @@ class Pairing:
         """The reach of the function. That of each segment's arguments is added to it later."""
         # Settings often name libraries that tasks never use, as in a filter for their warnings.
         # A setting therefore counts only if it holds code, couldn't be analysed (`is_whole` is
-        # False), or refers to one of the job's own modules.
+        # False), or refers to one of the job's own modules, whose files `follow` returns.
         for outline in described.settings:
             if outline.codes or not outline.is_whole or judge.sources.follow(Reach([outline])):
                 self._reach.add_outline(outline)
@@ -177,6 +182,7 @@ class Pairing:
         """In a batch job, yield the earlier tasks whose command failed or whose result is lost."""
         if self._judge.commands is not None:
             _, has_failed = self._judge.commands
+            # A row covers the tasks [lo, hi), and its data begins with the result of task `first`.
             for row in source.results:
                 data = self._judge.fetch(row.data)
                 values = data and serialize.load_results(data)
@@ -225,12 +231,15 @@ class Pairing:
 
     def _judge_reach(self, reach: Reach) -> Segment:
         """Judge the calls that have this reach, apart from the values of their arguments."""
+        # `follow` finds the job's own modules that the calls may import, and extends `reach` by all
+        # that those modules mention.
         module_files = self._judge.sources.follow(reach)
         is_confined = reach.is_confined(names_of(module_files))
         # A reused call would not repeat its effect on an actor, so not even vouching allows it.
         if not is_confined and self._judge.book.earlier.has_actors and _may_call_actor(reach):
             return Segment(book.ACTOR)
         if self._is_vouched:
+            # There is no doubt, and calls may match at any position, whatever their seeds.
             return Segment("", is_confined, is_seeded=False)
         doubt = self._describe_change(reach, module_files, is_confined)
         # A call that is not confined may use its random seed through any library.
@@ -265,6 +274,8 @@ class Pairing:
             return book.FUNCTION
         if is_confined:
             return ""
+        # `has_changed_data` below means that an edited Python file isn't imported, and so may be
+        # read as data. `is_edited` counts any edit of a Python file, even of a comment.
         has_more_files = (
             earlier_book.has_more_files or earlier_key.subfolders != self._key.subfolders
         )
@@ -275,7 +286,8 @@ class Pairing:
             or (reach.reads_source and sources.is_edited)
         ):
             return book.FILES
-        # A changed command line matters only to calls that may read it.
+        # `inputs` is the doubt that the other files or the command line raise, or "". A changed
+        # command line matters only to calls that may read it.
         if earlier_book.inputs == book.ARGV and not (is_opaque or reach.reads_argv):
             return ""
         return earlier_book.inputs
@@ -331,7 +343,10 @@ class Pairing:
 
 
 def _may_call_actor(reach: Reach) -> bool:
-    """Return True if the calls mention actors, or may get a handle from unseen code or data."""
+    """Return True if the calls mention actors, or may get a handle from unseen code or data.
+
+    `has_stored` means that they get an object from `grid.put`, which may be of any class.
+    """
     names = reach.packages | reach.attributes
     return reach.is_dynamic or reach.has_stored or not names.isdisjoint(("actor", "actors"))
 

@@ -62,7 +62,9 @@ class Setting(NamedTuple):
     that a call to them marks the setting as changed.
     """
     pack: Converter = _unchanged
-    """Takes the calling process's value and baseline. Returns the form that is sent to workers."""
+    """Takes the calling process's value and baseline. Returns the form that is sent to workers,
+    or {} if there is nothing to send.
+    """
     unpack: Converter = _unchanged
     """Takes the form that was sent, and the worker's baseline. Returns the value to apply."""
     inherited: bool = False
@@ -199,6 +201,7 @@ def _pack_environment(value: Environment, base: Environment) -> Any:
 
 
 def _unpack_environment(packed: dict[str, Any], base: Environment) -> Environment:
+    """Undo `_pack_environment`, and give the locale variables values that work on this machine."""
     value = dict(base)
     for name, pieces in packed.items():
         key = os.fsencode(name)
@@ -219,8 +222,8 @@ def _read_folder() -> str | None:
 
 def _apply_folder(path: str | None) -> None:
     if path is not None:
-        # The script may have created this subfolder of the job's folder, so the worker's copy may
-        # lack it.
+        # `portable` returns a new object only for a path within the job's folders. The script may
+        # have created that subfolder, so the worker's copy may lack it.
         if paths.portable(path) is not path:
             os.makedirs(path, exist_ok=True)
         os.chdir(path)
@@ -386,6 +389,7 @@ def _pack_signals(value: _Handlers, base: _Handlers) -> _Handlers:
 
 def _apply_signals(value: _Handlers) -> None:
     for number, handler in value.items():
+        # None stands for a handler that C code has installed, which Python can't install again.
         if handler is not None and signal.getsignal(number) != handler:
             signal.signal(number, handler)
 
@@ -516,7 +520,8 @@ SYSTEM_SETTINGS: dict[str, Setting] = {
     "priority": Setting(
         lambda: os.getpriority(os.PRIO_PROCESS, 0),
         lambda value: os.setpriority(os.PRIO_PROCESS, 0, value),
-        # A peer's worker starts at a low priority, and may not raise it.
+        # These are nice values, so a larger one is a lower priority. A peer's worker starts with a
+        # positive one, and may not reduce it.
         unpack=lambda value, base: max(value, base) if base > 0 else value,
         inherited=True,
         sampled=True,
@@ -556,8 +561,9 @@ PYTHON_SETTINGS: dict[str, Setting] = {
     "warning hooks": Setting(
         warning_hooks.read,
         warning_hooks.apply,
-        # Earlier releases reject this setting's name. An empty dictionary is not sent, so the name
-        # appears only if the caller has, or once had, a hook.
+        # The value is True if the process intercepts warnings, as with its own `showwarning`. Its
+        # workers then send theirs to it, and have the value `FORWARDED`. Earlier releases reject
+        # this setting's name, so it is sent only if the caller has a hook or began with one.
         pack=lambda value, base: bool(value) if value or base in (True, FORWARDED) else {},
         unpack=lambda packed, _: FORWARDED if packed else False,
         polled=True,

@@ -103,7 +103,7 @@ class Commands:
     releases: Releases
     detaching: Detaching
     _early: dict[Download, JobId] = field(default_factory=dict, init=False)
-    """The open requests "download_early", and their jobs."""
+    """The running downloads of `download_early`, each with its job."""
 
     def declare(self, wiring: Wiring) -> None:
         """Handle the commands that start, follow and manage jobs."""
@@ -139,8 +139,9 @@ class Commands:
             await self._submit_detached(call)
             return
         with _submission_errors():
-            # `accept` stores the job's files, pinned under the name `pin_owner`, and signs its
-            # description (the spec). `found` then creates the job's Raft group.
+            # `accept` stores the job's files as `blobs`, pinned under the name `pin_owner`, and
+            # signs its description (the spec). `env_key` decrypts its environment variables.
+            # `found` then creates (founds) the job's Raft group.
             pin_owner = f"submit:{secrets.token_hex(8)}"
             spec, signed_spec, blobs, env_key = await self.submissions.accept(
                 call.params["submission"], pin_owner
@@ -184,6 +185,7 @@ class Commands:
         with queue.detaching(job_id(signed_spec.payload)):
             with _submission_errors():
                 job = await self.hosted.found(spec, signed_spec, blobs, pin_owner, env_key)
+            # This is this peer's record of the job, or None if it doesn't host the job.
             hosted_job = self.hosted.jobs.hosted.get(job)
             await call.event("submitted", Accepted(job.hex()))
             warning, reasons = await self.detaching.detach(
@@ -222,9 +224,10 @@ class Commands:
                 "warning: with --script-on any, another owner's machine may lead this job, and no "
                 "check can stop that owner from cheating. To keep it here, use --replicas 1"
             ]
+        # The board has the newest announcement that this peer has heard about each job.
         entry = self.hosted.jobs.board.get(job)
         announced_leader = entry.leader if entry else None
-        # A job with a placement will move to the machine that this names, if it names one.
+        # A job with a placement will move to the machine `on`, which will then lead it.
         leader = PeerId(spec.placement.on) if spec.placement else announced_leader
         if not leader or self.queries.mesh.owner_of(leader) == spec.owner:
             return []
@@ -265,8 +268,9 @@ class Commands:
         """Stream a job's events, and then its outcome.
 
         `params` may have the starting positions "from_stdout", "from_stderr" and "from_print". If
-        its "prints" is false, the text that tasks print is omitted. The parameters "by" and "shown"
-        are described in the class `OutputStream`.
+        its "prints" is false, the text that tasks print is omitted: `OutputStream` skips a stream
+        whose position is -1. A command that resumes following also passes "by", the leader that
+        numbered the prints, and "shown", the hashes of the output that the user has seen.
         """
         stream = OutputStream(
             call,
@@ -316,8 +320,10 @@ class Commands:
             call, self.queries, job, stdout=0 if call.params.get("stdout") else -1
         ).to_end()
         files = await self._files(job, has_ended=True)
+        # The job counts as fetched once the command has also downloaded these files.
         self.owner_requests.result_sent(job, files)
         # The command is about to empty its staging folder, so nothing more may be put there.
+        # Cancelling `listing` keeps an early download from beginning further files.
         for download, download_job in self._early.items():
             if download_job == job:
                 download.listing.cancel()
@@ -334,7 +340,11 @@ class Commands:
         await snapshots.send_all(call, self.queries, job_in(call.params))
 
     async def _files(self, job: JobId, has_ended: bool) -> list[File]:
-        """Return the list of the job's output files, which may arrive in several parts."""
+        """Return the list of the job's output files, which may arrive in several parts.
+
+        Pass `has_ended` if the job is known to have ended. `ask` then rejects the empty answer of a
+        replica that has missed the end.
+        """
         files: list[File] = []
         for _ in range(FILE_PARTS_MAX):
             params = {"index": len(files), HAS_ENDED: has_ended or bool(files)}
@@ -446,6 +456,8 @@ class Commands:
         """Stream all known jobs, with a note if some may be missing. Return this owner's id."""
         job_list = self.job_list
         answered = list[PeerId]()
+        # `rows` appends to `answered` the other peers that sent complete lists. `room` lifts the
+        # limit on the rows' total size, and `rest` yields the archived jobs that `rows` lacks.
         rows = await job_list.rows(older=True, answered=answered, room=math.inf)
         for first in range(0, len(rows), BATCH_JOBS):
             await call.event("jobs", JobBatch(rows[first : first + BATCH_JOBS]))
@@ -473,6 +485,7 @@ class Commands:
         for peer in machines_in(description):
             name = self.presence.name(peer)
             id_ = peer.hex()
+            # Without a name for a machine, `presence.name` gives the start of its id.
             is_unnamed_here = name == id_[:8]
             description.names[id_] = remote_names.get(id_, name) if is_unnamed_here else name
         return description

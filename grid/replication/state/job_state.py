@@ -135,6 +135,9 @@ class JobState:
 
     def __init__(self) -> None:
         self.stages: dict[int, StageRecord] = {}
+        """The stages by index. A stage's `parent` is the (stage, task) that opened it, or None if
+        the script did. Its `blobs` are those that each of its tasks has stored, by task number.
+        """
         self.next_stage = 0
         """The index for the next new stage. It also counts the stages that have left `stages`."""
         self.output_length: dict[int, int] = dict.fromkeys(FDS, 0)
@@ -243,8 +246,7 @@ class JobState:
 
     def root_of(self, stage: StageRecord) -> int:
         """Return the index of the script's own stage from which `stage` descends."""
-        # `parent` is the (stage, task) that opened a stage. Requiring a lower index keeps an
-        # invalid log from causing an endless loop.
+        # Requiring a lower index keeps an invalid log from causing an endless loop.
         while stage.parent is not None and (parent_index := stage.parent[0]) < stage.index:
             if parent_index not in self.stages:
                 return parent_index
@@ -347,7 +349,8 @@ class JobState:
         overlapped = stage.segments.overlapping(lo, hi)
         if not overlapped:
             return
-        # 2. The overlapped segments span [first, last). Withdraw those tasks and their outcomes.
+        # 2. The overlapped segments span [first, last). Withdraw those tasks and their outcomes,
+        # and the turns that `stage.lost` keeps for those whose results were lost (see `_redo`).
         first = overlapped[0].lo
         last = overlapped[-1].hi
         stage.declared.remove(first, last)
@@ -385,7 +388,10 @@ class JobState:
     # ---- tasks ----
 
     def _done(self, event: events.RangeDone) -> None:
-        """Record a result for those of the event's tasks that have no outcome yet."""
+        """Record a result for those of the event's tasks that have no outcome yet.
+
+        `event.turn` is usually -1, which leaves the choice of turns to `_assign_turns`.
+        """
         stage = self.stages.get(event.stage)
         lo = event.lo
         hi = event.hi
@@ -457,7 +463,8 @@ class JobState:
         if stage.failed:
             parts = [gap for a, b in parts for gap in stage.failed.gaps(a, b)]
         if stage.cancelled_ranges:
-            # This is the exception above. `queues` means that the stage's results get turns.
+            # This is the exception above. `queues` is true if the stage's results get turns, which
+            # is the case for the unordered stages that the script itself has opened.
             if turn >= 0 and stage.queues:
                 for a, b in parts:
                     stage.cancelled_ranges.remove(a, b)
@@ -477,10 +484,11 @@ class JobState:
         For example, if only task 5 was lost and had turn 2, and the next free turn is 9, the tasks
         [4, 8) get [(4, 5, 9), (5, 6, 2), (6, 8, 10)].
         """
-        # Only the script's own unordered stages have turns. -1 means "no turn".
+        # This is `not stage.queues`: the stage's results get no turns, which -1 stands for.
         if stage.ordered or stage.parent is not None:
             return [(start, end, -1)]
-        # In the usual case no result was lost, and all the tasks get new turns.
+        # `stage.lost` keeps the old turns of lost results. Usually there are none, and all the
+        # tasks get new turns.
         if stage.lost is None and event_turn < 0:
             return [(start, end, self._reserve_turns(end - start))]
         # A replay dictates the turn. The bound leaves room to add task numbers within 64 bits.
@@ -601,8 +609,10 @@ class JobState:
                 index in kept_roots if stage.parent is None else stage.parent[0] in self.stages
             ):
                 dropped_parts.append((self.stages.pop(index), 0, limits.TASKS_MAX))
+        # `event.calls` is the range of the script's calls to actors that a replay will skip.
         self.actors.checkpointed(kept_roots, event.calls)
         self.compacted_history.keep_only(kept_roots)
+        # Loops are numbered in the script's order, so this keeps the answers from before this one.
         # The list is changed in place, because `_apply` holds its `append` method.
         self.answers[:] = [answer for answer in self.answers if answer.loop < event.loop]
         self._drop_tasks(dropped_parts)

@@ -46,7 +46,9 @@ if TYPE_CHECKING:
     from grid.worker.workspace import Workspace
 
 Submitted: TypeAlias = dict[str, changes.State]
-"""The state of each file that was submitted with the job, by name."""
+"""The state of each file that was submitted with the job, by name. A state begins with the fields
+(mode, size, changed_ns), where `changed_ns` is the mtime and not the ctime.
+"""
 LOOK_S: Final = 1.0
 """The interval between checks of the free inodes. The files are counted at most this often."""
 PAUSE_PER_COUNT: Final = 100
@@ -107,11 +109,12 @@ def left_in(
 ) -> list[Found]:
     """Return the files in `root` that differ from `before` or are `edited`, sorted by name.
 
-    `top` is an open file descriptor of `root`, and `mask` is the job's umask. Every file is added
-    to `tally`, but the returned list is capped to bound memory use. A job's output has one limit on
-    the number of files and another on the total length of their names. The list stops growing when
-    it reaches twice either limit. The surplus lets `within_limits` choose which files to keep. No
-    single folder contributes more files than the limit for the whole job.
+    `edited` names files that have changed but kept their size and time. `mask` is the job's umask.
+
+    Every file is added to `tally`, but the returned list is capped to bound memory use. The list
+    stops growing when it reaches twice either limit of `Tally`. The surplus lets `within_limits`
+    choose which files to keep. No single folder contributes more files than the limit for the whole
+    job.
     """
     runs: list[list[Found]] = [[]]
     listed = Tally()
@@ -207,8 +210,10 @@ def removed_from(top: int, before: Submitted) -> list[str]:
 def submitted(place: Workspace) -> Submitted:
     """Return the states of the files in the base snapshot.
 
-    The snapshot has links in place of some inputs. The script may have changed their targets
-    through hard links, so their states are taken from the manifest.
+    The snapshot is the folder `place.setup.code`. For some input files it has only a symbolic link
+    to the machine's extracted copy. The script may have edited that copy through a hard link, so
+    the original mode and size are taken from the job's list of inputs. The symbolic link itself
+    carries the original mtime.
     """
     states = changes.scan(place.setup.code)
     inputs_by_path = place.data.inputs.placed if place.data.inputs else {}
@@ -245,8 +250,9 @@ def _changed(
         if maybe_empty is not None and not name.startswith(f"{maybe_empty[0]}/"):
             yield maybe_empty
         maybe_empty = None
-        # If the script has changed the mode of an existing file, it meant exactly that mode, so the
-        # umask is not taken into account.
+        # Report the mode that the program asked for before the umask took bits away, such as 0o666
+        # for a file with 0o644. But if the script has changed the mode of an existing file, it
+        # meant exactly that mode.
         requested_mode = (
             mode if old is not None and old.mode != mode else umask.requested_mode(mode, mask)
         )
@@ -321,6 +327,8 @@ async def warn_of_limits(
 
 def _count(place: Workspace, root: Path) -> Tally:
     tally = Tally()
+    # The job watches which folders get listed. `announced_walk` tells it that these listings are
+    # the peer's and not a task's.
     with trees.announced_walk(place.folder, COUNTING), open_root(place, root) as top:
         for file in _changed(top, root, submitted(place), umask_of(place)):
             tally.add(file)
