@@ -39,7 +39,8 @@ class FileReport(Struct):
     bytes: int
     """Their total size, without copies."""
     wanted: int
-    """The number of copies that each file should have: 3, or fewer if fewer machines store files.
+    """The number of copies that each file should have: 3, or fewer if fewer running machines store
+    files.
     """
     under_replicated: int
     """The number of files that have copies on running machines, but fewer than that."""
@@ -52,7 +53,7 @@ class FileReport(Struct):
     leaving.
     """
     stale: bool
-    """True if the answer may be out of date, because most replicas of the catalogue are
+    """True if the answer may be out of date, as when most replicas of the catalogue are
     unreachable.
     """
     peers: list[Store]

@@ -63,17 +63,17 @@ class Verification(Struct):
     checked: Count | UnsetType = UNSET
     """The results on which a quorum agreed."""
     trusted: Count | UnsetType = UNSET
-    """The results that were used without a check."""
+    """The results of trusted machines that were used without a check."""
     own: Count | UnsetType = UNSET
     """The results that could not be compared, and were computed on the leader or on the owner's
     machines.
     """
     varying: Count | UnsetType = UNSET
-    """The results that differed between runs, with no quorum for any."""
+    """The results that differed between runs, and were used unverified."""
     outvoted: Count | UnsetType = UNSET
     """The checked results for which some machine reported a different one."""
     runs: Count | UnsetType = UNSET
-    """The total number of runs of tasks."""
+    """The reported runs of tasks, including checks and failures."""
     quarantined: list[Hex] | UnsetType = UNSET
     """The ids of the machines that were quarantined."""
     failing: list[Failing] | UnsetType = UNSET
@@ -127,7 +127,7 @@ class Description(Struct):
     epoch: Count = 1
     """The job's current term of leadership, which each election raises."""
     leader: Hex = ""
-    """The id of the machine that runs or ran the script, or `""` while there is none."""
+    """The id of the job's current or last leader, or `""` while there is none."""
     replicas: list[Hex] = []
     """The ids of the machines that keep the job's log."""
     recovered: bool = False
@@ -163,7 +163,7 @@ class Description(Struct):
     in_place: str | UnsetType = UNSET
     """The folder in which a job with `--in-place` works."""
     left_out: dict[Hex, str] | UnsetType = UNSET
-    """Why each machine takes no part in a job with `--in-place`, by its id."""
+    """Why up to 64 machines take no part in a job with `--in-place`, by their ids."""
     after: list[EarlierJob] | UnsetType = UNSET
     """The jobs of `--after` and `--dependency`, and the earlier jobs whose files they pass on."""
     waits_for: list[Name] | UnsetType = UNSET
@@ -175,7 +175,7 @@ class Description(Struct):
     branch: Hex | UnsetType = UNSET
     """The id of the branch on which a recovered job continued."""
     uncopied_bytes: Count | UnsetType = UNSET
-    """The bytes of a running job that have no second copy yet."""
+    """The bytes of a running job that still wait to be copied, if there are any."""
     paused: str | UnsetType = UNSET
     """Why a running job is paused, if its machines have no room for more output files."""
     kept_until_s: Time | UnsetType = UNSET
@@ -231,7 +231,7 @@ class JobRow(Struct, kw_only=True):
     state: Name
     """`pending`, `running`, `finished`, `failed`, `cancelled` or `removed`."""
     leader: Hex
-    """The id of the machine that runs or ran the script, or `""` while there is none."""
+    """The id of the job's current or last leader, or `""` while there is none."""
     epoch: Count = 1
     """The job's current term of leadership, which each election raises."""
     submitted_s: Time
@@ -279,11 +279,13 @@ class JobRow(Struct, kw_only=True):
     reuses: Hash | UnsetType = UNSET
     """The id of the job that this one retries, or whose results it reuses."""
     place: Count | UnsetType = UNSET
-    """The place of a queued job among its owner's, from 1."""
+    """The place of a queued job among those of its owner that the answering machine keeps, from 1.
+    """
     wait_reason: Name | UnsetType = UNSET
-    """Why the job makes no progress, for people."""
+    """Why the job or some of its tasks make no progress, for people."""
     is_stuck: bool | UnsetType = UNSET
-    """True if the job can't continue until somebody acts, for example by adding a machine."""
+    """True if the job or some of its tasks wait for somebody to act, such as by adding a machine.
+    """
     left_s: Time | UnsetType = UNSET
     """The estimated time until its tasks have ended, once that can be told."""
 
@@ -333,7 +335,7 @@ class Forgotten(Struct):
     removed_from: list[Named]
     """The machines that deleted their copy."""
     kept_on: list[Holder]
-    """The machines that still have a copy."""
+    """The machines that still have a copy, or may have one and can't be reached."""
     waiting: list[Named] = []
     """The jobs that were waiting for this one's files, and now fail."""
 
@@ -346,7 +348,7 @@ class Holding(Struct):
     owner: str
     """The id of its owner."""
     slots: int
-    """The slots of its running tasks."""
+    """The slots that it has reserved or runs tasks in."""
     gpus: float
     """Their GPUs."""
     memory_bytes: int

@@ -96,7 +96,7 @@ class Machine(Named):
     is_draining: bool | None = None
     """True if it starts no more tasks because that time is near, or null if it doesn't say."""
     leads: list[str] = []
-    """The ids of up to eight running jobs that it leads."""
+    """The ids of up to eight unfinished jobs that it leads."""
     sandbox: bool | None = None
     """True if it has a sandbox."""
     allows_network: bool | None = None
@@ -127,7 +127,7 @@ class Update(Named):
     version: str
     """Its version of peergrid, or `""` if that is unknown."""
     missing: list[str]
-    """The features that other machines have and it lacks."""
+    """The features that other machines have and it is known to lack."""
     can_talk: bool
     """False if its version of the protocol is too old to connect to newer machines."""
     reason: str
@@ -193,7 +193,7 @@ class Rest(Struct):
     rests_because: str
     """Why the machine rests, for people, or `""` if it doesn't."""
     busy: int
-    """The slots in which tasks are still running."""
+    """The slots that are still in use."""
 
 
 class Offer(Struct):

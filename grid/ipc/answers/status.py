@@ -85,7 +85,7 @@ class Status(Struct):
     jobs: list[JobRow] = []
     """Up to 100 jobs: running, pending, then ended, each newest first."""
     jobs_known: int = 0
-    """The number of jobs that this machine knows, listed or not."""
+    """The number of jobs that this machine knows, including unlisted and removed ones."""
     alone: str = ""
     """Why this machine reaches no other member, or `""` if it reaches one or knows of none."""
     updates: list[Update] = []
