@@ -714,3 +714,38 @@ def test_initializer_reaches_a_module_that_only_a_later_function_imports(tmp_pat
         """
     library = "STATE = {}\ndef read(_): return STATE['n']"
     assert output(tmp_path, script, lib=library) == "{2}\n0\n" * 2
+
+
+@pytest.mark.parametrize("change", ["config.OPTIONS['n'] = 5", "config.OPTIONS = {'n': 5}"])
+@pytest.mark.parametrize("early", ["config, model", "config"])
+def test_module_from_before_grid_keeps_what_it_has_computed(tmp_path, early, change):
+    script = f"""
+        import {early}
+        import grid, model
+        {change}
+        print(*set(grid.map(model.read, range(4))))
+        """
+    model = (
+        "import config\nSTEP = config.OPTIONS['n']\ndef read(_): return STEP, config.OPTIONS['n']"
+    )
+    assert output(tmp_path, script, config="OPTIONS = {'n': 1}", model=model) == "(1, 5)\n"
+
+
+@pytest.mark.parametrize(
+    "imports",
+    [
+        "import both",
+        "config.OPTIONS['n'] = 2; import model; config.OPTIONS['n'] = 3",
+    ],
+)
+def test_number_that_tasks_compute_from_a_later_value_gets_a_warning(tmp_path, imports):
+    (tmp_path / "config.py").write_text("OPTIONS = {'n': 1}")
+    (tmp_path / "model.py").write_text("import config\nSTEP = config.OPTIONS['n']")
+    (tmp_path / "both.py").write_text("import config, model\nconfig.OPTIONS['n'] = 7")
+    script = f"""
+        import grid, config
+        {imports}
+        import model
+        grid.submit(lambda: model.STEP).result()
+        """
+    assert "in the script, but tasks have another value" in run(tmp_path, script).stderr

@@ -38,7 +38,7 @@ from typing import Any, Final, NamedTuple
 from grid.api.cache_names import is_cache_name
 from grid.api.call_types import SCALARS
 from grid.api.settings import contents, script_aliases
-from grid.api.settings.module_history import LATEST, Address, History, ImportLog
+from grid.api.settings.module_history import LATEST, UNOBSERVED, Address, History, ImportLog
 from grid.api.settings.module_snapshot import (
     Changes,
     Snapshot,
@@ -212,6 +212,9 @@ class AppliedChanges:
         # give it that value. Many modules share one entry of `imports`, which is read once.
         targets = dict(self.changes)
         for at_import in {id(each): each for each in self.history.imports.values()}.values():
+            for target in [each for each in at_import if at_import[each] is UNOBSERVED]:
+                if is_due(target):
+                    self._date(target, at_import)
             targets |= {target: None for target in at_import if at_import[target] is not LATEST}
         due_targets = list(filter(is_due, targets))
         due_origins = [origin for origin in self._copies if is_due(origin[0])]
@@ -229,6 +232,32 @@ class AppliedChanges:
                 self._update_originals(self._take_backups(differing))
                 for target in due_targets:
                     self._bind(target)
+
+    def _date(self, target: Target, at_import: Changes) -> None:
+        """Decide whether the script changed an `UNOBSERVED` value before it imported `grid`."""
+        checksum = self._snapshots[target[0]].checksums.get(target[1])
+        if checksum is not None and checksum.crc == self.history.crcs.get(target):
+            del at_import[target]
+        else:
+            at_import[target] = LATEST
+
+    def check_numbers(self, module: str) -> str:
+        """Return a warning if a change may have given a module other numbers than the caller's."""
+        latest = [
+            target
+            for target, value in self.history.imports.get(module, {}).items()
+            if value is LATEST and target in self.names and module_of(target[0]) != module
+        ]
+        for name, value in self._snapshots[module].values.items() if latest else ():
+            expected = self.history.numbers.get((module, name))
+            # Unlike `==`, this takes two NaNs for equal.
+            if expected is not None and repr(expected) != repr(value):
+                return (
+                    f"{module}.{name} is {expected} in the script, but tasks have another value. "
+                    "They import that module again, and may see a later change to "
+                    f"{'.'.join(latest[0])} there. If that matters, compute {name} in a function"
+                )
+        return ""
 
     def _references(self, copy: _Copy) -> list[Callable[[], Any]]:
         """Return the references to the objects that this worker's import put at a copy's origin."""

@@ -50,7 +50,11 @@ Imports: TypeAlias = dict[str, Changes]
 """For each module, the changes that had been made to the other modules when it was imported."""
 LATEST: Final = ...
 """A value in `Imports` that stands for the name's value at the time of the call."""
+UNOBSERVED: Final = NotImplemented
+"""A value in `Imports` for an object that the script may have changed before `import grid`.
 
+It counts as `LATEST` only if the worker's import gives the object other contents than it had then.
+"""
 
 READ_BYTES_MAX: Final = 16 << 20
 """All of a process's imports together read this much of its modules' values, in about 0.1 s. A
@@ -68,13 +72,20 @@ class History(NamedTuple):
     that import, as when a module has registered a class, so a worker applies these first.
     """
     crcs: dict[Target, int]
-    """The CRC that the value of each name among the origins had after its import."""
+    """The CRC that each name's value had after its import, for origins and `UNOBSERVED` names."""
+    numbers: Changes
+    """The numbers that the imports gave to the modules' names, as to `STEP` above.
+
+    `imports` can't always tell whether a change came before an import, and then says that it did. A
+    worker compares its own numbers with these, and warns if they differ.
+    """
 
 
-SentHistory: TypeAlias = tuple[bytes, dict[Target, int]]
-"""A pickle of the first three fields of a `History`, and its `crcs`. Those may depend on the job's
-folder, so they are kept apart from the pickle, which enters the keys of `--reuse`. Within that
-pickle, the origins are a pickle of their own, so that a worker can cache them.
+SentHistory: TypeAlias = tuple[bytes, dict[Target, int], Changes]
+"""A pickle of the first three fields of a `History`, and the other two. Those may depend on the
+job's folder or the time, so they are kept apart from the pickle, which enters the keys of
+`--reuse`. Within that pickle, the origins are a pickle of their own, so that a worker can cache
+them.
 """
 
 
@@ -158,7 +169,7 @@ class ImportLog:
                 if _is_plain(value) and not is_in_use and own.get(target, LATEST) is not value:
                     sent[target] = value
                 elif target in changes:
-                    sent[target] = LATEST
+                    sent[target] = UNOBSERVED if value is UNOBSERVED else LATEST
         return {module: sent_by_id[id(entry)] for module, entry in imports.items()}
 
     def early(self, changes: Changes, own: Changes) -> Changes:

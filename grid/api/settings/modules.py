@@ -35,7 +35,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.settings import compiled, contents
-from grid.api.settings.module_history import LATEST, History, ImportLog, SentHistory, origins_of
+from grid.api.settings.module_history import UNOBSERVED, History, ImportLog, SentHistory, origins_of
 from grid.api.settings.module_snapshot import (
     MISSING,
     QUICK_BYTES_MAX,
@@ -76,6 +76,8 @@ class Modules:
     def __init__(self) -> None:
         self.on_own_import: Any = None
         """An optional callback, which is called once one of the job's own modules is ready."""
+        self.warn: Callable[[str], None] = lambda text: None
+        """A callback by which a worker has the script print a warning."""
         self.changes_compiled = False
         """True once `capture` has found a change in a compiled module."""
         self.changes_in_place = False
@@ -176,6 +178,8 @@ class Modules:
             self._early.add(name)
         if self._applied is not None:
             self._applied.add(name)
+            if not is_reloaded and (warning := self._applied.check_numbers(name)):
+                self.warn(warning)
         # This records the `restype` and `argtypes` of the module's ctypes functions.
         PROTOTYPES.note(module, is_fresh)
         if self.on_own_import is not None:
@@ -313,7 +317,7 @@ class Modules:
         }
         # The script may have changed such an object before `import grid`, where we can't see it.
         unobserved = {
-            target: LATEST
+            target: UNOBSERVED
             for target, value in changes.items()
             if module_of(target[0]) in self._early and not is_constant(value)
         }
@@ -345,6 +349,16 @@ class Modules:
                     and snapshot.is_mutated(name)
                 ):
                     self.unsent.uncover(old)
+        for owner, name in unobserved:
+            if owner in self._imported and name in self._imported[owner].checksums:
+                crcs[owner, name] = self._imported[owner].checksums[name].crc
+        numbers = {
+            (module, name): value
+            for module, earlier_changes in imports.items()
+            if earlier_changes and module in self._imported
+            for name, value in self._imported[module].values.items()
+            if type(value) in (int, float) and (module, name) not in changes
+        }
         self.changes_in_place |= any(is_changed for _, is_changed in origins.values())
         # A task that makes calls of its own passes on its caller's history too.
         if self._applied is not None:
@@ -353,9 +367,8 @@ class Modules:
             for address, origin in self._applied.history.origins.items():
                 if address[0][0] not in self._imported:
                     origins.setdefault(address, origin)
-        return cloud_dumps(
-            (cloud_dumps(origins), imports, self._log.early(changes, set_up_values))
-        ), crcs
+        early = self._log.early(changes, set_up_values)
+        return cloud_dumps((cloud_dumps(origins), imports, early)), crcs, numbers
 
     def _assigned_early(self) -> Changes:
         """Return the constants that the script may have assigned before it imported `grid`.
@@ -481,10 +494,10 @@ class Modules:
         from grid.api.settings.applied_changes import AppliedChanges
 
         self._save_singletons([value for value, _ in self._singletons.values()])
-        record = History({}, {}, {}, {})
+        record = History({}, {}, {}, {}, {})
         if history is not None:
             origins, imports, before_imports = pickle.loads(history[0])
-            record = History(_load_origins(origins), imports, before_imports, crcs=history[1])
+            record = History(_load_origins(origins), imports, before_imports, *history[1:])
         # Unpickling the changes may import modules, which must find the values that they found in
         # the caller. `record.early` has the changes that the script made before an import (it is
         # unrelated to `_early`). They apply while we unpickle, and then give way to all changes.

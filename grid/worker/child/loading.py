@@ -90,6 +90,7 @@ class Loader:
         self._applied_states: States | None = {}
         """The settings that are applied to this process, or None if applying them has failed."""
         self._function_names: deque[str] = deque(maxlen=NAMES_KEPT)
+        MODULES.warn = lambda text: outside_writes.current.warn(text)
         self._threads = 0
         self._pool: object = None
         """The latest pool whose tasks have run here. It is None before any task, and () if only
