@@ -183,7 +183,9 @@ class Description(Struct):
     if it keeps the job, and otherwise of one that does.
     """
     failed_alone: bool | UnsetType = UNSET
-    """True if the job has failed without most of its replicas. It may still run on those."""
+    """True if the job has failed without most of its replicas. It may still run on those. The key
+    is absent if the only missing replica is the machine that detached the job.
+    """
     kept_on: list[Hex] | UnsetType = UNSET
     """The ids of the reachable machines that have some of an ended job's results."""
     unreachable_files: Count | UnsetType = UNSET

@@ -378,7 +378,9 @@ class JobAnswers:
             case "files":
                 return [], b""
         raise ControlError(
-            "not-leader", f"only the leader of job {short_id(hosted.job, 12)} can do that"
+            "not-leader",
+            f"only the leader of job {short_id(hosted.job, 12)} can do that",
+            "try again when the machine that runs its script can be reached (see: grid status)",
         )
 
     async def _poll(self, run: JobRun | None, known_job: KnownJob, params: QueryParams) -> Reply:
