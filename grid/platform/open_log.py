@@ -169,8 +169,8 @@ def origins(entries: Iterable[Entry]) -> dict[str, str]:
     seen_missing: set[str] = set()  # The script has seen that these files don't exist.
     removed: set[str] = set()  # No earlier version counts for anything at or below these paths.
     for kind, name, number in entries:
-        earlier_origin = origin_by_name.get(name)
-        if earlier_origin == SENT:
+        origin_so_far = origin_by_name.get(name)
+        if origin_so_far == SENT:
             continue
         if kind == REMOVED:
             removed.add(name)
@@ -178,7 +178,7 @@ def origins(entries: Iterable[Entry]) -> dict[str, str]:
             origin_by_name[name] = REPLACED
         # KEPT counts only for an empty or absent file, where an earlier version might have been.
         elif kind in (SENT, CONTINUED) or (
-            kind == KEPT and number <= 0 and earlier_origin != CONTINUED
+            kind == KEPT and number <= 0 and origin_so_far != CONTINUED
         ):
             origin_by_name[name] = kind
         # A lookup by a library (the number `BY_LIBRARY`) doesn't influence the script.
@@ -186,12 +186,12 @@ def origins(entries: Iterable[Entry]) -> dict[str, str]:
             seen_missing.add(name)
         # The script appends to a file that it found missing, and so would extend an earlier one.
         elif kind == APPENDED and (
-            name in seen_missing or (number == ABSENT and earlier_origin != REPLACED)
+            name in seen_missing or (number == ABSENT and origin_so_far != REPLACED)
         ):
             origin_by_name[name] = CONTINUED
         elif kind == REPLACED:
             # The new content may have been computed from the file, or depend on its absence.
-            is_derived = earlier_origin in (CONTINUED, KEPT) or name in seen_missing
+            is_derived = origin_so_far in (CONTINUED, KEPT) or name in seen_missing
             origin_by_name[name] = KEPT if is_derived else REPLACED
     return origin_by_name
 
