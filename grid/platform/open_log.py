@@ -34,16 +34,24 @@ Libraries routinely test whether a path exists before they write to it, so the j
 depend on the answer.
 """
 
+# The kinds of entry follow. An *earlier version* of a file is one of the same name that the process
+# doesn't have in its folder, such as the log.txt of an earlier run, which was not submitted.
+
 APPENDED: Final = "a"
 """The file was opened for appending. The number is the size that it had."""
 KEPT: Final = "k"
-"""The file was opened for writing in another way that keeps an existing file's content."""
+"""The file was opened for writing in another way that keeps an existing file's content, as with the
+mode "r+". The number is the size that it had. It is 0 if the entry only says that the file may
+build on an earlier version, as after merging a task's change that may have done so.
+"""
 READ_BACK: Final = "e"
 """The file was empty or absent when it was opened for both appending and reading. Nothing shows
 whether an empty file is read, so we assume that it was.
 """
 REPLACED: Final = "w"
-"""The file was overwritten, so its content doesn't depend on an earlier version."""
+"""The file was overwritten. Only the script's process logs this, when its Python code opens a file
+with a mode such as "w", or renames a file into place (see `grid.api.folders`).
+"""
 REMOVED: Final = "d"
 """The file or folder was missing when the job tried to remove it, so no earlier version counts."""
 READ: Final = "r"
@@ -63,9 +71,17 @@ LISTED: Final = "l"
 MATCHED: Final = "g"
 """Python listed the files that match the name, which is a pattern."""
 CONTINUED: Final = "c"
-"""The file's content belongs after that of an earlier version, although it was written whole."""
+"""The file's content belongs after that of an earlier version, although it was written whole.
+
+For example, a task appends so much to log.txt that the bytes arrive as a blob. The script's process
+has no log.txt, and creates it from the blob without an open for appending. It logs this instead.
+"""
 SENT: Final = "i"
-"""The file is an input that only some tasks have got."""
+"""The file is an input that was sent only to some tasks, and one of them has changed it.
+
+For example, one command of a batch job edits its item in/a.txt. The script's process never had that
+file. It logs this when it merges the edit, so that the file isn't taken for a new one.
+"""
 BEGAN: Final = "b"
 """The script's process has copied the job's folder. The number is the time of that, in ns."""
 
@@ -91,7 +107,8 @@ class Entry(NamedTuple):
 
 def kinds_of_open(flags: int, size: int) -> list[str]:
     """Return the kinds of entry for an `open` with these flags, of a file with this size."""
-    # There is nothing to merge if the call starts the file afresh, or only reads it.
+    # There is nothing to merge if the call starts the file afresh, or only reads it. The script's
+    # process logs `REPLACED` for the former by itself.
     if flags & (os.O_TRUNC | os.O_EXCL) or not flags & (os.O_ACCMODE | os.O_CREAT):
         return []
     if not flags & os.O_APPEND:
@@ -149,21 +166,26 @@ def read(log: str, remove: bool) -> Iterator[Entry]:
 
 
 def origins(entries: Iterable[Entry]) -> dict[str, str]:
-    """Return how the script's process got each file that its log names.
+    """Return, by name, what the script would have done to an earlier version of each file.
 
-    The question is what the script would have done to an *earlier version*, a file of the same name
-    that it didn't have in its folder. The answers reuse the constants for the kinds of entry:
+    `entries` are the log of the script's process. The answer for a file is called its *origin*.
+    Origins reuse four of the constants above, but an entry describes one event, whereas an origin
+    sums up all of a file's entries:
 
-    - `CONTINUED`: it would have extended that version. For example, it appended to a missing file.
-    - `KEPT`: the content may depend on that version in another way. For example, the script tried
-      to read the file, found nothing, and then wrote it.
+    - `CONTINUED`: the script would have extended the earlier version.
+    - `KEPT`: the file's content might have depended on that version in another way.
     - `REPLACED`: that version doesn't matter, because the script overwrote or removed it unseen.
-    - `SENT`: the file is an input. Later entries don't change this answer.
+    - `SENT`: the file is an input, so a task has seen the user's version. This origin is final.
 
-    For example, the entries `UNREAD` and then `REPLACED` for count.txt give `KEPT`: with an earlier
-    count.txt, the script might have written another number. `REPLACED` alone gives `REPLACED`.
+    For example:
 
-    Nothing is known of a file that the log doesn't name, because C code or a program wrote it.
+        the script                                entries             origin
+        appends to a missing file                 APPENDED            CONTINUED
+        opens a missing SQLite database           KEPT                KEPT
+        fails to read a file, and then writes it  UNREAD, REPLACED    KEPT
+        just writes a file                        REPLACED            REPLACED
+
+    A file is left out if its entries decide nothing, as when C code or a program overwrote it.
     """
     origin_by_name: dict[str, str] = {}
     seen_missing: set[str] = set()  # The script has seen that these files don't exist.
@@ -176,7 +198,9 @@ def origins(entries: Iterable[Entry]) -> dict[str, str]:
             removed.add(name)
         elif removed and _lies_in(name, removed):
             origin_by_name[name] = REPLACED
-        # KEPT counts only for an empty or absent file, where an earlier version might have been.
+        # The entries SENT and CONTINUED state the origin outright. So does KEPT if the file was
+        # absent or empty, or no size was logged (0), but it doesn't override the more precise
+        # CONTINUED. A file that had content was submitted or written before, and keeps its origin.
         elif kind in (SENT, CONTINUED) or (
             kind == KEPT and number <= 0 and origin_so_far != CONTINUED
         ):
@@ -184,7 +208,9 @@ def origins(entries: Iterable[Entry]) -> dict[str, str]:
         # A lookup by a library (the number `BY_LIBRARY`) doesn't influence the script.
         elif kind == UNREAD or (kind == SOUGHT and not number):
             seen_missing.add(name)
-        # The script appends to a file that it found missing, and so would extend an earlier one.
+        # The script appends to a file that it found missing, and so would extend an earlier
+        # version, unless it has overwritten that. Unlike for KEPT, the size 0 doesn't count here:
+        # it always means that the file existed, because it was submitted or created before.
         elif kind == APPENDED and (
             name in seen_missing or (number == ABSENT and origin_so_far != REPLACED)
         ):

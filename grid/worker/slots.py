@@ -84,8 +84,8 @@ class Runner(Protocol):
 
     - `busy` counts the job's slots in use, and `in_use` has all resources that its tasks hold.
     - `demands` lists its queued tasks. A `Demand` stands for `tasks` of them with equal `needs`, of
-      which `promised` have resources kept free. `feed` starts one task, or increments `promised` if
-      the task is not ready. It returns False if it can do neither.
+      which `promised` have resources kept free. `feed` starts a task and lowers `tasks`, or
+      increments `promised` if the task is not ready. It returns False if it can do neither.
     - `feed_ahead` gives busy workers their next batch of tasks in advance, and `recall_tasks` takes
       back unstarted tasks that wait behind a slow one.
     - `has_gpus_for` says whether a task can get its GPUs now, and `keeps_gpus` whether it may take
@@ -124,7 +124,20 @@ _Queued: TypeAlias = dict[Demand, Runner | Reservations]
 
 
 class Slots:
-    """The slots of this machine, and the runners of the jobs that compete for them."""
+    """The slots of this machine, and the runners of the jobs that compete for them.
+
+    There are five counts of available slots. In the example, 5 of 8 slots are in use, and one of
+    the other three is promised to job B.
+
+        count          meaning                                               example
+        working        all slots, in use or not; 0 while the machine rests   8
+        free           the slots that are not in use                         3
+        spare          `free` less the promised ones; 0 if held back         2
+        room.cpus      `free` less the promised ones, even if held back      2
+        open_to(job)   `spare` plus those promised or reserved to that job   3 for B, else 2
+
+    The last two decide whether to take on more work, so they are 0 while `draining`.
+    """
 
     def __init__(
         self,
@@ -332,7 +345,7 @@ class Slots:
         queued: _Queued = {}
         in_use: dict[Party, Resources] = {}
         free_slots = self.total
-        free_bytes = self.memory_bytes
+        free_bytes = self.memory_bytes  # `_next` ignores this if the machine has no memory limit.
         now_s = trio.current_time()
         for runner in self.runners:
             if self.rests_because:
@@ -348,6 +361,7 @@ class Slots:
             for each_demand in () if self.draining else runner.demands():
                 queued[each_demand] = runner
         if self.reservations.by_job:
+            # The counts above cover only tasks. The new ones cover the granted reservations too.
             free_slots, free_bytes = self._add_reservations(queued, in_use)
         bids = self._open_bids(queued, now_s)
         waiting = [*bids, *queued]
@@ -373,11 +387,12 @@ class Slots:
                 self.timed.set()
                 demand.promised += 1
             elif isinstance(handler := queued[demand], Reservations):
+                # If idle workers must first exit and free the GPUs, `grant` only promises the
+                # resources, and sets `demand.awaits_exits`. That promise is charged below.
                 handler.grant(demand, now_s)
-                # `grant` sets `awaits_exits` instead of granting if idle workers must first exit
-                # and free the GPUs.
                 if not demand.awaits_exits:
-                    # Other reservations may now have their turn, so the sharing begins again.
+                    # The grant changes which reservations compete: the owner's next one may now
+                    # do so. We therefore begin again, and step 1 counts this one as in use.
                     self._fill_again = True
                     return
             elif _guarded(handler, handler.feed, demand):
@@ -403,11 +418,13 @@ class Slots:
                 if amount := cpus if name == "cpus" else getattr(demand.needs, name):
                     turns.took(party, amount)
             if demand.awaits_exits:
-                # The winner waits for idle workers to exit and free its GPUs. Some of those may be
-                # free already, and no other task may take them meanwhile.
+                # `grant` or `feed` found that idle workers still hold GPUs that the winner needs.
+                # No other task may take a free GPU while those workers exit.
                 waiting = [each for each in waiting if not each.needs.gpus]
             elif demand.promised >= demand.tasks:
-                waiting.remove(demand)  # All of its tasks have started or have their promise.
+                # `feed` lowers `demand.tasks` with each start, so this means that every task has
+                # either started or got its promise.
+                waiting.remove(demand)
         self.meter.read(now_s, in_use)
         # A new task may allocate its declared memory before the next measurement, so any idle
         # workers that hold that memory must end now.
@@ -429,15 +446,16 @@ class Slots:
     def _add_reservations(self, queued: _Queued, in_use: dict[Party, Resources]) -> tuple[int, int]:
         """Add the granted reservations to `in_use`, and the pending ones to `queued`.
 
-        Return the slots and the memory that remain free.
+        Return the slots and the bytes of memory that neither tasks nor granted reservations hold.
         """
         # A job that has tasks here by now gives up its reservation, so that they can use it.
         self.reservations.yield_to(queued)
         for each in self.reservations.in_state(State.GRANTED):
             in_use[each.party] = each.needs
         room = self.room
-        # A *starved* job has tasks that would fit, but runs none. An owner who has several such
-        # jobs may not start a further one.
+        # A job is *starved* if it has tasks here that would fit, but runs none. `demands` leaves
+        # out the reservations of an owner with `STARVED_MAX` such jobs. A queued job holds nothing
+        # and so wins turns easily, but starting it would only add to the jobs that wait for slots.
         runnable_parties = [demand.party for demand in queued if not room.shortage(demand.needs)]
         starved = {party for party in runnable_parties if not in_use[party].cpus}
         if not self.draining:
@@ -480,7 +498,8 @@ class Slots:
     ) -> Demand | None:
         """Return the demand whose task may start next, or None if all must wait.
 
-        `free_slots` and `free_bytes` are what is neither in use nor promised.
+        `free_slots` and `free_bytes` are what is neither in use nor promised. This method also sets
+        `_is_holding_back` if it returns None because the next task needs more slots than are free.
         """
         if not self._turns and waiting[0].needs == ONE_SLOT:
             return waiting[0]  # It has no rival, and a free slot is all that it needs.
@@ -503,8 +522,10 @@ class Slots:
             rivals = [demand for demand in waiting if getattr(demand.needs, resource)]
             if not rivals:
                 continue
-            # A job goes first if its idle worker's turn on a GPU still lasts, or if its tasks hold
-            # GPUs while they wait for nested calls. Making the latter wait could deadlock.
+            # `keeps_gpus` lets a job go first in two cases. Its idle worker may have got its GPU
+            # only recently, and then keeps it for a while, so that loading a model pays off. Or its
+            # tasks hold GPUs while they wait for tasks that they have submitted themselves. Making
+            # that job wait could deadlock.
             if resource == "gpus":
                 rivals = [each for each in rivals if queued[each].keeps_gpus(each)] or rivals
             if self._turns:
@@ -514,7 +535,8 @@ class Slots:
             waiting = [
                 each for each in waiting if each is winner or not getattr(each.needs, resource)
             ]
-            # With no winner for the slots, they stay free until a larger task has enough of them.
+            # If the round for slots has no winner, the task whose turn it is needs more of them.
+            # The flag keeps `spare` from offering the free ones to others meanwhile.
             self._is_holding_back = resource == "cpus" and winner is None
         return waiting[0] if waiting else None
 
@@ -555,8 +577,9 @@ class Slots:
             if now_s - idle_checked_s >= IDLE_CHECK_S:
                 idle_checked_s = now_s
                 self._end_idle_workers(now_s)
-                # No event signals that a bid's pause has ended. This call lets such a bid compete
-                # even while only long tasks are running, and nothing else calls `fill`.
+                # A bid that won a slot but brought no tasks stops competing for a few seconds at
+                # most. No event signals the end of that pause, and while only long tasks are
+                # running, nothing else would call `fill` to let the bid compete again.
                 self.fill()
 
     def _end_idle_workers(self, now_s: float) -> None:
@@ -584,6 +607,7 @@ class Slots:
         # A job's throttle limits how many of its tasks run at once, by the memory that they use.
         throttles = [runner.throttle for runner in self.runners]
         balance(throttles, self.memory_bytes // max(1, self.total), total_bytes, available_bytes)
+        # `balance` may have raised such a limit, so that further tasks can start.
         if any(throttle.is_limited for throttle in throttles):
             self.fill()
         return idle.releasing(workers)

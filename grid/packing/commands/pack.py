@@ -123,13 +123,19 @@ def pack_command(
     4. Write the tarball, and the list of the files that stay here.
     5. Copy all other inputs into packs.
 
-    Each of the user's files travels in one of three collections:
+    Each file that is sent ends up in one of three collections:
 
         in_tarball        shared, and unpacked on every machine
         linked            shared, sent in packs, and linked into the job's folder
-        own_files.files   sent in packs, and fetched only for the commands that name it
+        own_files.files   sent in packs, and copied into place for the commands that name it
 
-    The first two hold absolute paths, and the third holds paths from the working folder.
+    The first two hold absolute paths, and the third holds paths from the working folder. The other
+    collections of the user's files only feed these three:
+
+        code_files, project_files   go to `in_tarball`, as far as they fit
+        bulky                       moves from `in_tarball` to `linked`
+        too_large                   goes to `linked`, or without items to `copied`
+        copied                      goes to `own_files.files`
     """
     # Step 1. `collector` gathers the files that texts mention, and `specs` are those of `--file`.
     # `code_files` are the program, if it is sent, and its local Python modules.
@@ -162,12 +168,12 @@ def pack_command(
     in_tarball, too_large = _split_by_size(
         collector, specs, code_files, sent_labels, notes, template.item_path_templates
     )
-    # A job without items has a single command, which gets real copies of its large files in place
-    # of read-only links. To that end, step 3 adds `copied` to that command's own files.
+    # Many commands share one stored copy of a file that is too large for the tarball. A job without
+    # items has a single command, which gets a real copy instead, as one of its own files (step 3).
     linked, copied = (too_large, []) if has_items else ([], [*map(os.path.relpath, too_large)])
     sizes = tarball.sizes_of(in_tarball + too_large)
     # The whole tarball is sent again after any change, so bulk data goes into packs even if it
-    # fits.
+    # fits. Such files are linked with or without items: only those in `too_large` are ever copied.
     bulky = inputs.bulky(sizes, cwd) - {*map(str, code_files)}
     linked += [path for path in in_tarball if path in bulky]
     in_tarball = [path for path in in_tarball if path not in bulky]
@@ -176,8 +182,9 @@ def pack_command(
     in_tarball += project_files
     checks.check_outside(collector, sizes | project_files, notes)
 
-    # Step 3. A call is one entry of the plan. `own_files.call` fills in the call's files and
-    # folders, and also adds them to the totals in `own_files`.
+    # Step 3. A *call* (`plan.Call`) is one entry of the plan. The method `own_files.call` returns
+    # a call with its files and folders filled in. As a side effect, it collects those of all calls
+    # in `own_files.files` and `own_files.folders`, which the later steps read.
     own_files = _OwnFiles({*in_tarball, *linked}, collector.hidden)
     calls = [*calls_of(command, lambda call, words: own_files.call(call, [*words, *copied]))]
     if "after" in job_options:
@@ -186,8 +193,9 @@ def pack_command(
         linked += map(os.path.abspath, own_files.files)
         own_files.files.clear()
         calls = [call._replace(files={}) for call in calls]
-        # An earlier job may still have to write the list of items. This call is only for its side
-        # effect: it records the folders that any item will need, such as `out` for `out/{}.txt`.
+        # An earlier job may still have to write the list of items, so these calls may not name
+        # all folders that are needed. Passing the unfilled paths adds those to `own_files.folders`,
+        # such as `out` for `out/{}.txt`. The result is dropped, so any call will do as an argument.
         own_files.call(calls[0], template.item_path_templates)
     # An SQLite database with a journal is sent as one consistent copy. Its auxiliary files, such
     # as NAME-wal, are then `superseded`: they are not sent, so no command may ask for them.
@@ -236,8 +244,9 @@ def pack_command(
     snapshot.write(staging / TARBALL)
 
     # Step 5. `input_paths` maps names in the job's manifest to local paths, for the own files, the
-    # plan and the linked files. A linked file is named relative to the folder of `SCRIPT`, from
-    # which "../" leads to the tarball's root.
+    # plan and the linked files. A machine places each linked file relative to the folder of the
+    # job's script, which is .grid in the tarball's root. If the working folder is `proj` in that
+    # root, ref.fa is therefore named "../proj/ref.fa". `manifest_name` escapes the "..".
     input_paths = {plan.input_name(path): os.path.abspath(path) for path in own_files.files}
     input_paths |= plan_files
     input_paths |= {
@@ -285,7 +294,8 @@ def write_plan(
     pace = plan.Pace(command.limit, command.fails_fast) if has_items else plan.Pace()
     lines = [plan.first_line(settings, pace), *map(plan.line_of, calls)]
     # Pad the plan, so that a machine that has a similar one downloads only the parts that differ.
-    # The places for padding are chosen by the rows' names, and each line serves as its own name.
+    # `write_aligned` writes its last argument, and chooses where to pad by hashing one key for each
+    # line, from its second argument. Here, each line is its own key.
     borders.write_aligned(staging / "plan", lines, lines)
     return files
 
@@ -548,9 +558,10 @@ def _split_by_size(
                 "which is too large to send automatically",
                 f"add {file_option(group)}",
             )
-        # Any other group gets a warning. The exception is one such as `in/*.fq` for the template
-        # `in/{}.fq`, whose files reach their commands as own files anyway. `label` is a group's
-        # pattern, and `fallback` is a smaller group that was tried in its place.
+        # Any other group gets a warning. The exception is `in/*.fq` beside the template `in/{}.fq`,
+        # whose files reach their commands as own files anyway. The collector widens such a pattern
+        # to a group for the whole folder, labelled "in/". The pattern itself is then the `label` of
+        # the group's `fallback`, the smaller group that has only the matching files.
         elif (group.fallback or group).label not in (
             each.replace("{}", "*") for each in item_path_templates
         ):
@@ -632,7 +643,8 @@ class _OwnFiles:
         self._hidden = hidden
 
     def call(self, call: plan.Call, words: Iterable[str]) -> plan.Call:
-        """Return a plan's entry with its files. `words` are the texts that may name them.
+        """Return `call` with the files and folders that `words` name, and add them to `self.files`
+        and `self.folders`.
 
         A folder's content is sent too, unless its word ends with "/.". For a word that names no
         file, only the folder above it is created, because the word may name an output.
