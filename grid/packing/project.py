@@ -109,9 +109,9 @@ def find(script: Path) -> Project | None:
     The search doesn't leave a Git repository.
     """
     folder = script.absolute().parent.resolve()
-    trusted = Project(folder, frozenset(), frozenset({0, os.getuid(), _owner(script) or 0}))
+    empty_project = Project(folder, frozenset(), frozenset({0, os.getuid(), _owner(script) or 0}))
     folders = (*_upwards(folder), *_upwards(Path.cwd()))
-    return next(filter(None, map(trusted.at, folders)), None)
+    return next(filter(None, map(empty_project.at, folders)), None)
 
 
 def environments(project: Project | None) -> list[PythonEnvironment]:

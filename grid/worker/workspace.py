@@ -189,8 +189,8 @@ class Services:
             readable += (str(secrets_folder),)
         # A sandbox may be started ahead of its job. `identities` records which files its mounted
         # paths lead to now, so that it isn't used once one has been replaced. Looking at a share
-        # whose server is `silent` would hang, so those are left out.
-        silent = await self.unanswered_shares()
+        # whose server is `silent_shares` would hang, so those are left out.
+        silent_shares = await self.unanswered_shares()
         identities: tuple[object, ...] = ()
         with trio.move_on_after(STAT_S_MAX):
             in_thread = partial(
@@ -200,7 +200,7 @@ class Services:
             if network:
                 certificates = await in_thread(network_settings.certificate_files, trusted)
             readable += certificates
-            identities = await in_thread(self.sandbox.identities, certificates, silent)
+            identities = await in_thread(self.sandbox.identities, certificates, silent_shares)
         return SandboxSpec(
             self.sandbox,
             self.new_folder(),
@@ -208,7 +208,7 @@ class Services:
             readable,
             limits=self.limits,
             identities=identities,
-            unanswered=silent,
+            unanswered=silent_shares,
             allows_setgid=trusted and self.sandbox.has_writable_shares,
         )
 

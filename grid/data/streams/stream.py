@@ -190,14 +190,14 @@ def _run(
         # A `Loop` saves checkpoints. Its `state` is the latest one, or else the value given here.
         loop = Loop((progress, state))
         # The calling frame runs the user's loop. Its variables are watched for `_may_save`.
-        variables = LoopState(sys._getframe(1), state, state, is_stream=True)
+        loop_variables = LoopState(sys._getframe(1), state, state, is_stream=True)
         progress, saved_state = loop.state
         # A different object means that a checkpoint was restored.
         if saved_state is not state:
             state.clear()
             dict.update(state, saved_state)
     with source as read:
-        for batches in itertools.count():
+        for batch_number in itertools.count():
             yield from (window for window in progress.complete if window.end <= until_s)
             ended = progress.open.watermark_s >= until_s
             _report_late(progress, ended)
@@ -205,9 +205,9 @@ def _run(
                 return
             _advance(progress, rules, read(progress.position), follow)
             if loop is not None:
-                if _may_save(variables.forgotten(state), source):
+                if _may_save(loop_variables.forgotten(state), source):
                     loop.save((progress, state))
-            elif batches == UNSAVED_BATCHES_WARN:
+            elif batch_number == UNSAVED_BATCHES_WARN:
                 warn(
                     "this stream makes no checkpoints, so the job's log keeps all of its data: "
                     "pass state={...} with the values that your loop keeps between windows"

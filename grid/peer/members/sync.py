@@ -203,8 +203,8 @@ class RosterSync:
             if answer is None:
                 return False
             names = self.take(answer.statements, vouched=bool(hello.chain[-1].roles & Role.INVITE))
-            if names and (admins := self.roster.overruled(answer.statements)):
-                self.disagrees(peer, admins[0])
+            if names and (revoked_admins := self.roster.overruled(answer.statements)):
+                self.disagrees(peer, revoked_admins[0])
             if not names or len(answer.statements) < PAGE_BYTES:
                 break
             rejected_names += [name for name in names if name not in self.roster.statements]

@@ -77,8 +77,8 @@ class LedgerExchange:
         membership = self.profile.membership
         name = self.profile.name[:NAME_CHARS_MAX]
         owner = bytes(membership.owner)
-        blank = Ledger(bytes(self.mesh.id), name, owner, 0.0, (), ((owner, user()),))
-        self._store = LedgerStore(self.home, membership.grid, blank)
+        empty_ledger = Ledger(bytes(self.mesh.id), name, owner, 0.0, (), ((owner, user()),))
+        self._store = LedgerStore(self.home, membership.grid, empty_ledger)
 
     def declare(self, wiring: Wiring) -> None:
         """Keep the ledgers, exchange them with other peers, and handle `grid usage`."""

@@ -71,9 +71,9 @@ class Stacks:
 
         async def of_task(runner: Runner, worker: WorkerHandle) -> None:
             # The task may end while its stack is being read.
-            earlier_task = runner.tracer.running(worker)
+            task_before_read = runner.tracer.running(worker)
             threads = await worker.child.stack()
-            if not worker.gone and (task := runner.tracer.running(worker) or earlier_task):
+            if not worker.gone and (task := runner.tracer.running(worker) or task_before_read):
                 stacks.append(Stack(task, threads))
 
         async with trio.open_nursery() as nursery:

@@ -174,9 +174,9 @@ class Order(Generic[T]):
 
     def _remove_turns_of(self, stage: int, lo: int, hi: int) -> None:
         """Stop expecting the turns of tasks [lo, hi)."""
-        for a, b, turn in self.cuts(stage, lo, hi):
+        for part_lo, part_hi, turn in self.cuts(stage, lo, hi):
             if turn >= 0:
-                self._stop_expecting(turn, turn + b - a)
+                self._stop_expecting(turn, turn + part_hi - part_lo)
 
     def _stop_expecting(self, lo: int, hi: int) -> None:
         """Stop expecting the turns [lo, hi).

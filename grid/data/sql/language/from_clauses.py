@@ -205,8 +205,11 @@ class FromClauses:
         # 3. Add the columns to the scope.
         for column in fields:
             # The columns of a subquery without a name can still be named with their own tables.
-            source = column.item.this.meta.get("field") if column.item else None
-            qualifiers = tuple(names) or ("", *(source.qualifiers if source else ()))
+            selected_field = column.item.this.meta.get("field") if column.item else None
+            qualifiers = tuple(names) or (
+                "",
+                *(selected_field.qualifiers if selected_field else ()),
+            )
             scope.fields.append(
                 Field(column.name, [column], table=name, relation=node, qualifiers=qualifiers)
             )

@@ -85,7 +85,7 @@ def read_delta_log(place: Place, files: Files) -> tuple[Table, dict[str, str], l
         log = _open(place, str(folder))
         fields = pa.schema(log.schema().to_arrow())
         schema = pa.schema((field.name, field.type) for field in fields)
-        names = _names(log, fields)
+        column_names = _names(log, fields)
         if not log.file_uris():
             return Table([store(schema, [])], schema), {}, []
         add_actions = pa.table(log.get_add_actions(flatten=False))
@@ -97,12 +97,12 @@ def read_delta_log(place: Place, files: Files) -> tuple[Table, dict[str, str], l
                 "Export its rows to Parquet with the program that wrote it, and query those files"
             )
         partition_values = add_actions["partition"].to_pylist() if partition_columns else []
-        masks = {}
+        row_masks = {}
         if "deletionVectors" in (log.protocol().reader_features or ()):
             for url, mask in zip(*pa.table(log.deletion_vectors()).columns, strict=True):
                 path = urllib.parse.unquote(urllib.parse.urlsplit(url.as_py()).path)
-                masks[os.path.relpath(path, folder.resolve())] = pa.concat_arrays([mask.values])
-        if masks.keys() - paths:
+                row_masks[os.path.relpath(path, folder.resolve())] = pa.concat_arrays([mask.values])
+        if row_masks.keys() - paths:
             raise ValueError(
                 "the table marks rows as deleted in files that can't be found. "
                 "Export its rows to Parquet with the program that wrote it, and query those files"
@@ -112,7 +112,7 @@ def read_delta_log(place: Place, files: Files) -> tuple[Table, dict[str, str], l
             schema,
             {key: [row[key] for row in partition_values] for key in partition_columns},
         )
-        return table, names, list(map(masks.get, paths))
+        return table, column_names, list(map(row_masks.get, paths))
 
 
 def _open(place: Place, folder: str) -> Any:

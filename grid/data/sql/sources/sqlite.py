@@ -102,8 +102,8 @@ class Sqlite:
         # Leave out the hidden columns of a virtual table (1). A generated column (2) may call a
         # function that only the file's own program has, so leave it out unless the query needs it.
         declared_types = {
-            name: kind
-            for name, kind, hidden in rows(
+            name: declared_type
+            for name, declared_type, hidden in rows(
                 f"SELECT name, lower(type), hidden FROM pragma_table_xinfo({self.string(table)})"
             )
             if hidden != 1 and (hidden != 2 or self.used is None or name.lower() in self.used)
@@ -141,11 +141,11 @@ class Sqlite:
 
         columns = {}
         why_text = {}
-        for (name, kind), value_classes in zip(
+        for (name, declared_type), value_classes in zip(
             declared_types.items(), classes_by_column, strict=True
         ):
             columns[name] = _column(
-                quoted(name) + collation, kind, value_classes, encoding == "UTF-8"
+                quoted(name) + collation, declared_type, value_classes, encoding == "UTF-8"
             )
             if self.used is not None and name.lower() not in self.used:
                 continue
