@@ -101,14 +101,14 @@ class Selection:
                 if every or error.code != "unknown-method" or self._command == "jobs":
                     raise
         # The names for `_search`, unlike `self.names`. Without a word, all names are searched.
-        names = set() if words else set(self._own)
+        searched_names = set() if words else set(self._own)
         # A name or a pattern may miss jobs if the list is incomplete. A command line that has only
         # ids from the list misses nothing, and needs no warning.
         if self._warning and (every or any(short(word) not in self._by_short_id for word in words)):
             console.warn(self._warning)
         for word in words:
             if matches := self._names_for(word, every):
-                names.update(matches)
+                searched_names.update(matches)
                 continue
             try:
                 job = self._resolve(word, every)
@@ -120,9 +120,9 @@ class Selection:
                     raise
                 self._count_error(error)
                 console.fail(error)
-        if names or every:
+        if searched_names or every:
             self.is_many = True
-            self._search(names, states)
+            self._search(searched_names, states)
         self.jobs = list(dict.fromkeys(self.jobs))
 
     def _list(self) -> None:

@@ -66,7 +66,7 @@ def command_of(
         return shell_lines.command(*command_items.read("--commands", path, flags))
     first_word = words[0]
     patterns = flags.each
-    sources = flags.sources
+    item_options = flags.sources
     # The shell turns an unquoted `--each *.txt wc` into `--each a.txt b.txt wc`, which would make
     # b.txt the program.
     if patterns and os.path.exists(patterns[-1]) and _is_stray_match(patterns[-1], first_word):
@@ -76,17 +76,17 @@ def command_of(
         )
     is_missing = first_word and _must_be_file(first_word) and not os.path.exists(first_word)
     # A job that this one waits for may yet build the program.
-    if is_missing and flags.has_dependencies and (sources or has_dashes):
+    if is_missing and flags.has_dependencies and (item_options or has_dashes):
         program = programs.Program(words, is_unbuilt=True)
         return (
             command_items.with_items(program, flags, line, notes)
-            if sources
+            if item_options
             else Command(program, None)
         )
     if os.path.isfile(first_word):
-        if not sources and programs.is_python_script(first_word):
+        if not item_options and programs.is_python_script(first_word):
             return words
-    elif not (sources or has_dashes) or _must_be_file(first_word):
+    elif not (item_options or has_dashes) or _must_be_file(first_word):
         # The first word is no file, and may not be taken for a program. Look for two likely
         # mistakes: GNU parallel's syntax, such as `:::`, and a forgotten `--`.
         if word := next(filter(gnu_parallel.SOURCES.__contains__, words), None):
@@ -102,7 +102,7 @@ def command_of(
         # Packing the script reports that it is missing.
         return words
     program = programs.program_of(words)
-    if not sources:
+    if not item_options:
         from grid.packing.commands.pack import imports_grid
 
         # Only a Python job can make calls on the grid.

@@ -147,11 +147,13 @@ class RefCache:
         value = serialize.load_results(entry.stored)[0]
         load_s = min(entry.load_s, time.monotonic() - began_s)
         is_worth_reusing = self.reuses and entry.loads and load_s > RELOAD_S_MAX
-        checksum = fingerprint.fingerprint(value, entry.stored) if is_worth_reusing else None
+        loaded_fingerprint = (
+            fingerprint.fingerprint(value, entry.stored) if is_worth_reusing else None
+        )
         with self._lock:
             entry.value = value
             entry.user = user
-            entry.fingerprint = checksum
+            entry.fingerprint = loaded_fingerprint
             if entry.loads < 2:
                 self.overhead_s += time.monotonic() - began_s
             entry.loads = entry.loads + 1

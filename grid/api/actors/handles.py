@@ -179,7 +179,7 @@ def _call(actor: bytes, method: str, args: Args, kwargs: Kwargs) -> Future[Any]:
     if calls is not None and not kwargs and (future := calls.repeat(actor, (*args, method))):
         return future
     try:
-        digest, arguments = parcels.pack_call(actor, method, args, kwargs)
+        digest, parcel = parcels.pack_call(actor, method, args, kwargs)
     except parcels.DependencyError as failure:
         if session.in_process is not None:
             return local.failed(failure.error)
@@ -187,8 +187,8 @@ def _call(actor: bytes, method: str, args: Args, kwargs: Kwargs) -> Future[Any]:
         future.settle(Outcome(error=failure.error))
         return future
     if session.in_process is not None:
-        return local.call(actor, arguments)
-    return calls_of(session).call(actor, digest, arguments)
+        return local.call(actor, parcel)
+    return calls_of(session).call(actor, digest, parcel)
 
 
 def _methods_of(factory: Function) -> tuple[str, ...] | None:

@@ -155,14 +155,14 @@ class Functions:
         name = function_name(function)
         # 2. In a job with a log, list the files that the script has written. After a restart, a
         # result then stays valid if only files differ that its task never used (see `identity.py`).
-        # `own_files` is (the function's hash without files, the files, the names of log files).
+        # `file_state` is (the function's hash without files, the files, the names of log files).
         # From here on, `data` is what we send, and `pickled` is what hashes are computed from.
-        own_files = None
+        file_state = None
         key_tail = b""
         if self.identities is not None:
-            own_files, key_tail = self.identities.describe(name, pickled, states, uses)
-        if own_files is not None:
-            data = wrap(bytes(unwrap(pickled)[1]), {**states, file_use.STATE: own_files})
+            file_state, key_tail = self.identities.describe(name, pickled, states, uses)
+        if file_state is not None:
+            data = wrap(bytes(unwrap(pickled)[1]), {**states, file_use.STATE: file_state})
         # 3. Send the function, or a blob's name if it is large, unless the peer has it already.
         size = len(data)
         for feature in process_state.features(states):
@@ -198,7 +198,7 @@ class Functions:
         described = self.describe(pickled, states) if self.describe else None
         key = b"".join((*described.key, key_tail)) if described else b""
         script = states[DEFINITIONS.name]
-        files = own_files[1] if own_files else ()
+        files = file_state[1] if file_state else ()
         return Defined(lease, refs, script, blobs, described, is_direct, key, files)
 
 

@@ -84,10 +84,10 @@ def apply_logging(value: Logging) -> None:
 
 def pack_logging(value: Logging, _base: Any) -> Logging:
     """Return a picklable form of the configuration. Unpickling it rebuilds the handlers."""
-    disable, captures, loggers = value
+    disable, captures, configs = value
     packed = {
         id(handler): _pack_handler(handler)
-        for *_, handlers in loggers.values()
+        for *_, handlers in configs.values()
         for handler in handlers
     }
     return (
@@ -98,7 +98,7 @@ def pack_logging(value: Logging, _base: Any) -> Logging:
                 *rest,
                 tuple(part for handler in handlers if (part := packed[id(handler)]) is not None),
             )
-            for name, (*rest, handlers) in sorted(loggers.items())
+            for name, (*rest, handlers) in sorted(configs.items())
         },
     )
 

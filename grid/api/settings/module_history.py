@@ -131,16 +131,16 @@ class ImportLog:
             for name, value in snapshot.rebound().items():
                 found[owner, name] = value if _is_plain(value) else LATEST
         # `self` serves as a default that no name holds.
-        new = {
+        newly_changed = {
             target: value if is_by_script else LATEST
             for target, value in found.items()
             if self._last_found.get(target, self) is not value
         }
         # Modules with equal entries share one object, which is pickled only once.
-        if new or len(found) != len(self._last_found):
-            self._entry = {target: self._entry.get(target) for target in found} | new
+        if newly_changed or len(found) != len(self._last_found):
+            self._entry = {target: self._entry.get(target) for target in found} | newly_changed
         self._last_found = found
-        return list(new)
+        return list(newly_changed)
 
     def _may_be_mutated(self, owner: str, name: str, snapshot: Snapshot) -> bool:
         """Return True if a value has changed in place, or if we can't afford to read it."""

@@ -87,12 +87,12 @@ class Dormancy:
         """
         if held.dormant is None:
             return False
-        responsible = self.queued_on(held)
+        queue_peer = self.queued_on(held)
         # A member that was disconnected may have missed a waking of the rest of the group.
         return any(
             self._connected_s.get(peer, -math.inf) > held.life.since_s
             for peer in held.dormant.members
-            if responsible in (peer, self.hosted.jobs.me)
+            if queue_peer in (peer, self.hosted.jobs.me)
         )
 
     def has_news_of_dependencies(self, held: HostedJob) -> bool:

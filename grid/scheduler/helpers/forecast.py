@@ -140,7 +140,7 @@ class Forecast:
 
         Each machine gets the benefit of the doubt: it is slow only if its best speed is clearly
         below the fastest machine's mean speed. Its quota is what it can deliver at that best speed
-        within the makespan, `end_s`, which is computed from the mean speeds.
+        within the makespan, which is computed from the mean speeds.
         """
         mean_speeds: list[Speed] = []
         # This has the best speed that each machine may have, and its number of samples.
@@ -162,7 +162,7 @@ class Forecast:
                 min_quotas[peer] = 1 if now_s - times[-1] > len(samples) ** 2 * speed.round_s else 0
         slow_round_s = SLOW_FACTOR * min((speed.round_s for speed in mean_speeds), default=math.inf)
         quotas = {}
-        end_s = 0.0
+        mean_makespan_s = 0.0
         for peer, (speed, sample_count) in best_speeds.items():
             # A machine with few samples may just have drawn the long tasks. If tasks differ by a
             # factor of 16, its time is divided by 16 after one sample, by 4 after two, and so on.
@@ -170,11 +170,11 @@ class Forecast:
                 task_s=speed.task_s / unevenness ** (1 / sample_count)
             )
             if optimistic_speed.round_s > slow_round_s:
-                end_s = end_s or makespan_s(mean_speeds, tasks)
-                quotas[peer] = max(min_quotas[peer], speed.delivers(end_s))
+                mean_makespan_s = mean_makespan_s or makespan_s(mean_speeds, tasks)
+                quotas[peer] = max(min_quotas[peer], speed.delivers(mean_makespan_s))
         # Quotas need a deadline only if they leave a slot idle.
         if all(quota >= self._slots_of(peer) for peer, quota in quotas.items()):
             self._quotas_end_s = math.inf
         else:
-            self._quotas_end_s = min(self._quotas_end_s, now_s + 2 * end_s + OVERDUE_S)
+            self._quotas_end_s = min(self._quotas_end_s, now_s + 2 * mean_makespan_s + OVERDUE_S)
         return quotas

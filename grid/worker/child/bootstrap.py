@@ -189,14 +189,14 @@ def main() -> None:
     # Imports leave so little garbage that collecting it would only delay the job. Each child
     # enables the collector again.
     gc.disable()
-    control = prepare(sys.argv[1:])
+    control_fd = prepare(sys.argv[1:])
     sys.argv[:] = [""]
 
     from grid.worker.child import fork_server
 
-    become = fork_server.serve(control)
+    child_main = fork_server.serve(control_fd)
     # The child runs from here, outside the fork server's loop, so it exits like any Python program.
-    sys.exit(become())
+    sys.exit(child_main())
 
 
 if __name__ == "__main__":

@@ -226,10 +226,10 @@ def _total(
         rows = derived_table(select, "_values")
         select = exp.Select(from_=exp.From(this=rows))
     assert isinstance(select, exp.Select)
-    total = build(template, value.copy())
+    aggregate = build(template, value.copy())
     # No rule is applied to a replacement, so we correct min and max for NaN and infinity here.
-    is_extreme = total.name in ("min", "max")
-    select.set("expressions", [(is_extreme and floats.extreme(total)) or total])
+    is_extreme = aggregate.name in ("min", "max")
+    select.set("expressions", [(is_extreme and floats.extreme(aggregate)) or aggregate])
     if equal_to:
         select.where(build("$1 = $2", value, equal_to.copy()), copy=False)
     decorrelate(select, test)
