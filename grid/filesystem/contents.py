@@ -232,8 +232,8 @@ class Contents:
         blob = BlobId(name)
         if (copy := self._node.holdings.copies.get(blob)) is not None and copy.stamp == before_ns:
             copy.stamp = after_ns
-        if (stamp := self._last_checks.get(blob)) is not None and stamp[0] == before_ns:
-            self._last_checks[blob] = after_ns, stamp[1]
+        if (last_check := self._last_checks.get(blob)) is not None and last_check[0] == before_ns:
+            self._last_checks[blob] = after_ns, last_check[1]
 
     async def _verified_path(self, blob: BlobId) -> Path | None:
         """Return the path of the blob in this peer's store, or None if it is absent or damaged.
@@ -244,12 +244,12 @@ class Contents:
         path = await self._store.path(blob)
         if path is None or blob in self._node.holdings.copies:
             return path
-        stamp = path.stat().st_ctime_ns, boot_time_s() // TRUST_S
-        if self._last_checks.pop(blob, None) != stamp and not await self._store.intact(
+        this_check = path.stat().st_ctime_ns, boot_time_s() // TRUST_S
+        if self._last_checks.pop(blob, None) != this_check and not await self._store.intact(
             blob, again=True
         ):
             return None
-        self._last_checks[blob] = stamp
+        self._last_checks[blob] = this_check
         return path
 
     async def _fetch(

@@ -103,11 +103,15 @@ class UnsentChanges:
             for function in functions_in(values, module)
             if not is_cache_name(function.__code__.co_qualname)
         ]
-        found = [(owner, *each) for owner, holder in holders for each in self._variables_of(holder)]
-        for owner, kind, name, get in found:
+        found = [
+            (holder_name, *each)
+            for holder_name, holder in holders
+            for each in self._variables_of(holder)
+        ]
+        for holder_name, kind, name, get in found:
             if is_cache_name(str(name)):
                 continue
-            variable = _Variable(f"{kind} {name!r} of {module}.{owner}", get)
+            variable = _Variable(f"{kind} {name!r} of {module}.{holder_name}", get)
             value = _object_behind(get())
             if self._covered_ids.isdisjoint(
                 map(id, contents.parts_of(value, is_constant).values())

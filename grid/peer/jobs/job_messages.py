@@ -171,11 +171,11 @@ class JobMessages:
     async def _steal(self, job: JobId, peer: PeerId, message: Steal) -> Message:
         """Give `peer` tasks from this peer's run, or else from those that it holds as a helper."""
         run = self.jobs.led.get(job)
-        helped = self.helper.jobs.get(job)
+        workspace = self.helper.jobs.get(job)
         if run is not None and run.helpers is not None:
             return _with_key(await run.helpers.steal(peer, message), run.key)
-        if helped is not None and helped.remote is not None and helped.ready.is_set():
-            return _with_key(await helped.remote.steal(peer, message), helped.key)
+        if workspace is not None and workspace.remote is not None and workspace.ready.is_set():
+            return _with_key(await workspace.remote.steal(peer, message), workspace.key)
         return Nothing(state="final" if job in self.jobs.archived else "")
 
     async def find_blob(self, peer: PeerId, message: FindBlob) -> Holders:

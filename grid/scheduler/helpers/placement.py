@@ -180,8 +180,8 @@ class Placement:
         for stage in filter(queue.count, self.locality.stages()):
             # All tasks come from one stage, which the thief must be able to run. A stage that is
             # held back by an executor's `max_workers` (finite `queue.room`) is skipped.
-            held_stage = self._runner.store.stages[stage]
-            if ranges or not steal.offer.covers(held_stage.needs) or queue.room(stage) < math.inf:
+            definition = self._runner.store.stages[stage]
+            if ranges or not steal.offer.covers(definition.needs) or queue.room(stage) < math.inf:
                 continue
             # A thief asks again when it has `STEAL_LOW_WATER_S` of work left for each slot. While
             # the duration is unknown, this gives 0, and so one task for each slot below.
@@ -201,18 +201,18 @@ class Placement:
 
     def _choose(self, peer: PeerId, stage: int, queued: RangeSet, count: int) -> Choice | None:
         """Ask `Locality` for up to `count` of the `queued` tasks. None means that `peer` waits."""
-        held_stage = self._runner.store.stages[stage]
+        definition = self._runner.store.stages[stage]
         local_slots = self._runner.slots
         # A peer is *able* if its machine offers what the stage needs, such as GPUs or tags.
         slots_by_able_peer = {
             helper: steal.slots
             for helper, steal in self.asked.items()
-            if steal.offer.covers(held_stage.needs)
+            if steal.offer.covers(definition.needs)
         }
         if (
             local_slots.total
             and not local_slots.draining
-            and local_slots.offer.covers(held_stage.needs)
+            and local_slots.offer.covers(definition.needs)
         ):
             slots_by_able_peer[self._scheduler.me] = local_slots.total
         # Without `peer`, the last queued task would start after this many rounds of tasks.
@@ -226,8 +226,8 @@ class Placement:
         has_other_work = any(
             other.unsettled > sum(slots_by_able_peer.values())
             and other.index not in self.locality
-            and (other_held := self._runner.store.stages.get(other.index)) is not None
-            and other_held.needs == held_stage.needs
+            and (other_definition := self._runner.store.stages.get(other.index)) is not None
+            and other_definition.needs == definition.needs
             for other in self._scheduler.ledger.live
         )
         now_s = trio.current_time()

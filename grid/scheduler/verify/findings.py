@@ -105,17 +105,17 @@ class Findings:
         runs the script, whose own work nobody checks.
         """
         for task, decision, _, liars in decisions:
-            witnesses = tuple(sorted({vote.peer for vote in decision.witnesses}))
+            vouchers = tuple(sorted({vote.peer for vote in decision.witnesses}))
             if decision.basis is Basis.CONTRADICTED:
                 others = self._names(dict.fromkeys(vote.peer for vote, _ in decision.dissent))
-                leader = f"{self._names(witnesses)}, which runs the script,"
+                leader = f"{self._names(vouchers)}, which runs the script,"
                 self.fail(
                     f"{leader} got a different result for task {task} of {function} "
                     f"than {others}: check these machines. Type `grid doctor` on each, and "
                     "compare their hardware and libraries. Then submit the job again"
                 )
                 return False
-            self._log_vouching_group(witnesses)
+            self._log_vouching_group(vouchers)
             if not decision.witnesses[0].failed:
                 self.counts[decision.basis.value] += 1
                 dissenters = [vote for vote, _ in decision.dissent]
@@ -123,19 +123,19 @@ class Findings:
                 self.counts["outvoted"] += decision.basis is Basis.AGREED and has_other_result
                 failures = {vote.peer: vote for vote in dissenters if vote.failed}
                 for vote in failures.values():
-                    self._report_failing_peer(function, task, vote, witnesses)
+                    self._report_failing_peer(function, task, vote, vouchers)
             for vote, cause in decision.dissent:
                 if vote.peer in liars:
                     liar = self._names([vote.peer])
                     what = f"{liar} returned a wrong result for task {task} of {function}"
                     text = (
-                        f"{what}, as {self._names(witnesses)} have shown; {liar} is quarantined, "
+                        f"{what}, as {self._names(vouchers)} have shown; {liar} is quarantined, "
                         "so it gets no more tasks of this job. Tell its owner"
                     )
                     self._recorder.tell(f"verify liar {vote.peer.hex()}", text)
                 elif not vote.failed and vote.peer not in self.trust.quarantined:
                     self._report_difference(
-                        function, task, vote.peer, cause, witnesses, decision.basis
+                        function, task, vote.peer, cause, vouchers, decision.basis
                     )
         self._recorder.again(Noted(COUNTS, codec.encode(dict(self.counts))))
         if any(decided.decision.dissent for decided in decisions):
