@@ -49,11 +49,15 @@ def run(
     """Run a script on this machine only, with the packages that it declares."""
     from grid.packing.own_code import runnable
 
-    texts = requirement or []
-    files = requirements or []
-    found_module = runnable.find(str(script), has_packages=bool(texts or files)) if module else None
+    requirement_texts = requirement or []
+    requirement_files = requirements or []
+    found_module = (
+        runnable.find(str(script), has_packages=bool(requirement_texts or requirement_files))
+        if module
+        else None
+    )
     path = script if found_module is None else found_module.script
-    python, script_imports = _prepare(path, texts, files, found_module)
+    python, script_imports = _prepare(path, requirement_texts, requirement_files, found_module)
     # The chosen interpreter may not be the one in which the user's project is installed, so the
     # folders in which the script's own modules were found go on PYTHONPATH.
     if folders := [str(folder) for folder in script_imports.path if str(folder) not in sys.path]:

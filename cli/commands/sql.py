@@ -121,11 +121,13 @@ def run(
     env = {PARTITIONS_VARIABLE: str(partitions)} if partitions else {}
     with TemporaryFolder() as folder:
         script = Path(folder, "query.py").resolve()
-        limit = f"memory = {parse_size(memory)}" if memory else ""
+        memory_line = f"memory = {parse_size(memory)}" if memory else ""
         arguments = query, tables.texts, result_format, result_name
         script.write_text(
             SCRIPT.format(
-                requirements=json.dumps(tables.requirements), memory=limit, arguments=arguments
+                requirements=json.dumps(tables.requirements),
+                memory=memory_line,
+                arguments=arguments,
             )
         )
         home = Home.open()

@@ -132,13 +132,15 @@ class GridReader:
 
     def _read_jobs(self, client: Client) -> None:
         stream = client.stream("jobs", older=self._jobs_max > JOBS_LISTED_MAX)
-        older = [row for _, batch, _ in stream for row in batch["jobs"]]
-        rows = job_rows(stream.result + older)
+        older_rows = [row for _, batch, _ in stream for row in batch["jobs"]]
+        rows = job_rows(stream.result + older_rows)
         self._jobs = {row.id: row for row in rows}
         # Another machine's list may lack the front of a queue of thousands. A position above the
         # number of its owner's queued rows reveals such a gap, and `_renumber` must then not run.
-        queued = Counter(row.owner for row in rows if row.place)
-        self._has_whole_queue = all(row.place <= queued[row.owner] for row in rows if row.place)
+        queued_by_owner = Counter(row.owner for row in rows if row.place)
+        self._has_whole_queue = all(
+            row.place <= queued_by_owner[row.owner] for row in rows if row.place
+        )
 
     def _read_pulse(self, client: Client) -> Pulse:
         """Apply the changes to the jobs, and return the pulse. An old peer's is empty."""

@@ -173,33 +173,37 @@ def health(
     entries: list[tuple[str, Entry]] = [*state.files.items(), *state.blocks.items()]
     # Files with the same holders are equally available, so each set of holders is judged once.
     files_by_holders = Counter[_Holders]()
-    size = 0
+    total_bytes = 0
     for _, entry in entries:
         for file, count, packed_bytes in origins(entry):
             content = state.contents[file.blob]
             files_by_holders[content.holders] += count
-            size += content.size if packed_bytes is None else packed_bytes
+            total_bytes += content.size if packed_bytes is None else packed_bytes
 
-    under_replicated = only_here = unavailable = 0
-    unreachable: set[_Holders] = set()
+    under_replicated = only_on_asker = unavailable = 0
+    unavailable_holder_sets: set[_Holders] = set()
     for holders, count in files_by_holders.items():
         online = [peer for peer in holders if peer in statuses]
         if 0 < len(online) < wanted_copies:
             under_replicated += count
         if asker in online and all(peer == asker or statuses[peer].leaving for peer in online):
-            only_here += count
+            only_on_asker += count
         if all(peer in cut_off for peer in online):
             unavailable += count
-            unreachable.add(holders)
+            unavailable_holder_sets.add(holders)
 
-    examples = _paths_held_by(unreachable, entries, state.contents) if unreachable else ()
+    examples = (
+        _paths_held_by(unavailable_holder_sets, entries, state.contents)
+        if unavailable_holder_sets
+        else ()
+    )
     return Health(
         files=files_by_holders.total(),
-        bytes=size,
+        bytes=total_bytes,
         wanted=wanted_copies,
         under_replicated=under_replicated,
         unavailable=unavailable,
-        only_here=only_here,
+        only_here=only_on_asker,
         examples=tuple(islice(examples, EXAMPLES_MAX)),
         stale=stale,
     )

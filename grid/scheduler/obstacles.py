@@ -133,10 +133,14 @@ class Machines:
                 outdated.append(peer)
             else:
                 working.append(peer)
-        jobs: dict[bytes, dict[PeerId, Holder]] = {}
+        use_by_job: dict[bytes, dict[PeerId, Holder]] = {}
         for peer, holder in self._holders(working):
-            jobs.setdefault(holder.job, {})[peer] = holder
-        reasons = [*self._held(jobs), *self._held_back_reasons(jobs), *self._priority_reasons(jobs)]
+            use_by_job.setdefault(holder.job, {})[peer] = holder
+        reasons = [
+            *self._held(use_by_job),
+            *self._held_back_reasons(use_by_job),
+            *self._priority_reasons(use_by_job),
+        ]
         if outdated:
             text = (
                 f"all slots are in use on {self.names(outdated)}, where peergrid is too old to "
@@ -161,21 +165,21 @@ class Machines:
         """Return a reason for each other job that holds resources, with the largest first."""
         holdings: list[tuple[Holding, str]] = []
         for job, use_by_peer in jobs.items():
-            held = {peer: each for peer, each in use_by_peer.items() if each.slots or each.gpus}
-            if job == self.job or not held:
+            in_use = {peer: each for peer, each in use_by_peer.items() if each.slots or each.gpus}
+            if job == self.job or not in_use:
                 continue
-            slots = sum(each.slots for each in held.values())
-            gpus = round(sum((each.gpus for each in held.values()), 0.0), 6)
-            memory_bytes = sum(each.memory_bytes for each in held.values())
-            held_s = max(each.held_s for each in held.values())
+            slots = sum(each.slots for each in in_use.values())
+            gpus = round(sum((each.gpus for each in in_use.values()), 0.0), 6)
+            memory_bytes = sum(each.memory_bytes for each in in_use.values())
+            held_s = max(each.held_s for each in in_use.values())
             amounts = [plural(slots, "slot")] if slots > 0 else []
             amounts += map(in_words, _parts(Resources(1, memory_bytes, gpus)))
             up_to = "up to " if slots > 1 else ""
             text = (
-                f"{self._title(job)} has held {series(amounts)} on {self.names(list(held))} for "
+                f"{self._title(job)} has held {series(amounts)} on {self.names(list(in_use))} for "
                 f"{up_to}{format_duration(int(held_s))}"
             )
-            owner = next(iter(held.values())).owner.hex()
+            owner = next(iter(in_use.values())).owner.hex()
             holding = Holding(job.hex(), owner, slots, gpus, memory_bytes, self.now_s - held_s)
             holdings.append((holding, text))
         holdings.sort(key=lambda each: (-each[0].gpus, -each[0].slots))

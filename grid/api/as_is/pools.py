@@ -241,15 +241,17 @@ def _submit(standard: Function, pool: Any, function: Any, /, *args: Any, **kwarg
     # `_shutdown_thread` is a flag. A closed or broken executor raises its standard error.
     if router is None or pool._shutdown_thread or pool._broken:
         return standard(pool, function, *args, **kwargs)
-    start = partial(standard, pool)
-    is_first = pool._executor_manager_thread is None
-    future = router.submit((function, args, kwargs), start, lambda *call: start(*call).result)
+    run_locally = partial(standard, pool)
+    is_first_call = pool._executor_manager_thread is None
+    future = router.submit(
+        (function, args, kwargs), run_locally, lambda *call: run_locally(*call).result
+    )
     # If the call went to the grid, make its future behave like the standard executor's.
     if isinstance(future, GridFuture):
         # The grid already refers to this future, so its class is changed in place.
         vars(future).update(executor=router.executor, size=pool._max_workers)
         future.__class__ = _ExecutorFuture
-        if is_first:
+        if is_first_call:
             watched = pool._executor_manager_thread, weakref.ref(pool), router
             threading.Thread(target=_end_if_broken, args=watched, daemon=True).start()
     return future

@@ -236,9 +236,9 @@ class Prototypes:
 
         reading = self._read()
         changes: Changes = {}
-        for place, restype, prototype in reading:
+        for place, default_restype, prototype in reading:
             # A function that we didn't see at the import is compared with the defaults of ctypes.
-            baseline = self._baseline.get(place, (restype, None, None))
+            baseline = self._baseline.get(place, (default_restype, None, None))
             for name, part, baseline_part in zip(PARTS, prototype, baseline, strict=True):
                 # Without a baseline, we can't tell whether the script or the module has set the
                 # part. If it needs a class that the module has generated, leave it to the worker's

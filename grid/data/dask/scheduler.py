@@ -166,12 +166,12 @@ class _Run:
             warn(_STORED_HERE, about="a store of Dask")
             future.set_result(node(map_values(self.results.load, data)))
         else:
-            number = KeyNumbers()
-            anonymous_node = anonymize(node, number, self._sharing.share)
+            input_numbers = KeyNumbers()
+            anonymous_node = anonymize(node, input_numbers, self._sharing.share)
             if isinstance(anonymous_node, DataNode):
                 future.set_result(anonymous_node.value)
             else:
-                inputs = Parts([self._sharing.share(data[name]) for name in number.keys])
+                inputs = Parts([self._sharing.share(data[name]) for name in input_numbers.keys])
                 args = self._number(key), anonymous_node, inputs, key not in self._read_whole
                 # Without settings, the call is one that peers of every release can run.
                 if self._settings.items:

@@ -107,14 +107,14 @@ class Adoption:
         Return the names of those that it keeps, or None if it refuses or the request fails.
         """
         job = ended.job
-        entry = self._jobs.archived.entries.get(ended.job)
+        archive_entry = self._jobs.archived.entries.get(ended.job)
         try:
             signed_spec, own_lineage = codec.decode(
                 self._jobs.credentials(job), tuple[SignedSpec, lineage.Lineage]
             )
         except codec.CodecError:
             return None
-        if entry is None:
+        if archive_entry is None:
             return None
         # Pass on the leader's signed announcement that the job has ended. A replica that was
         # offline at the time must learn of the end, and the new holder may be the only one left to
@@ -124,11 +124,19 @@ class Adoption:
         identity = self.access.membership.identity
         # Extend our chain of signatures to the receiver, so that it can prove itself in turn.
         receiver_lineage = (
-            lineage.extend(own_lineage, job, order.peer, identity) if entry.has_record else ()
+            lineage.extend(own_lineage, job, order.peer, identity)
+            if archive_entry.has_record
+            else ()
         )
-        age_s = max(0.0, time.time() - entry.since_s)
+        age_s = max(0.0, time.time() - archive_entry.since_s)
         request = Adopt(
-            job, signed_spec, receiver_lineage, age_s, entry.fetched, order.blobs, order.sources
+            job,
+            signed_spec,
+            receiver_lineage,
+            age_s,
+            archive_entry.fetched,
+            order.blobs,
+            order.sources,
         )
         size = sum(size for _, size in order.blobs)
         timeout_s = CLOSING_S + COPY_TIMEOUT_S + size / COPY_TIMEOUT_BYTES_PER_S

@@ -96,7 +96,7 @@ class Members:
 
     def __post_init__(self) -> None:
         home = self.home
-        member = self.membership
+        membership = self.membership
         mesh = self.mesh
         profile = self.profile
         sync = self.sync = RosterSync(
@@ -111,7 +111,7 @@ class Members:
         # The peers whose disagreement about the members has been reported to the user.
         self._disagreeing: set[PeerId] = set()
         self.admission = Admission(
-            member,
+            membership,
             self.node,
             sync,
             home.invites,
@@ -119,7 +119,12 @@ class Members:
             self._own_machine_joined,
         )
         self.renewal = Renewal(
-            member, profile.name, mesh, sync, lambda: save(home, member, self.bootstrap), self.rng
+            membership,
+            profile.name,
+            mesh,
+            sync,
+            lambda: save(home, membership, self.bootstrap),
+            self.rng,
         )
         self.out = self._revoked_machines()
         """The revoked machines, mapped to their names. A name is "" if it is unknown."""

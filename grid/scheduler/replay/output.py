@@ -126,9 +126,9 @@ class ReplayedOutput:
         self.is_busy = False
         # State 1: compare the part of `data` that overlaps the earlier output.
         if self.is_repeating:
-            old = data[: self._old_length - self._old_position]
-            if self._read(self._old_position, len(old)) == old:
-                return self._drop(old, data[len(old) :])
+            overlap = data[: self._old_length - self._old_position]
+            if self._read(self._old_position, len(overlap)) == overlap:
+                return self._drop(overlap, data[len(overlap) :])
             # This is the first difference. Compare by lines from the start of the current line.
             self._lines = ShownLines(self._read, self._old_position - len(self._dropped_line_start))
             self.differs, self._old_position, data = (

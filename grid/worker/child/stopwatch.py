@@ -236,7 +236,14 @@ class Stopwatch:
         # The earliest description is kept, because the task may change its arguments.
         if self._sent_description is None:
             self._sent_description = self._describe(self._timed_index) if self._describe else ""
-        place = self._run.bundle, self._timed_index
+        bundle_and_task = self._run.bundle, self._timed_index
         self._send(
-            wire.Slow(*place, self._sent_description, elapsed_ns // 1000, has_ended, cpu_us, error)
+            wire.Slow(
+                *bundle_and_task,
+                self._sent_description,
+                elapsed_ns // 1000,
+                has_ended,
+                cpu_us,
+                error,
+            )
         )

@@ -108,14 +108,18 @@ def _call(whole: exp.Expr, context: Context) -> Replacement:
     if isinstance(whole, exp.Window):
         normalize(whole.args.get("partition_by") or (), context)
         return _moving_sum(whole)
-    node = unfiltered(whole)
-    if not isinstance(node, exp.Anonymous):
+    inner_call = unfiltered(whole)
+    if not isinstance(inner_call, exp.Anonymous):
         return None
-    if is_aggregate(node) and node.name.lower() in _EXTREMES and len(node.expressions) == 1:
+    if (
+        is_aggregate(inner_call)
+        and inner_call.name.lower() in _EXTREMES
+        and len(inner_call.expressions) == 1
+    ):
         # Wait for the outermost wrapper, because the FILTER must be replaced with the call.
-        return extreme(whole) if whole_call(node) is whole else None
-    if node.name.lower() in _COMPARING_FUNCTIONS:
-        normalize(node.expressions, context)
+        return extreme(whole) if whole_call(inner_call) is whole else None
+    if inner_call.name.lower() in _COMPARING_FUNCTIONS:
+        normalize(inner_call.expressions, context)
     return None
 
 
@@ -126,13 +130,13 @@ def _moving_sum(window: exp.Window) -> Replacement:
     later rows. We therefore count those values as 0, and then add their minimum and maximum within
     the frame. That gives the right infinity or NaN only for the frames that contain one.
     """
-    node = unfiltered(window.this)
+    inner_call = unfiltered(window.this)
     spec = window.args.get("spec")
     # The frame of a named window is defined elsewhere, and may move.
     may_move = str(spec.args["start"]).upper() != "UNBOUNDED" if spec else window.args.get("alias")
-    if not may_move or not is_call(node, "sum", "avg"):
+    if not may_move or not is_call(inner_call, "sum", "avg"):
         return None
-    value = node.expressions[0] if len(node.expressions) == 1 else None
+    value = inner_call.expressions[0] if len(inner_call.expressions) == 1 else None
     if value is None or isinstance(value, exp.Distinct) or not _is_float(value):
         return None
 
@@ -144,7 +148,7 @@ def _moving_sum(window: exp.Window) -> Replacement:
         return copy
 
     # `abs(x) >= infinity` holds for both infinities and for NaN.
-    finite = over(node.name, "CASE WHEN abs($1) >= $2 THEN 0 ELSE $1 END")
+    finite = over(inner_call.name, "CASE WHEN abs($1) >= $2 THEN 0 ELSE $1 END")
     bounds = (over(name, "CASE WHEN abs($1) >= $2 THEN $1 END") for name in ("min", "max"))
     return build("$1 + coalesce($2 + $3, 0)", finite, *bounds)
 
@@ -155,14 +159,14 @@ def extreme(whole: exp.Expr) -> Replacement:
     Within a group, DataFusion forgets the values before a NaN and the NaN itself. It also starts
     from the greatest finite number, which it returns if there are only infinities.
     """
-    node = unfiltered(whole)
-    (value,) = node.expressions
+    inner_call = unfiltered(whole)
+    (value,) = inner_call.expressions
     if not _is_float(value):
         return None
     constants = (_constant(text, value) for text in ("inf", "-inf", "NaN"))
-    result = build(_EXTREMES[node.name.lower()], value, *constants)
+    result = build(_EXTREMES[inner_call.name.lower()], value, *constants)
     # The call has a FILTER, which each aggregate of the replacement needs too.
-    if whole is not node:
+    if whole is not inner_call:
         for each in list(filter(is_aggregate, own_nodes(result))):
             each.replace(exp.Filter(this=each.copy(), expression=whole.expression.copy()))
     return result

@@ -60,11 +60,11 @@ def _long_integer(node: exp.Expr, context: Context) -> Replacement:
 def _arithmetic(node: exp.Expr, context: Context) -> Replacement:
     """Rewrite `+`, `-` or `*`, so that integers can't wrap around and decimals stay exact."""
     # `exact` gives the value of a constant, or None. We compute with two constants right here.
-    left = exact(node.this)
-    right = exact(node.expression)
-    if left is not None and right is not None:
+    left_constant = exact(node.this)
+    right_constant = exact(node.expression)
+    if left_constant is not None and right_constant is not None:
         with decimal.localcontext(prec=2 * DIGITS_MAX):
-            value = _ARITHMETIC[type(node)](left, right)  # type: ignore[index]
+            value = _ARITHMETIC[type(node)](left_constant, right_constant)  # type: ignore[index]
         if isinstance(value, Decimal):
             # With floats, `x <= 0.06 + 0.01` would miss the rows where x is 0.07.
             return exp.Literal.number(f"{value:f}")
@@ -74,8 +74,8 @@ def _arithmetic(node: exp.Expr, context: Context) -> Replacement:
             return None
     if is_a(node.this, "integer") and is_a(node.expression, "integer"):
         return _checked(node)
-    _as_decimal(node.this, left, node.expression)
-    _as_decimal(node.expression, right, node.this)
+    _as_decimal(node.this, left_constant, node.expression)
+    _as_decimal(node.expression, right_constant, node.this)
     return None
 
 
@@ -83,9 +83,12 @@ def _as_decimal(node: exp.Expr, value: int | Decimal | None, other: exp.Expr) ->
     """Make a literal such as 0.5 a decimal if `other` is one, since a float would lose cents."""
     if not isinstance(value, Decimal) or not is_a(other, "decimal") or is_whole(other):
         return
-    whole, _, places = f"{abs(value):f}".partition(".")
-    if type_of(other).scale + len(places) <= PLACES_MAX and len(whole + places) <= DIGITS_MAX:
-        kind = f"DECIMAL({len(whole + places)}, {len(places)})"
+    integer_digits, _, places = f"{abs(value):f}".partition(".")
+    if (
+        type_of(other).scale + len(places) <= PLACES_MAX
+        and len(integer_digits + places) <= DIGITS_MAX
+    ):
+        kind = f"DECIMAL({len(integer_digits + places)}, {len(places)})"
         literal = cast(exp.Literal.string(f"{value:f}"), kind)
         literal.meta.update(is_decimal=True, is_literal=True)
         node.replace(literal)
@@ -142,11 +145,11 @@ def _checked(node: exp.Expr) -> exp.Expr:
     if not is_a(node, "integer"):
         return node
     kind = "BIGINT UNSIGNED" if is_a(node, "uint64") else "BIGINT"
-    left = _decimal_within(node.this)
-    right = _decimal_within(node.expression)
+    left_decimal = _decimal_within(node.this)
+    right_decimal = _decimal_within(node.expression)
     wide = type(node)(
-        this=left or cast(node.this, f"DECIMAL({DIGITS_MAX}, 0)"),
-        expression=right or node.expression,
+        this=left_decimal or cast(node.this, f"DECIMAL({DIGITS_MAX}, 0)"),
+        expression=right_decimal or node.expression,
     )
     # The time that DataFusion takes to plan nested casts and operators triples with each level,
     # unless a function call lies between them. `greatest` returns its only argument.

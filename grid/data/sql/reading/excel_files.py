@@ -200,27 +200,27 @@ def _layout(
         return 0, [], False
     sample = [_stripped(row) for row in rows[start : start + csv_layout.SAMPLE_ROWS]]
     if "skip" not in options and "range" not in options:
-        title = _title_above_gap(sample) or csv_layout.title_rows(
+        title_rows = _title_above_gap(sample) or csv_layout.title_rows(
             sample, options.get("header", True)
         )
-        if title:
+        if title_rows:
             notes["skip"] = (
                 f"begins with a title, which was left out: '{shown(max(sample[0], key=len))}'. To "
-                f"say where the table begins, write read_xlsx(…, skip = {top + start + title})"
+                f"say where the table begins, write read_xlsx(…, skip = {top + start + title_rows})"
             )
-        start = start + title
-        sample = sample[title:]
-    first, *body = sample
+        start = start + title_rows
+        sample = sample[title_rows:]
+    first_row, *body = sample
     has_header = options.get("header")
     if has_header is None:
-        has_header, is_sure = csv_layout.is_header(first, body, ())
+        has_header, is_sure = csv_layout.is_header(first_row, body, ())
         if not is_sure:
             notes["header"] = (
-                f"begins with '{shown(', '.join(first))}', which was read as "
+                f"begins with '{shown(', '.join(first_row))}', which was read as "
                 f"{'the header' if has_header else 'data'}. To say whether it is a header, write "
                 "read_xlsx(…, header = true) or header = false"
             )
-    names = [" ".join(name.split()) if has_header else "" for name in first]
+    names = [" ".join(name.split()) if has_header else "" for name in first_row]
     return start, csv_layout.unique(names), bool(has_header)
 
 

@@ -91,11 +91,14 @@ def _run(folder: str, values: dict[str, str], argv: list[str]) -> int:
         step_env | {"SLURM_PROCID": str(n), "SLURM_LOCALID": str(n)} for n in range(task_count)
     ]
     output = values.get("output", "all")
-    modes = values.get("input", "all"), output, values.get("error", output)
+    stream_options = values.get("input", "all"), output, values.get("error", output)
     appends = values.get("open-mode", "").lower().startswith("a")
     # All files are opened first, so that none is emptied after a task has written to it.
     task_fds = [
-        [streams.connect(fd, mode, task_env, appends=appends) for fd, mode in enumerate(modes)]
+        [
+            streams.connect(fd, mode, task_env, appends=appends)
+            for fd, mode in enumerate(stream_options)
+        ]
         for task_env in task_envs
     ]
     os.chdir(values.get("chdir", "."))
@@ -124,9 +127,14 @@ def _run(folder: str, values: dict[str, str], argv: list[str]) -> int:
         if shares_stdin:
             pipes = [task.stdin for task in tasks]
             Thread(target=streams.broadcast, args=(pipes,), daemon=True).start()
-        kills = values.get("kill-on-bad-exit", "0") != "0"
+        kills_on_failure = values.get("kill-on-bad-exit", "0") != "0"
         _watch(
-            tasks, labellers, group, signals, formats.seconds(time_match), kills_on_failure=kills
+            tasks,
+            labellers,
+            group,
+            signals,
+            formats.seconds(time_match),
+            kills_on_failure=kills_on_failure,
         )
     # As in a shell, a task that was killed by signal N has the status 128 + N.
     return max(128 - task.returncode if task.returncode < 0 else task.returncode for task in tasks)
