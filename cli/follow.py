@@ -60,9 +60,11 @@ class OutputStream:
         self._is_local_grid = is_local_grid
         self.client = client
         self.job = ""
-        # The length and a hash of the output that was shown, by stream.
+        # Each stream's `Transcript` has the offset `at` up to which it was shown, and a hash of
+        # those bytes. 1 and 2 are the file descriptors.
         self._shown = {"stdout": Transcript(1), "stderr": Transcript(2)}
-        # Where to resume the tasks' prints: a position, and the leader for which it is valid.
+        # *Prints* are live copies of what running tasks write, and are separate from the job's
+        # output. They resume at the position "from_print", which is valid only for the leader "by".
         self._print_at = {"from_print": 0, "by": ""}
         self._outcome: Ending | None = None
         self._progress = Progress()
@@ -137,6 +139,7 @@ class OutputStream:
         if self.staging:
             self.staging.begin(self.client)
         offsets = {f"from_{name}": transcript.at for name, transcript in self._shown.items()}
+        # A span is (descriptor, start, end, hash) of the bytes that were shown.
         shown = [span for transcript in self._shown.values() for span in transcript.spans()]
         return self.client.stream(
             "follow", job=self.job, prints=True, shown=shown, **offsets, **self._print_at
@@ -156,6 +159,7 @@ class OutputStream:
                 f"grid cancel {id_}"
             )
         if self.staging:
+            # Say where the files are that were downloaded so far.
             self.staging.mention()
         raise Detached
 

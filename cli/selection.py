@@ -100,7 +100,7 @@ class Selection:
                 # A peer of an earlier release can still look up names and ids.
                 if every or error.code != "unknown-method" or self._command == "jobs":
                     raise
-        # The names for `_search`, unlike `self.names`. Without a word, all names are searched.
+        # Without a word, all of the user's names are searched.
         searched_names = set() if words else set(self._own)
         # A name or a pattern may miss jobs if the list is incomplete. A command line that has only
         # ids from the list misses nothing, and needs no warning.

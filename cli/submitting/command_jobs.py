@@ -66,6 +66,8 @@ def command_of(
         return shell_lines.command(*command_items.read("--commands", path, flags))
     first_word = words[0]
     patterns = flags.each
+    # These are the given options that list items, such as `--each` and `--array`. With any of them,
+    # the command runs once for each item. Without, its `items` are None.
     item_options = flags.sources
     # The shell turns an unquoted `--each *.txt wc` into `--each a.txt b.txt wc`, which would make
     # b.txt the program.
@@ -127,6 +129,7 @@ def print_commands(command: Command) -> None:
     """Print a job's commands in the form that a shell reads. Raises PackError before the first."""
     from grid.packing.commands.pack import calls_of
 
+    # With `--commands FILE` (`lines_file`), each item is a line of shell code already.
     lines = [
         call.item if command.lines_file else shlex.join(call.shown) for call in calls_of(command)
     ]

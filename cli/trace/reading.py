@@ -62,6 +62,7 @@ class PlacedLane(NamedTuple):
 
 PlacedSpan = tuple[PlacedLane, Span]
 
+# This stands in for the lane of a failure that no machine has recorded.
 _NO_LANE: Final = PlacedLane("", 0.0, Lane("", 0, [], [], [], []))
 
 
@@ -190,6 +191,7 @@ class TraceReader:
 
 
 def _row(job: JobTrace, lane: PlacedLane, task: Task, is_live: bool) -> TaskRun:
+    # Only the leader's records of failures name a peer. Any other task ran on the lane's machine.
     peer = task.peer.hex() or lane.peer
     return TaskRun(
         stage=task.stage,
@@ -198,6 +200,7 @@ def _row(job: JobTrace, lane: PlacedLane, task: Task, is_live: bool) -> TaskRun:
         state=LOST if task.state == trace.RUNNING and not is_live else task.state,
         peer=peer,
         machine=job.name(peer),
+        # This is the worker's line in the timeline, not a row of the task table. -1 is unknown.
         row=task.row if task.row >= 0 else None,
         start_s=round(lane.offset_s + task.start_us / 1e6, 6),
         seconds=task.elapsed_us / 1e6,

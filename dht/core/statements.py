@@ -174,6 +174,8 @@ def _verify_admission(grid: bytes, admitted: Admitted) -> None:
     claim = admitted.claim
     leaf = admitted.chain[-1]
     verify(leaf.key, CLAIM_DOMAIN, _payload(claim), claim.signature)
+    # A certificate's `subject` is its (key, roles, owner). A renewal must keep the subject, and a
+    # new member must get the one that its invite offers.
     if admitted.grant is None:
         old_certificate = verify_chain(grid, admitted.sponsor, ANY_TIME)
         matches_claim = old_certificate.subject == leaf.subject and claim.terms == digest(
@@ -183,6 +185,7 @@ def _verify_admission(grid: bytes, admitted: Admitted) -> None:
         grant = replace(admitted.grant, chain=admitted.sponsor)
         check_grant(grid, grant, ANY_TIME)
         verify(grant.key, INVITE_USE_DOMAIN, leaf.key, claim.invite_signature)
+        # If the invite names no owner, the new machine is its own.
         offered_subject = leaf.key, grant.roles, grant.owner or peer_id(leaf.key)
         matches_claim = (
             claim.terms == grant.terms

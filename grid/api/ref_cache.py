@@ -112,6 +112,7 @@ class RefCache:
         """
         entry = self._entry(name, size)
         with self._lock:
+            # A scalar is immutable, so all tasks can share it.
             if entry.loads and (entry.user == user or type(entry.value) in SCALARS):
                 return entry.value
             if self._can_reuse(entry):
@@ -144,6 +145,7 @@ class RefCache:
         """Unpickle a fresh object for `user`, and fingerprint it if it is worth reusing."""
         # Loading runs the user's code and may wait for the peer, so it happens without the lock.
         began_s = time.monotonic()
+        # The blob has the format of a list of task results, with the object as its only item.
         value = serialize.load_results(entry.stored)[0]
         load_s = min(entry.load_s, time.monotonic() - began_s)
         is_worth_reusing = self.reuses and entry.loads and load_s > RELOAD_S_MAX
@@ -192,6 +194,8 @@ class RefCache:
                 self._entries.move_to_end(name)
                 return self._entries[name]
         stored = serialize.map_file(requests.current().fetch(name, size), private=False)
+        # A blob this small has no buffer that would be used in place. Copying it frees the mapping
+        # and its file descriptor.
         if size < OUT_OF_BAND_BYTES:
             entry = _Entry(memoryview(bytes(stored)), max(size, SMALL_BYTES_MIN))
         else:

@@ -124,6 +124,8 @@ class Scan:
         """The queue of absent folders that are still to be scanned."""
         self._entries_read = 0
         """The number of unsent entries that have been read, which `ENTRIES_MAX` limits."""
+        # All of the job's own files lie below `top`. It is also the tarball's root,
+        # `snapshot.root`, except in a job with dependencies, whose root is "/".
         self._run(str(snapshot.top))
 
     def write(self, staging: Path) -> str | None:
@@ -144,6 +146,7 @@ class Scan:
         linked = (
             path for path in map(Path, _linked(self.sent)) if path.is_relative_to(snapshot.root)
         )
+        # `LINKED` is the prefix ".//", and `snapshot.name` gives a path within the tarball.
         names += [LINKED + snapshot.name(path) for path in islice(linked, NAMES_MAX)]
         if not names:
             return None

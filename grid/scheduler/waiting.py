@@ -80,6 +80,7 @@ def why_held(run: JobRun, names: NamesOf, what: str = "its output is shown") -> 
     if run.replica is None or provisional is None:
         return ""
     former_voters = dict.fromkeys(peer for group in provisional.groups for peer in group)
+    # A former voter is missing unless it votes again or was removed from the grid.
     not_awaited = {*run.replica.voters, *run.replica.revoked()}
     missing = [PeerId(peer) for peer in former_voters if peer not in not_awaited]
     who = (
@@ -181,6 +182,7 @@ def _unqueued_reasons(
         one = "is done and waits for its check"
         many = "are done and wait for their checks"
         yield _reason_with_count("verifying", unchecked, one, many)
+    # `shortage` is a sentence about the kind of machine that those checks lack, or "".
     if scheduler.gate.shortage:
         yield Reason("too-few-owners", scheduler.gate.shortage)
     # The remaining unfinished (`unsettled`) tasks must have been handed out.
@@ -238,7 +240,8 @@ def _queued_reasons(
         yield from {
             reason.text: reason for needs in queued_needs for reason in machines.why_none(needs)
         }.values()
-        # Then say who occupies the machines that would suit.
+        # Then say who occupies the machines that would suit, and those on which tasks of this job
+        # are queued already (`queuing`).
         suitable = [peer for needs in queued_needs for peer in machines.suitable(needs)]
         yield from machines.why_taken([*suitable, *machines.queuing()])
 
@@ -261,6 +264,7 @@ def _waits_for(
         code = LACKS[lack]
         what = f"{what}: {machines.names(suitable, 'or')}"
     elif not slots.working:
+        # A machine that has slots (`total`) offers none of them while it rests.
         now = " at the moment" if slots.total else ""
         code = "no-slot"
         what = f"another machine: {own_name} runs no tasks{now}"

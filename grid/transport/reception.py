@@ -71,9 +71,10 @@ class Reception:
     ) -> None:
         """Set the callbacks into the mesh.
 
-        `accept` decides on a member's connection. `addresses_for_joiner` returns the members'
-        addresses for a joining machine. `incompatible` is called if a caller's protocol version
-        differs from ours. It gets the caller's host and version.
+        `accept` decides on a member's connection, given the time at which it arrived.
+        `addresses_for_joiner` returns the members' addresses for a joining machine. `incompatible`
+        is called if a caller's protocol version differs from ours. It gets the caller's host and
+        version.
         """
         self._incompatible = incompatible
         self._accept = accept
@@ -161,6 +162,8 @@ class Reception:
             self._counters["half_open_cut"] += 1
         scope = trio.CancelScope()
         self._half_open[scope] = source
+        # `turn` waits until the rate limit lets this source go on. A caller with a short code is
+        # passed to `serve_code`, after which `respond` raises NoHandshake.
         turn = partial(self._pacing.turn, source)
         serve_code = partial(self.codes.serve, host=path.address[0], turn=turn)
         try:
@@ -198,6 +201,7 @@ class Reception:
             await self._send_and_close(channel, Verdict(Code.OK))
             return
         verdict = Verdict(Code.REFUSED, "the peer does not support this connection's purpose")
+        # These connections carry messages, carry blobs, or were arranged over another connection.
         if purpose in (PEER, BLOBS, TICKET):
             verdict = await self._accept(channel, began)
         if verdict.code != Code.OK:

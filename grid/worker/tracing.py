@@ -104,6 +104,7 @@ class WorkerTracer:
         """Take a worker's description of a single task."""
         bundle = worker.bundles.get(message.bundle)
         state = self._states[worker]
+        # A bundle's tasks [at, hi) are those whose results have not been reported yet.
         if bundle is None or not bundle.at <= message.index < bundle.hi:
             return
         task = self._task(state, bundle, message.index, message.elapsed_us)
@@ -134,9 +135,11 @@ class WorkerTracer:
         peak_bytes = max(state.peak_bytes, state.last_bytes, _clamp(report.peak_bytes))
         # 1. One span covers all of the report's tasks, and ends now.
         span = Span(trace.TASKS, state.row % ROWS_MAX, now_us - elapsed_us, now_us, elapsed_us)
+        # A span's `size` is the peak memory here, and its `count` the number of tasks.
         span.count, span.size, span.cpu_us = end - first, peak_bytes, _clamp(report.cpu_us)
         # The tasks have waited for as long as they were on this machine without running.
         span.wait_us = _clamp(int((time.monotonic() - bundle.arrived_s) * 1e6) - elapsed_us)
+        # A span refers to its function by an index into the lane's table of names.
         span.function = lane.function(self._store.stages[bundle.stage].name)
         span.stage = bundle.stage
         span.first = first

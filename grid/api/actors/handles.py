@@ -142,12 +142,14 @@ def create(
     vars(task)["__qualname__"] = name
     definition = session.functions.define(task, inline_bytes_max=parcels.ARGUMENT_BYTES_MAX)
     serve_arguments = parcel.data, parcel.blobs, stateless, options.cpus is not None
+    # Encode them as a segment with one task, whose value is a tuple of arguments (`MANY`).
     arguments = b"".join(serialize.dump_segment([serve_arguments], segment_format.MANY)[0])
     # The creation takes a position like any call, so send this process's buffered calls first.
     # `enlist` registers `calls` with the session, and raises GridError if the session has failed.
     calls = calls_of(session)
     calls.flush()
     session.enlist(calls)
+    # `caller` identifies the script or the running task. `session.caller` counts its calls.
     caller = session.begin_call()
     position = session.caller.next_call()
     blobs = (*definition.blobs, *parcel.blobs)

@@ -111,7 +111,8 @@ class AccessPaths:
             case ast.Subscript(value, index), _ if value is node:
                 return after(_step_of(index), parent)
             case ast.Call(called, args, keywords), _ if called is node:
-                # `x(...)` gets up to three paths. `COMMAND` says that the result is discarded.
+                # `x(...)` gets `CALLED`, and up to two more paths: `COMMAND` if the result is
+                # discarded, and `WITH_ARGUMENTS` if there are any.
                 ways = {CALLED: True, COMMAND: type(grandparent) is ast.Expr}
                 ways[WITH_ARGUMENTS] = bool(args or keywords)
                 return {(way,) for way, applies in ways.items() if applies}

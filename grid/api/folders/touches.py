@@ -189,6 +189,7 @@ class Touches:
             if name in layered and not exists(f"{self._copy.path(name)}/"):
                 self.add(name)
         watch.opened_names.clear()
+        # These are the folders that inotify has seen being listed.
         for name in watch.listings.found:
             path = self._copy.path(name).rstrip("/")
             # A listing needs a mark unless an import has made it, but inotify doesn't say who did.
@@ -213,7 +214,7 @@ class Touches:
             self._import_listings = {path: _cached_listing(path) for path in sys.path}
 
     def note_changed(self, names: Iterable[str]) -> None:
-        """Count one of `changes` if tasks may have read any of `names`, which a caller changed."""
+        """Add 1 to `changes` if tasks may have read any of `names`, which a caller has changed."""
         if self._copy is None:
             return
         # Reading a submitted file leaves no mark, so assume that each one has been read.
@@ -267,8 +268,9 @@ class Touches:
     def _before_access(self, event: Event) -> None:
         """Mark a path that is opened, tested or removed, unless it is a submitted file."""
         assert self._copy is not None
+        # `event.given` is the call's own argument, and `event.path` its absolute path, if known.
         if not event.path and not isinstance(event.given, int) and "dir_fd" in event.call.kwargs:
-            # The call was `given` a path relative to `dir_fd`, so we can't tell which file it is.
+            # The path is relative to `dir_fd`, so we can't tell which file it is.
             is_ours = event.module.startswith(_UNTRACKED_MODULES)
             if event.call.kwargs["dir_fd"] is not None and not is_ours:
                 self.give_up()

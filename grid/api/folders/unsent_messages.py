@@ -92,6 +92,8 @@ def _not_sent(path: str, setup: wire.Setup) -> str:
     # Repeat the form in which the job was submitted: a script, an installed command or a module.
     if "/.grid/bin/" in setup.script:
         script = f"--as-is {os.path.basename(setup.script)}"
+    # `setup.code` is the folder of this process's copy of the job's files. It is "" if the process
+    # works directly in the user's folders.
     if spec := getattr(sys.modules.get("__main__"), "__spec__", None):
         script = f"-m {spec.name.removesuffix('.__main__')}" if setup.code else script
     return (
@@ -150,6 +152,7 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
     ):
         return ""
     name = error.filename
+    # Without a file name, only general advice is possible.
     if not isinstance(name, str | bytes | os.PathLike):
         # `grid.files` gives this advice itself. Its error may come from a worker of an earlier
         # release, which sends a plain FileNotFoundError.
@@ -165,6 +168,7 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
             "check its name, or install it there"
         )
     path = os.path.relpath(os.path.join(setup.workdir, given_path), setup.workdir)
+    # `--file` can't help with an absolute path outside the job's files.
     if os.path.isabs(given_path) and not os.path.abspath(given_path).startswith(
         os.path.abspath(setup.code or setup.workdir) + "/"
     ):

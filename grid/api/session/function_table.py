@@ -82,8 +82,9 @@ class Defined(NamedTuple):
     is_direct: bool = False
     """True if the user's own code has made the call, and not a pool or a library."""
     key: bytes = b""
+    """The key by which a later job with `--reuse` recognizes the stage, or b"" without a log."""
     files: tuple[wire.OwnFile, ...] = ()
-    """The values for the fields of `wire.Stage` with these two names."""
+    """The names and versions of the files that the script has written, in a job with a log."""
 
 
 class Functions:
@@ -120,11 +121,14 @@ class Functions:
 
         Raises TypeError if the function can't be pickled, and GridError if the peer is gone.
         """
-        # 1. Pickle the function together with the state of this process.
+        # 1. Pickle the function together with the state of this process. `uses.codes` has the
+        # code objects of the user's functions that a call may run.
         uses = uses_of(function)
         is_fixed = type(function) is Fixed
         is_direct = _is_direct_call()
         standard_pool = getattr(function, "standard_pool", None) if is_fixed else None
+        # `tracked` has the large values in the user's modules. Look for in-place changes to them
+        # before the state is captured.
         if MODULES.tracked:
             MODULES.check_tracked(SENDING_BYTES_MAX, functools.partial(mentioned, uses.codes))
         states = {**process_state.capture()}
@@ -132,6 +136,7 @@ class Functions:
         # a forked process. Other tasks do so only if they also reach it through a module, because
         # their changes to it then outlast the function (see `script_aliases.py`).
         states |= MODULES.details(None if is_fixed else uses.module_ids)
+        # This is true if the script assigns an attribute of something that it imports: `a.b = 1`.
         if PROCESS.assigns_imported:
             attributes.warn_about_unsent(uses.codes)
         # Workers normally watch for changes that the caller would miss. A standard pool's tasks are
@@ -155,18 +160,22 @@ class Functions:
         name = function_name(function)
         # 2. In a job with a log, list the files that the script has written. After a restart, a
         # result then stays valid if only files differ that its task never used (see `identity.py`).
-        # `file_state` is (the function's hash without files, the files, the names of log files).
-        # From here on, `data` is what we send, and `pickled` is what hashes are computed from.
+        # `file_state` tells workers (the function's hash without files, the files, the names of log
+        # files). `key_tail` is for the job's log, and has that hash and the variables' checksums.
         file_state = None
         key_tail = b""
         if self.identities is not None:
             file_state, key_tail = self.identities.describe(name, pickled, states, uses)
         if file_state is not None:
+            # `unwrap` gives (states, function). Wrap the function again with one more state. We
+            # send this `data`, but compute hashes from `pickled`.
             data = wrap(bytes(unwrap(pickled)[1]), {**states, file_use.STATE: file_state})
         # 3. Send the function, or a blob's name if it is large, unless the peer has it already.
         size = len(data)
         for feature in process_state.features(states):
             self._requests.need(feature)
+        # Workers must update some module's object in place, which earlier releases can't do. `need`
+        # declares such a feature of the job, and raises GridError if that is refused.
         if MODULES.changes_in_place:
             try:
                 self._requests.need("module-objects")

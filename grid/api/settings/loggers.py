@@ -68,6 +68,7 @@ def apply_logging(value: Logging) -> None:
     """Apply a logging configuration, and reset the loggers that it doesn't mention."""
     disable, captures, configs = value
     manager = logging.root.manager
+    # Visit the loggers that are configured now, and those that are to be.
     for name in {**read_logging()[2], **configs}:
         logger = logging.getLogger(name)
         level, logger.propagate, logger.disabled, logger.filters[:], logger.handlers[:] = (
@@ -109,6 +110,8 @@ def _captures() -> bool:
 
 
 def _pack_handler(handler: logging.Handler) -> _Packed | None:
+    """Return a handler's picklable form, or warn and return None if it can't be sent."""
+    # `portable` makes a path in the job's folder refer to the worker's copy of that folder.
     state = {
         name: paths.portable(value) for name, value in vars(handler).items() if name not in _LIVE
     }
@@ -118,6 +121,7 @@ def _pack_handler(handler: logging.Handler) -> _Packed | None:
             if isinstance(handler, logging.FileHandler)
             else _Standard.of(vars(handler).get("stream"))
         )
+        # This is only a trial. `_Packed` makes the pickle that is sent.
         cloud_dumps((type(handler), state))
     except Exception as error:
         # Nothing is lost with a handler that discards its records, such as one of pytest's.

@@ -124,13 +124,15 @@ class ImportLog:
     def _compare(self, snapshots: dict[str, Snapshot], is_by_script: bool) -> list[Target]:
         """Update `_entry`, and return the names that have changed since the last comparison."""
         found: Changes = {}
+        # A snapshot records the attributes of one module or class, the `owner`. `checksums` covers
+        # its mutable values. `rebound` returns the names that were added, assigned or deleted.
         for owner, snapshot in snapshots.items():
             for name in snapshot.checksums:
                 if self._may_be_mutated(owner, name, snapshot):
                     found[owner, name] = LATEST
             for name, value in snapshot.rebound().items():
                 found[owner, name] = value if _is_plain(value) else LATEST
-        # `self` serves as a default that no name holds.
+        # A value may be None, so `self` is the default that stands for "not found last time".
         newly_changed = {
             target: value if is_by_script else LATEST
             for target, value in found.items()
@@ -166,6 +168,8 @@ class ImportLog:
             for target, value in (undated | entry).items():
                 # A container that is still in use must remain one object in the worker.
                 is_in_use = not is_constant(value) and changes.get(target) is value
+                # Send the value that the name had at the import, if we can. Otherwise send a marker
+                # that refers the worker to the name's present value in `changes`.
                 if _is_plain(value) and not is_in_use and own.get(target, LATEST) is not value:
                     sent[target] = value
                 elif target in changes:
@@ -214,6 +218,8 @@ def origins_of(changes: Changes, snapshots: dict[str, Snapshot], spared_ids: set
     # An object that several modules hold belongs to the first one, which the others have imported.
     addresses: dict[int, Address] = {}
     for owner, snapshot in snapshots.items() if mutable else ():
+        # `parts` has the objects within each name's value. Calling the first of the `references`
+        # returns the object that was at that path after the import.
         for (name, path), references in snapshot.parts.items():
             addresses.setdefault(id(references[0]()), ((owner, name), path))
     skipped_ids = spared_ids | _held_by_libraries(frozenset(addresses))

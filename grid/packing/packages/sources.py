@@ -114,6 +114,8 @@ def of_project(
     groups = main_project.pyproject.get("dependency-groups") or ()
     group_options = _options_for(main_project, names)
     dev_options = ["--group=dev"] if "dev" in groups else []
+    # A project's `files` are the names of the project files in its folder. `pyproject` is the
+    # parsed file, and `name` is "" unless its table `[project]` gives one.
     if PYPROJECT in main_project.files and main_project.pyproject and lock.is_file():
         yield Source(lock, partial(export_lock, "--no-default-groups"))
         yield Source(lock, export_lock)
@@ -137,7 +139,10 @@ def of_project(
 def declaring(project: Project) -> Project:
     """Return the project that `uv run` would use: the nearest with a name or with members."""
     candidates = (
-        each for each in project.outwards if each.name or "workspace" in settings.table(each)
+        # `settings.table` returns the table `[tool.uv]`.
+        each
+        for each in project.outwards
+        if each.name or "workspace" in settings.table(each)
     )
     return next(candidates, project)
 

@@ -72,6 +72,7 @@ class Dormancy:
         That is its last known leader if that is reachable, or else the reachable member with the
         lowest id. Members that see the same peers thus agree without an election.
         """
+        # `replica` is the open replica, and `dormant` the closed one. Both know the group.
         if (group := held.replica or held.dormant) is None:
             return None
         me = self.hosted.jobs.me
@@ -116,6 +117,7 @@ class Dormancy:
     def wake(self, held: HostedJob) -> None:
         """Open the job's replica if it is dormant, and have it elect a leader."""
         if held.life.role is Role.DORMANT:
+            # This changes `held.life.role` at once, so a second call doesn't wake the job again.
             held.output.advance(Event.WOKEN)
             self.hosted.nursery.start_soon(self.hosted.replicas.wake, held.job)
 

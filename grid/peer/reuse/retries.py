@@ -125,7 +125,7 @@ class Retries:
         return spec, [*blobs, book]
 
     async def _fetch(self, old: Kept, pins: str) -> dict[bytes, Path]:
-        """Fetch and pin all blobs that a job was submitted with, and return their paths."""
+        """Fetch and pin all blobs that a job was submitted with. Return their paths by blob id."""
         mesh = self.reuse.queries.mesh
         # The old job's own book is left out, because the retry doesn't use it.
         spec = replace(old.spec, reuse=None)

@@ -80,12 +80,15 @@ class Polls:
         async with trio.open_nursery() as nursery:
             for peer in jobs_by_peer:
                 nursery.start_soon(ask, peer)
+            # An occupancy says how busy a machine is, and which jobs hold its slots (`holders`). It
+            # is None if the machine has not answered yet.
             occupancies = await self.inventory.survey(REQUESTS_PER_S)
         loads = {}
         changes = {}
         for peer, occupancy in occupancies.items():
             if occupancy is None:
                 continue
+            # `change_of` picks the parts of the machine's row in `grid status` that change quickly.
             changes[peer.hex()] = change_of(occupancy)
             if occupancy.load:
                 slots_by_job: Counter[str] = Counter()
@@ -106,6 +109,7 @@ class Polls:
         # believes it to be unfinished, and `entry.live` says whether it still is.
         new_or_ended = []
         active = []
+        # The board has the latest announcement from each job's leader.
         for job, entry in self.jobs.board.entries():
             position = positions.get(job.hex())
             is_announced = recently_live(entry)
@@ -126,13 +130,17 @@ class Polls:
         """Ask a peer for the rows of some jobs. Raises ControlError."""
         if peer == self.jobs.me:
             local_rows = self.jobs.rows(jobs)
+            # Add to each waiting job's row why it waits, and its position in the queue.
             await self.queries.local.reasons.add(local_rows)
             return local_rows.values()
         if self.queries.mesh.supports(peer, features.QUEUE):
             job_ids = [job.hex() for job in jobs]
+            # The request needs some job's id, but "only" selects the rows. "Unproved" means that
+            # the peer need not show that it has a replica of that job.
             rows, _ = await self.queries.request_unproved(peer, jobs[0], "jobs", {"only": job_ids})
             return list(rows)
-        # An earlier release would send its whole list. This also finds a lost leader's replicas.
+        # An earlier release ignores "only" and would send its whole list, so ask about each job.
+        # `show` also reaches a job's replicas if its leader is lost.
         return filter(answers.valid_row, [summary(await self.queries.show(job)) for job in jobs])
 
     async def tail(self, call: Call) -> Tail:

@@ -114,6 +114,7 @@ async def _list(wanted: Wanted, python: str, settings: uv_settings.Settings) -> 
     command = [tools.uv_program(), "pip", "compile", "--quiet", "--no-deps", "--no-build"]
     command += ["--universal", "--python", sys.executable, "--python-version", python]
     command += ["--format", "pylock.toml", str(requirement)]
+    # `recognized` turns uv's error into IndexFailed if that error is about the index.
     with trio.move_on_after(LOCATE_S_MAX), IndexFailed.recognized():
         env = IMPATIENT | settings.variables
         text = await tools.run(command, settings.folder, env, kept_bytes=LIST_BYTES_MAX)
@@ -129,6 +130,8 @@ def _best_wheel(wheels: list[Any], wanted: Wanted, ranks: Ranks) -> tuple[str, s
         url = wheel.get("url") or Path(wheel["path"]).absolute().as_uri()
         name = wheel.get("name") or unquote(urlsplit(url).path.rpartition("/")[2])
         digest = wheel.get("hashes", {}).get("sha256")
+        # A wheel is unfit if the job's lock doesn't list its hash, or if it has no rank because the
+        # asking machine can't load it. The lowest rank is best.
         is_other_file = digest and wanted.rules_out(digest)
         if not is_other_file and (wheel_rank := wanted.rank(name, ranks)) is not None:
             fitting.append((wheel_rank, name, url))
@@ -140,6 +143,8 @@ def _best_wheel(wheels: list[Any], wanted: Wanted, ranks: Ranks) -> tuple[str, s
 
 def _save(url: str, found: uv_settings.Settings, target: Path) -> None:
     """Download a URL to `target`. This blocks. Raises Lacking, IndexFailed or OSError."""
+    # `found` is the environment in which uv runs. `Settings` derives from it the proxies,
+    # certificates and credentials that uv would use for this download.
     settings = Settings(found)
     if settings.is_offline and not url.startswith("file:"):
         raise IndexFailed("uv is set to work offline", is_unreachable=True)

@@ -106,6 +106,9 @@ class Supplier:
         spec, is_live = self._known(job) or (None, False)
         if spec is None or not self._access.runs(peer, spec):
             raise RefusedError("only a peer that may run a known job may ask for its wheels")
+        # `OWN_PACKAGE` is msgspec, which peergrid itself needs. The lock has no hash for it, so a
+        # cached wheel counts if it was stored for this peer, the job's submitter or the job. Their
+        # ids are the package's `vouchers`.
         allowed_packages = {
             OWN_PACKAGE: own_package.wanted(self._services.me, first_leader(spec), job)
         }
@@ -183,6 +186,8 @@ class Supplier:
         if spec.lock is None or spec.lock.size > LOCK_BYTES_MAX:
             return {}
         data = JobData(job, self._services.store, self._services.fetcher)
+        # `owner` is the name under which blobs are pinned. With a name of our own, `close` doesn't
+        # release the pins of the running job.
         data.owner = f"wheels-{id(data)}"
         try:
             text = (await data.read(spec.lock, [peer])).decode(errors="replace")
@@ -223,8 +228,8 @@ class Supplier:
         self._download_folder.mkdir(parents=True, exist_ok=True)
         path = self._download_folder / secrets.token_hex(8)
         try:
-            # Only msgspec has vouchers (see `own_package.py`). If this peer's own installation of
-            # it fits the asking machine, that is packed as a wheel, and no index is needed.
+            # Only `OWN_PACKAGE` has vouchers. If this peer's own installation of it fits the asking
+            # machine (has a `rank`), that is packed as a wheel, and no index is needed.
             name = own_package.installed_name() if wanted.vouchers else ""
             if wanted.rank(name, ranks) is not None:
                 await trio.to_thread.run_sync(own_package.pack, path)
@@ -232,6 +237,7 @@ class Supplier:
                 name = await self.index.download(wanted, python, ranks, path)
             size = path.stat().st_size
             sha256 = await trio.to_thread.run_sync(sha256_of, path)
+            # The lock lists the package, but no file with this hash.
             if wanted.rules_out(sha256):
                 raise Lacking("absent")
             blob = await self._services.store.adopt(path, durable=True)

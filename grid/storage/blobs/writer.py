@@ -142,6 +142,7 @@ class Writer:
         offset, length = chunk_span(self.size, index)
         if len(data) != length:
             return False
+        # `retry` writes in a thread. If the disk is full, it frees space and tries once more.
         is_written = await self._room.retry(
             self._disk, length, lambda: self._write(offset, data, digest)
         )
@@ -218,7 +219,7 @@ class Writer:
         return actual_hash
 
     def _finish(self) -> None:
-        """Complete the file, whose hash is right."""
+        """Make the verified file read-only. The subclass `Export` overrides this step."""
         os.fchmod(self._fd, FILE_MODE)
 
     def _matching(self, hashes: bytes) -> list[Range]:

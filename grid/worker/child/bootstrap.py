@@ -87,6 +87,7 @@ class Spawning:
         from grid.api import patches
 
         def add(call: patches.Call) -> None:
+            # If a standard pool starts this process, tell the user that it uses one machine.
             if hints := sys.modules.get("grid.api.pool_hints"):
                 hints.process_starts()
             if call.error is None:

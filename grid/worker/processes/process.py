@@ -36,6 +36,7 @@ class Child(ChildChannel):
     """A worker or driver process. Once `exited` is set, `status` and `why` say how it ended."""
 
     def __init__(self, role: str, channel: socket.socket, cell: mmap.mmap | None) -> None:
+        # `cell` is the shared memory in which a worker notes the task that it is running.
         super().__init__(channel, cell)
         self.role = role
         self.pid = 0
@@ -162,7 +163,8 @@ class Child(ChildChannel):
         # Users who ask at the same time share one dump, so that none of them has to wait longer.
         is_first = not self._stack_lock.locked()
         async with self._stack_lock:
-            # An answer reaches the inner `break`. Otherwise the next way of asking is tried.
+            # Try the message, and after a timeout the signal. A caller that is not the first asks
+            # nothing, and reads the dump that the first has got.
             for ask in (partial(self.post, DumpStack()), partial(self._signal, DUMP_SIGNAL)):
                 if not is_first or self.closed:
                     break

@@ -33,6 +33,7 @@ _OWN_CODE: Final = sys.modules["grid"].__path__[0] + os.sep
 _THREAD: Final = re.compile(r"(?:Current t|T)hread 0x\w+(?: \[(.*)\])? \(most recent call first\):")
 _FRAME: Final = re.compile(r'  File "(.{1,4096})", line (\d{1,9}|\S+) in (.*)')
 _ESCAPE: Final = re.compile(r"\\(?:x[0-9a-f]{2}|u[0-9a-f]{4}|U000[0-9a-f]{5})")
+# A finished dump ends with `END`, or with the dots by which `faulthandler` cuts it short.
 _ENDINGS: Final = (END, "\n  ...\n", "\n...\n")
 _LAST_FRAME: Final = re.compile(r'/child/bootstrap\.py", line \d+ in <module>\n\Z')
 # These match the files of packages and of the standard library, and capture a short name.
@@ -104,7 +105,9 @@ class StackFile:
         file = os.path.normpath(frame.file)
         source = ""
         setup = self._setup
-        # With `python job.py`, the process uses the files in the script's folder, and not a copy.
+        # `setup.code` is the process's own copy of the job's files. With `python job.py` it is "",
+        # and the process uses the script's folder. Source lines come from the originals in `_code`,
+        # if there are any.
         root = setup.code or os.path.dirname(setup.script)
         if root and file.startswith(root + os.sep):
             if file not in sources and len(sources) < SOURCES_MAX:
@@ -180,6 +183,7 @@ def _source_lines(folder: str, name: str) -> list[bytes]:
     parent, base = os.path.split(name)
     with (
         suppress(OSError, ValueError),
+        # With `needed=0`, the permissions of the folders on the way are left unchanged.
         trees.opened(Path(folder), parent, needed=0) as inside,
         trees.open_file(inside, base) as file,
     ):

@@ -90,6 +90,7 @@ def execute(call: plan.Call, argv: list[str], stdin: str, timeout_s: float) -> p
         ended = process.execute(
             argv, stdin_path, timeout_s, logs, notice, steps, env, batch.directory
         )
+        # `why` is set only if the command didn't exit by itself, as after a timeout.
         if ended.why:
             err.write(os.fsencode(f"grid: {ended.why}\n"))
         return ended
@@ -152,6 +153,7 @@ def _variables(call: plan.Call, position: int) -> Variables:
     # MPI's launchers compare these with the host's name, and would try to reach any other node.
     node_variables = "SLURMD_NODENAME", "SLURM_NODELIST", "SLURM_JOB_NODELIST"
     variables |= dict.fromkeys(node_variables, os.uname().nodename.partition(".")[0])
+    # In a job array, `call.item` is the command's array index, which may differ from its position.
     if "SLURM_ARRAY_TASK_COUNT" in variables:
         variables |= {
             "SLURM_ARRAY_JOB_ID": str(first_job_id),

@@ -181,6 +181,7 @@ def _any(test: exp.Expr, sign: type[exp.Expr], query: exp.Expr) -> Replacement:
     `query` doesn't have exactly one column.
     """
     left = test.this
+    # `meta["fields"]` lists a query's result columns as `Field`s, if they are known.
     if len(query.unnest().meta.get("fields") or ()) != 1 or is_volatile(test):
         return None
 
@@ -219,8 +220,9 @@ def _total(
         # form, because DataFusion can't handle a correlated condition within a subquery of FROM.
         value = select.expressions[0].unalias()
     else:
-        # Build `SELECT aggregate FROM (query) AS _values`. The columns can be unknown only for
-        # EXISTS, whose `count(*)` never reads the nameless stand-in.
+        # Build `SELECT aggregate FROM (query) AS _values`, in which `value` refers to the query's
+        # first column. The columns can be unknown only for EXISTS. Its `count(*)` reads no column,
+        # so the placeholder `Field("")` does no harm.
         first = (select.meta.get("fields") or [Field("")])[0]
         value = Field(first.name, [first], table="_values").reference()
         rows = derived_table(select, "_values")

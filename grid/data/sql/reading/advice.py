@@ -48,6 +48,7 @@ def advising(query: str, tables: Tables) -> Iterator[None]:
     If the block raises a SqlError about types, append to its message why the columns involved were
     read as text.
     """
+    # These are the query itself and the queries of the views among `tables`.
     queries = queries_of(query, tables)
     remarks = dict.fromkeys(remark for table in tables.values() for remark in table.remarks)
     is_described = text.is_describe(query)

@@ -158,6 +158,7 @@ async def add_packages(
     await tools.run_uv(
         work, "venv", "--relocatable", "--no-project", "--python", python, str(staging_venv)
     )
+    # Without `members`, the installer doesn't ask other peers for wheels if the index fails.
     installer = replace(installer, prefix=prefix, members=None)
     await installer.install(lock_text, wheels, staging_venv)
     # Move the files from the staging environment's site-packages to the prefix's.
