@@ -92,6 +92,7 @@ def build(loaded: Container[str] = COMMANDS, line: Sequence[str] = ()) -> Any:
             name,
             help=_docstring(command),
             rich_help_panel=command.panel,
+            # A `verbatim` command passes every word after the script's name on to the script.
             context_settings={"allow_interspersed_args": not command.verbatim},
             epilog=command.epilog,
         )(_for_typer(command.load(), line) if name in loaded else lambda: None)

@@ -114,6 +114,7 @@ def _prepare(
         for name, where in script_imports.foreign.items()
         if not find_spec(name.split(".")[0])
     }
+    # `mentioned` has the optional imports, for which nothing is installed.
     unmet_imports = replace(script_imports, foreign=missing_modules, mentioned=set())
     wanted = Wanted(
         script, header, options, unmet_imports, implied_packages, any_python=False, runs_script=True

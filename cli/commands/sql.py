@@ -122,6 +122,7 @@ def run(
     with TemporaryFolder() as folder:
         script = Path(folder, "query.py").resolve()
         memory_line = f"memory = {parse_size(memory)}" if memory else ""
+        # `tables.texts` has each table's locations, by its name.
         arguments = query, tables.texts, result_format, result_name
         script.write_text(
             SCRIPT.format(
@@ -252,6 +253,7 @@ def _run_on_grid(
                 Result, "result", job=output_stream.job, stdout=False
             ).files
             result_file = next(file for file in output_files if file.name == result_name)
+            # `bodies` fetches the file's content from the peer, chunk by chunk.
             _deliver(Packs(output_stream.client, output_stream.job).bodies(result_file), output)
         # If the status is `FAILED`, the script has already printed its own error, so only other
         # kinds of failure need a report.

@@ -131,11 +131,14 @@ class GridReader:
             return Snapshot(status, pulse.loads, pulse.paused)
 
     def _read_jobs(self, client: Client) -> None:
+        # The reply (`stream.result`) has the usual list. With `older`, the peer first streams its
+        # older ended jobs in batches, because they may not fit into one reply.
         stream = client.stream("jobs", older=self._jobs_max > JOBS_LISTED_MAX)
         older_rows = [row for _, batch, _ in stream for row in batch["jobs"]]
         rows = job_rows(stream.result + older_rows)
         self._jobs = {row.id: row for row in rows}
-        # Another machine's list may lack the front of a queue of thousands. A position above the
+        # `place` is a queued job's position among its owner's, from 1, and is unset for other jobs.
+        # Another machine's list may lack the front of a queue of thousands. A place above the
         # number of its owner's queued rows reveals such a gap, and `_renumber` must then not run.
         queued_by_owner = Counter(row.owner for row in rows if row.place)
         self._has_whole_queue = all(
@@ -145,6 +148,8 @@ class GridReader:
     def _read_pulse(self, client: Client) -> Pulse:
         """Apply the changes to the jobs, and return the pulse. An old peer's is empty."""
         try:
+            # The rows that may have changed are those of unfinished jobs, and of jobs that were
+            # submitted after the newest that we know.
             pulse = client.ask(
                 Pulse,
                 "pulse",

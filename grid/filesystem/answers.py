@@ -175,6 +175,8 @@ def health(
     files_by_holders = Counter[_Holders]()
     total_bytes = 0
     for _, entry in entries:
+        # `origins` sums up an entry for each blob, as (a record that names the blob, number of
+        # files, their bytes). The bytes are None for a file that is a whole blob.
         for file, count, packed_bytes in origins(entry):
             content = state.contents[file.blob]
             files_by_holders[content.holders] += count
@@ -188,6 +190,7 @@ def health(
             under_replicated += count
         if asker in online and all(peer == asker or statuses[peer].leaving for peer in online):
             only_on_asker += count
+        # This also holds if no holder is online.
         if all(peer in cut_off for peer in online):
             unavailable += count
             unavailable_holder_sets.add(holders)

@@ -74,7 +74,8 @@ def describe(
     """Return the line as a list of notes, which is empty if there is nothing to say.
 
     - `sent` describes the files that are sent although the user has not asked for them.
-    - `scan` has the unsent files, and `collector` knows which names the job's code mentions.
+    - `scan` has the paths of the unsent files (`missing`), and of all that are sent (`sent`).
+    - `collector` has searched the job's code, and knows which names it mentions (`words`).
     - `item_lists` has the absolute paths of files that only list the job's items, such as that of
       `--each-line`. The job doesn't need them.
 
@@ -98,7 +99,8 @@ def describe(
         # A partly sent folder has no name to show, and what is too large has a note of its own.
         if not (shown_path.endswith("/") or path in scan.oversized or shown_path in scan.oversized):
             ranks[shown_path] = min(rank, ranks.get(shown_path, rank))
-        # The scan has not listed all of such a folder, so `count` is only a lower bound.
+        # A final slash marks a folder that may hold more files than the scan has listed, so `count`
+        # is only a lower bound.
         if path.endswith("/"):
             is_count_partial = True
         else:
@@ -119,16 +121,19 @@ def _ranked(scan: unsent.Scan, collector: FileCollector) -> Iterator[tuple[str, 
     folder and the script's, only companions and mentioned dotfiles count.
     """
     script = collector.script
-    # `TOOL_PATHS` is sought only below `top`, because the project may itself lie in such a folder.
+    # `bases` are the folders from which files may be sent. `TOOL_PATHS` is sought only below their
+    # common parent, because the project may itself lie in a folder such as node_modules.
     top = os.path.commonpath(collector.bases)
     # These are the working folder and the script's. With `-m`, only the first counts.
     main_folders = f"{collector.cwd}/", f"{collector.cwd if collector.module else script.parent}/"
     input_stems = {_stem(path) for path in scan.sent - {str(script)} if not path.endswith(".py")}
-    # `collector.hidden` has the dotfiles that the code mentions, which the scan may have missed.
+    # `collector.hidden` has the dotfiles that the code mentions. The bounded scan may not have seen
+    # them, so add those that are not sent (`lacks`).
     for path in dict.fromkeys([*scan.missing, *filter(scan.lacks, collector.hidden)]):
         if TOOL_PATHS.search(path, len(top)):
             continue
         name = os.path.basename(path)
+        # This is the highest folder above `path` of which nothing is sent, or else `path` itself.
         outermost = scan.outermost(path)
         if path in collector.hidden:
             yield path, path, _Rank.MENTIONED

@@ -90,8 +90,9 @@ PYTHON_315: Final = "python-3.15"
 """The peer can run scripts and tasks on Python 3.15."""
 
 MINIMUM_VERSION: Final = KEEPING
-"""Every job needs this feature, which stands for release 0.10.0. That release was the first to have
-it, and attaches no meaning to it among a job's needs. A new name would exclude that release.
+"""Every job lists this among its *needs*, the features that a machine must have to take part. That
+keeps the job off releases before 0.10.0, which was the first with `KEEPING`. An existing name is
+reused because 0.10.0 doesn't list a new one, and would be excluded too.
 """
 
 # ---- features whose names among a job's needs also say what the job does ----

@@ -65,6 +65,7 @@ class Machines:
     def names(self, peers: Sequence[PeerId], conjunction: str = "and") -> str:
         """Return the machines' names as a phrase, such as "a, b, c and 7 more"."""
         named = sorted(map(self.name, peers[:NAMED_MAX]))
+        # `series` only counts the words after the first `NAMED_MAX`, so blanks can stand for them.
         return series([*named, *[""] * (len(peers) - NAMED_MAX)], NAMED_MAX, conjunction)
 
     # ---- no machine is suitable ----
@@ -104,7 +105,7 @@ class Machines:
             peer
             for peer, occupancy in self.occupancies.items()
             if occupancy and occupancy.slots and occupancy.offer.covers(needs)
-            # A memory of 0 means no limit, but in a partial report it means that none was told.
+            # A memory of 0 means no limit in a complete report (`is_whole`), but unknown otherwise.
             if occupancy.is_whole or occupancy.memory_bytes or not needs.memory_bytes
         ]
 
@@ -129,6 +130,8 @@ class Machines:
             assert occupancy is not None, f"peer {short_id(peer)} has not reported its occupancy"
             if occupancy.rests_because:
                 resting.setdefault(occupancy.rests_because, []).append(peer)
+            # `holders` has an entry for each job with tasks on the machine. Only an earlier release
+            # reports busy slots without any.
             elif occupancy.busy >= occupancy.slots and not occupancy.holders:
                 outdated.append(peer)
             else:
@@ -193,6 +196,7 @@ class Machines:
         """Return a reason for each job for whose next task free slots are being collected."""
         reasons = []
         for job, use_by_peer in jobs.items():
+            # `awaited_slots` is the need of a task for which free slots are held back, or else 0.
             if peers := [peer for peer, use in use_by_peer.items() if use.awaited_slots]:
                 slots = max(use.awaited_slots for use in use_by_peer.values())
                 text = (

@@ -205,8 +205,9 @@ class SegmentStore:
     def remove(self, stages: Iterable[int], finished: Container[int]) -> list[int]:
         """Remove `stages`, which must have no tasks on this machine.
 
-        A function is unused if only stages in `finished` still call it. All unused functions but
-        the latest `UNUSED_FUNCTIONS_MAX` are evicted. Return their numbers.
+        `finished` has the stages that get no further tasks, whether or not they are removed. A
+        function is unused if no other stage calls it. All unused functions but the latest
+        `UNUSED_FUNCTIONS_MAX` are evicted. Return the numbers of the evicted ones.
         """
         for index in stages:
             self.forget(index, 0, limits.TASKS_MAX)

@@ -119,6 +119,7 @@ class Reading:
                 self.thread = self._session.start_thread("grid-reader", self._read)
 
     def _read(self) -> None:
+        # Block all signals in this thread, so that the kernel delivers none to it.
         signals.refuse()
         # A pumping thread releases this lock as soon as it sees that `self.thread` is set.
         with self._lock:
@@ -236,6 +237,7 @@ class Reading:
 
     def poll(self, done: Ready) -> bool:
         """Store the messages that have arrived, and return whether `done()` is then true."""
+        # A task that polls may in effect be waiting for its calls, so its slot may be freed.
         if self._slot is not None:
             self._slot.polled()
         if threading.current_thread() is not self._main:

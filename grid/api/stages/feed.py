@@ -60,6 +60,7 @@ def start(stage: MapStage, iterables: Iterables) -> None:
         except GridError:
             raise
         except Exception as error:
+            # `closed` is an action: it ends the stage's input, with an error or else with None.
             stage.closed(error)
             return
         if next_position < 0:
@@ -145,12 +146,14 @@ def _feed_sequences(
     default_length = SEGMENT_TASKS_MAX if as_slices else 4096
     if as_slices and not isinstance(only_input, range):
         default_length = max(1, SEGMENT_BYTES * 3 // 4 // _row_bytes(only_input))
+    # A stage is `over` once it has finished, failed or been cancelled.
     while not stage.over:
         if not _may_go_on(stage, wait=deadline is None) or (
             deadline is not None and time.monotonic() > deadline
         ):
             return position
-        # A rerun of the script ends each segment where the earlier run did.
+        # A rerun of the script must end each segment where the earlier run did. `tasks_until_cut`
+        # is the distance to that point, or 0 if there is none to reproduce.
         chunk_length = stage.tasks_until_cut or default_length
         if only_input is not None:
             chunk = only_input[position : position + chunk_length]
@@ -179,6 +182,7 @@ def _feed_chunk(stage: MapStage, chunk: Sequence[Any], position: int, deadline: 
     for item in chunk:
         stage.add(item)
         position += 1
+        # The segment is empty if this item has completed one. Feeding pauses only at such points.
         if stage.is_segment_empty and not _may_go_on(stage, wait=deadline is None):
             break
         # To save time, the clock is read only at every 64th item.
@@ -211,6 +215,8 @@ def _row_bytes(array: Any) -> int:
 
 def _feed_iterator(stage: MapStage, iterator: Iterator[Any]) -> None:
     """Feed an iterator's leading numbers in batches, and all later items one by one."""
+    # The iterator may block while items are still unsent. As long as this flag is set, the
+    # session's flusher thread therefore keeps coming back to send them.
     stage.waits_for_input = True
     stage.session.flusher.soon(stage)
     try:

@@ -121,8 +121,11 @@ class _Run:
         self._calls = calls
         self._graph = graph
         self._sharing = Sharing()
+        # `share` replaces a large value by a proxy for a copy on the grid. `Parts` wraps a
+        # collection whose items may be such proxies, and a task's `load` resolves them.
         self._settings = Parts(map_values(self._sharing.share, settings.changed()))
         if self._settings.items:
+            # Only peers with this protocol feature can run `configured_task`.
             current().need("libraries")
         self._number = KeyNumbers()
         for key in wanted:
@@ -154,8 +157,8 @@ class _Run:
         # `get` sets `chunksize` to 1, so a batch has one node. `data` has its inputs, by key.
         ((key, (node, data), *_),) = batch
         future: Future[Any] = Future()
-        # The first four cases run in the script. A `Parts` is a collection whose large items are
-        # stored separately, so selecting one passes on its reference without loading anything.
+        # The first four cases run in the script. Selecting an item of a `Parts` passes on that
+        # item's proxy without loading anything.
         if isinstance(node, Alias):
             future.set_result(node(data))
         elif _is_item_access(node) and all(type(value) is Parts for value in data.values()):
@@ -166,6 +169,8 @@ class _Run:
             warn(_STORED_HERE, about="a store of Dask")
             future.set_result(node(map_values(self.results.load, data)))
         else:
+            # Replace the random keys of the node's inputs by 0, 1 etc., which are their positions
+            # in `inputs`. `self._number` is another numbering, of the whole graph's nodes.
             input_numbers = KeyNumbers()
             anonymous_node = anonymize(node, input_numbers, self._sharing.share)
             if isinstance(anonymous_node, DataNode):

@@ -69,6 +69,7 @@ class Recipe(NamedTuple):
     @property
     def is_needed(self) -> bool:
         """True if the commands may differ from those of the plan that was submitted."""
+        # `is_unbuilt` means that the program is missing, and an earlier job is to write it.
         return self.program.is_unbuilt or any(
             submitted_items is None for _, submitted_items in self.sources
         )
@@ -76,6 +77,7 @@ class Recipe(NamedTuple):
 
 def recipe_of(command: Command) -> Recipe | None:
     """Return the recipe of a job with dependencies, or None if they can't affect its plan."""
+    # `source.file` is the path of a list that an earlier job could write, or else empty.
     sources = [
         (source, None if source.file else submitted_items)
         for source, submitted_items in command.sources
@@ -174,4 +176,5 @@ def _calls(recipe: Recipe, sample: plan.Call) -> Iterator[plan.Call]:
             if os.path.normpath(os.path.join(working_folder, value)) in unsent:
                 error = f"grid: {value} was not sent with the job: add --file {shlex.quote(value)}"
                 argv = [plan.JOB_PYTHON, "-c", f"raise SystemExit({error!r})"]
+        # The command has no input files or folders of its own, hence the two empty values.
         yield plan.Call(command.label(row), argv, {}, [], sample.slurm)

@@ -91,6 +91,8 @@ class Holders:
                     candidates += machines_in(await self.queries.show(self.job))
                 mesh = self.queries.mesh
                 connected_peers = self.connected()
+                # The request serves only to open a connection to each candidate. Its answer is
+                # ignored.
                 await for_each(
                     lambda peer: try_request(mesh, peer, Fetching(blob), CONNECT_S, Chunks),
                     [
@@ -138,7 +140,8 @@ class Download:
                     try:
                         while True:
                             answer, _ = await queries.ask(job, "finished_files", {"index": index})
-                            # Each leader has its own list. Files that are already here cost little.
+                            # Each leader has its own list, so start again if another leader (`by`)
+                            # has answered. Files that are already here cost little.
                             if answer.by != list_author:
                                 list_author = answer.by
                                 index = 0
@@ -156,7 +159,9 @@ class Download:
                         await trio.sleep(RETRY_S)
 
     async def rest(self, call: Call, blobs: Sequence[tuple[str, int]]) -> list[str]:
-        """Download `blobs`, given as (hash, size). Return those that no machine could provide.
+        """Download the `blobs` that are still missing at the job's end, given as (hash, size).
+
+        Return those that no machine could provide. Progress is reported to the command's `call`.
 
         Raises ControlError if the disk is full. After any other error of the disk, the blob is just
         absent from the folder. The command then asks for its content through the control socket.
@@ -207,7 +212,8 @@ class Download:
                 self._holders.search,
             )
         except BlobUnavailable:
-            # Only the final request reports these, and it names a bounded number of blobs.
+            # Only `rest`, which passes no `spare_bytes`, reports lost blobs. An early download has
+            # no bound on its number of blobs, so it must not collect them.
             if not spare_bytes:
                 self._lost.append(blob)
         except (StoreFull, OSError, ValueError) as error:

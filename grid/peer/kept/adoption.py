@@ -102,7 +102,7 @@ class Adoption:
         return self._store.size(BlobId(name)) or 0
 
     async def ask(self, ended: ArchivedJob, order: Order) -> Collection[bytes] | None:
-        """Ask `order.peer` to keep the parts `order.blobs` of a job.
+        """Ask `order.peer` to keep the parts `order.blobs` of a job, given as (name, size).
 
         Return the names of those that it keeps, or None if it refuses or the request fails.
         """
@@ -122,12 +122,15 @@ class Adoption:
         if (end_announcement := self._jobs.archived.end_of(job)) is not None:
             self.hosted.led.gossip.send(order.peer, end_announcement)
         identity = self.access.membership.identity
-        # Extend our chain of signatures to the receiver, so that it can prove itself in turn.
+        # Extend our lineage to the receiver, so that it can prove in turn that it was given the
+        # job. A holder that has only blobs, and not the record, passes on no lineage.
         receiver_lineage = (
             lineage.extend(own_lineage, job, order.peer, identity)
             if archive_entry.has_record
             else ()
         )
+        # `since_s` is the start of the retention period. `fetched` is True once the job's owner has
+        # downloaded the results. `order.sources` are further peers that have the blobs.
         age_s = max(0.0, time.time() - archive_entry.since_s)
         request = Adopt(
             job,
@@ -187,6 +190,7 @@ class Adoption:
         can_store = has_room(self._store) and not self.holdings.is_leaving
         return (
             can_store
+            # Only a machine that may run the job may keep its results.
             and self.access.runs(jobs.me, spec)
             and not (is_running or is_removed_or_expired)
         )
@@ -207,9 +211,11 @@ class Adoption:
         """Store this machine's lineage, and fetch the script's printed output. Raises OSError."""
         job = ended.job
         output = ended.output
+        # `prove` checks the signatures, and cuts the lineage off after the one for this machine.
         if proof := lineage.prove(proof, job, ended.spec, self._jobs.me):
             write_file(self._jobs.folder / job.hex() / folders.LINEAGE, codec.encode(proof))
-        # Filling is the background download of the printed output that this machine lacks.
+        # Filling is the background download of the printed output that this machine lacks. A job
+        # that was recovered after a network split has several histories, and `branch` selects one.
         self.hosted.begin_filling(job, output, bytes.fromhex(ended.shown.branch or ""), sender)
         while output.filling is not None:  # noqa: ASYNC110  # The sender's timeout ends the wait.
             await trio.sleep(CHECK_S)
@@ -218,6 +224,7 @@ class Adoption:
 
     async def _take_blob(self, job: JobId, name: bytes, size: int, sources: list[PeerId]) -> None:
         """Store one blob of output files, unless there is no room or no source for it."""
+        # The blob is pinned under the job's label (`pins_of`), so that the store never evicts it.
         with suppress(OSError, *BLOB_ERRORS):
             await self.hosted.copy_holder.store_file(BlobId(name), size, sources, pins_of(job))
         if job not in self._jobs.archived:

@@ -155,6 +155,7 @@ class Members:
         """Compare rosters with a peer that has just connected, and record its name."""
         self.sync.tell(peer)
         self.directory.met(hello)
+        # Give the DHT the chain, or it would rate-limit the peer's first datagrams as a stranger's.
         self.node.expect(hello.chain)
         owner = hello.chain[-1].owner
         # An owner is a person, identified by the id of their first machine. That machine's user
@@ -234,7 +235,8 @@ class Members:
 
     def _revoked_machines(self) -> dict[PeerId, str]:
         """Return the name of each revoked machine. The grid's root key is not a machine."""
-        # Start with the keys that revocations name, and add the listed machines that are out.
+        # Start with the keys that revocations name. Then add the known machines whose chains are
+        # all revoked (`is_out`), which also supplies the names.
         names = dict.fromkeys(
             sorted(self.membership.amendments.revoked - {self.membership.grid}), ""
         )

@@ -79,6 +79,7 @@ class TrustList:
     def _set(self, names: dict[str, str]) -> None:
         self.names = names
         peers = tuple(map(bytes.fromhex, filter(_ID.fullmatch, names)))
+        # `why` is the reason why there is no sandbox, so an empty one means that there is one.
         self.policy = Policy(
             not self._sandbox.why, self._network, ALL in names, OWNER in names, peers
         )

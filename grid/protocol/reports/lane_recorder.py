@@ -97,6 +97,7 @@ class LaneRecorder:
         spans = self._tracks.setdefault((span.kind, span.track), [])
         span.start_us = max(span.start_us, spans[-1].end_us if spans else 0)
         span.busy_us = span.busy_us or span.end_us - span.start_us
+        # `span.function` is an index into `_functions`, or -1 if the span names no function.
         if span.kind == trace.TASKS and span.function >= 0:
             sums = self._functions[span.function]
             sums.tasks += span.count
@@ -167,8 +168,9 @@ class LaneRecorder:
             spans.append(span)
             return 1
         last = spans[-1]
-        # A merged span can name only one task. For memory, that is the one with the higher peak.
-        # Otherwise the new span's task is named if it ran longer and is of another stage.
+        # A merged span can name only one task, by its `function`, its `stage` and its index there
+        # (`first`). For memory, that is the one with the higher peak. Otherwise the new span's task
+        # is named if it ran longer and is of another stage.
         is_longer = span.busy_us > last.busy_us and span.stage != last.stage
         takes_over_name = span.size > last.size if span.kind == trace.MEMORY else is_longer
         if takes_over_name:

@@ -41,6 +41,7 @@ class Durable:
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
         self.hard = HardState()
+        """The current term, and the member's vote in that term."""
         self.snapshot = Snapshot()
         self.entries: list[Entry] = []
         for record in records:
@@ -115,6 +116,7 @@ class RaftLog:
     def __init__(self, durable: Durable) -> None:
         self.snapshot = durable.snapshot
         self.trail_bytes_max = LOG_TRAIL_BYTES_MAX
+        """The limit on the *trail*: entries that stay in memory after a snapshot covers them."""
         self.base_index = durable.snapshot.index
         """The index just before the first entry that is in memory."""
         self._base_term = durable.snapshot.term

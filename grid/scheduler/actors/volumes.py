@@ -135,6 +135,7 @@ class OpenWork:
         need none once they have finished. Each item is (a caller's identity, lo, hi), and stands
         for the positions [lo, hi).
         """
+        # A link's `spare` is the range of positions whose answers its process has read.
         read_by_script = [
             (SCRIPT.identity, *link.spare) for link in self._links.get(SCRIPT.identity, ())
         ]
@@ -230,14 +231,15 @@ class Draft:
         answered = {
             position: call for position, call in caller.calls.items() if call.answer is not None
         }
+        # `calls` has the caller's newer calls. `runs` has the older ones, all answered, in
+        # compressed batches. `end` is the position after its last call.
         taken = Caller(origin, answered, caller.runs, caller.end)
         if len(answered) == len(caller.calls) and not work.has(origin):
             self._finished_callers.append(taken)
             self._extend_span(work.group(origin.path), origin.path, HEADER, caller.end)
         elif answered or caller.runs:
-            # `caller.runs` has the oldest calls in compressed batches, and they are all answered.
-            # `caller.calls` has the newer ones. Take the first `RANGES_MAX` ranges between
-            # unanswered calls, and leave later calls in the table.
+            # Take the first `RANGES_MAX` ranges between unanswered calls, and leave later calls in
+            # the table.
             lo = caller.runs[0].lo if caller.runs else min(answered)
             unanswered = RangeSet(
                 (position, position + 1) for position in caller.calls if position not in answered

@@ -132,7 +132,7 @@ class Compactor(Extension):
                     inline_bytes_at_compaction = min(state.inline_bytes, INLINE_JOB_BYTES)
 
     async def _compact(self) -> bool:
-        """Write one volume. Return True if more finished work may be waiting."""
+        """Write one volume. Return True if it was full, so that more work may be waiting."""
         recorder = self._recorder
         ledger = self._ledger
         store = self._store
@@ -152,7 +152,7 @@ class Compactor(Extension):
         volumes_to_merge = await self._mergeable()
         volume = await store.disk.run(fragments.encode, draft.fragments, volumes_to_merge.values())
         blob = bytes(await store.put(volume, durable=True, owner=recorder.owner))
-        # Step 2. `keep` copies the blob to the replicas.
+        # Step 2. `keep` copies the blob to the replicas. It is None until `ActorKeeping` sets it.
         if recorder.retirements == checkpoints_before and recorder.keep is not None:
             await recorder.keep({blob: len(volume)})
         # A checkpoint deletes the blobs that the state doesn't name, which includes the new one.

@@ -61,6 +61,8 @@ def open_gate(run: Run, members: Members, context: GateContext) -> ResultGate:
         members.names,
         lambda why: run.end(FAILED, None, why, "verify"),
     )
+    # `alone_after_s` also serves as the time for which the job waits for a machine that can check
+    # its results, before it fails.
     gate = _VerifyingGate(mode, context, members, findings, options.alone_after_s)
     # A liar is a peer that is proven to have returned a wrong result. The job must fail if it has
     # used a result that only liars vouched for. `findings.save` makes that check. We call it at
@@ -94,6 +96,7 @@ class _VerifyingGate(ResultGate):
     """The gate of a job with `--verify`. It overrides every method of `ResultGate`."""
 
     allows_referrals = False
+    """Helpers may not take tasks from each other, because the leader decides who runs which."""
 
     def __init__(
         self, mode: Mode, context: GateContext, members: Members, findings: Findings, wait_s: float
@@ -173,7 +176,11 @@ class _VerifyingGate(ResultGate):
         return [TaskRange(stage, *part) for stage, tasks in unchecked.items() for part in tasks]
 
     def sweep(self, now_s: float, installing: bool) -> None:
-        """Do the periodic work, and note which kind of machine the checks lack, if any."""
+        """Do the periodic work, and note which kind of machine the checks lack, if any.
+
+        `installing` is True while a machine is expected to take tasks later, because it is
+        installing the job's packages or is paused.
+        """
         self.shortage = self._assignment.sweep(now_s, installing)
 
     def describe(self) -> Verification:

@@ -84,7 +84,10 @@ Welcome = Callable[[HalfCloseableStream, Path], Awaitable[None]]
 
 
 class _Port(NamedTuple):
-    """A local port for a simultaneous open, and the endpoints at which others may see it."""
+    """A local port for a simultaneous open, and the endpoints at which others may see it.
+
+    The number 0 means that no port could be mapped. This side then only dials.
+    """
 
     number: int = 0
     endpoints: tuple[Address, ...] = ()
@@ -133,9 +136,12 @@ class DirectPaths:
                 )
             answer = codec.decode(data, GoingDirect)
             # The other side started its countdown when it answered, half a round trip ago.
+            # `spent_s` is the time that it took to answer, which is no part of the round trip.
             one_way_s = (trio.current_time() - asked_s - answer.spent_s) / 2
             punch_at_s = trio.current_time() + PUNCH_AFTER_S - max(0.0, one_way_s)
 
+            # `initiate` is our side of the handshake. The purpose `TICKET` tells the other side
+            # that the connection was arranged in advance.
             async def identify(stream: HalfCloseableStream, path: Path) -> None:
                 channel, _ = await initiate(
                     stream,
@@ -270,6 +276,9 @@ class DirectPaths:
         if observer is None:
             return _Port()
         with trio.move_on_after(MAPPING_S), suppress(*_FAILURES):
+            # A `KNOCK` connection ends after its handshake, in which the neighbour tells the
+            # address from which it sees us (`hello.seen`). Source port 0 lets the system pick the
+            # port.
             stream = await open_stream(self.network, observer.path.address, source_port=0)
             local_port = local_address(stream)[1]
             channel, _ = await initiate(

@@ -209,6 +209,8 @@ class Marker:
         path = self._folder.path
         is_writable: dict[str, bool] = {}
         for share in self._shares:
+            # A share is known both by the path that the user typed, and by the folder to which that
+            # path's links lead.
             for root in (share.text.removesuffix(":rw"), share.path):
                 if is_within(path, root):
                     is_writable[root] = is_writable.get(root) or share.is_writable
@@ -216,6 +218,7 @@ class Marker:
         root = max(is_writable, key=len, default="")
         if not is_writable.get(root) or os.path.normpath(path) != path:
             raise FolderError(self._how_to_share())
+        # `opened` follows no links below `root`. The 0 tells it to add no permissions to folders.
         with trees.opened(Path(root), path.removeprefix(root), 0) as folder:
             if os.fstat(folder).st_ino != self._folder.inode:
                 raise FolderError(

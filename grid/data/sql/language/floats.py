@@ -64,10 +64,12 @@ def _constant(text: str, like: exp.Expr) -> exp.Expr:
 
 def normalize(nodes: Iterable[exp.Expr], context: Context) -> None:
     """Replace each float among `nodes` with its normal form."""
-    # `huge` is None if the plan won't be run, and only tells `sources/pushdown.py` what to fetch
-    # from a database. That module can pass on `x > 1` but not `nanvl(x, NaN) + 0 > 1`, so nothing
-    # is replaced then.
+    # `context.huge` serves here only as a flag. It is None if the plan won't be run, but only tells
+    # `sources/pushdown.py` what to fetch from a database. That module can pass on `x > 1` but not
+    # `nanvl(x, NaN) + 0 > 1`, so nothing is replaced then.
     for node in list(nodes) if context.huge is not None else ():
+        # "is_normal" marks our own replacements, so that none is wrapped twice. `unnest` looks
+        # through the brackets that `operand` adds.
         if not is_constant(node) and not node.unnest().meta.get("is_normal") and _is_float(node):
             zero = _constant("0", node)
             nan = _constant("NaN", node)
@@ -109,6 +111,7 @@ def _call(whole: exp.Expr, context: Context) -> Replacement:
         normalize(whole.args.get("partition_by") or (), context)
         return _moving_sum(whole)
     inner_call = unfiltered(whole)
+    # `unfiltered` has removed a FILTER clause, if any. `Anonymous` is a plain call by name.
     if not isinstance(inner_call, exp.Anonymous):
         return None
     if (
@@ -198,6 +201,7 @@ def _is_distinct(query: exp.Expr) -> bool:
 
 def _normalize_key(key: exp.Expr, query: exp.Expr, context: Context) -> None:
     """Normalize a key of ORDER BY or DISTINCT ON, which may be the position of a column."""
+    # "fields" has the query's result columns, as recorded when its names were resolved.
     fields: list[Field] = query.meta.get("fields") or []
     if key.is_int and 0 < key.to_py() <= len(fields):
         column = fields[key.to_py() - 1].reference()
@@ -228,6 +232,8 @@ def _groups(node: exp.Expr, context: Context) -> None:
     for part in parts:
         for query in part.find_all(exp.Query):
             keys -= set(query.find_all(exp.Column))
+    # Find each use of a key outside aggregates and subqueries. `whole_call` excludes a call that is
+    # followed by a clause such as FILTER or OVER, and so is only part of an expression.
     repeats = [
         expression
         for part in parts

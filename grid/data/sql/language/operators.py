@@ -59,7 +59,8 @@ def _long_integer(node: exp.Expr, context: Context) -> Replacement:
 @rule(*_ARITHMETIC)
 def _arithmetic(node: exp.Expr, context: Context) -> Replacement:
     """Rewrite `+`, `-` or `*`, so that integers can't wrap around and decimals stay exact."""
-    # `exact` gives the value of a constant, or None. We compute with two constants right here.
+    # In sqlglot, `this` is the left operand and `expression` the right one. `exact` gives the value
+    # of a constant, or None. We compute with two constants right here.
     left_constant = exact(node.this)
     right_constant = exact(node.expression)
     if left_constant is not None and right_constant is not None:

@@ -78,6 +78,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
         yield Note(kind, chunk.file.name, text)
     # 3. Build the columns. One is passed on as text if the user has chosen its type, or if it is
     # text in `schema`, which has the whole table's types when a file is read a second time.
+    # `folded` drops a name's case and spaces, in which files often differ.
     text_columns = {folded(each.name) for each in schema or () if each.type == pa.string()}
     text_columns |= {
         *map(folded, names if options.get("all_varchar") else options.get("types", ()))
@@ -213,6 +214,7 @@ def _layout(
     first_row, *body = sample
     has_header = options.get("header")
     if has_header is None:
+        # The last argument lists column names that are known in advance, and there are none.
         has_header, is_sure = csv_layout.is_header(first_row, body, ())
         if not is_sure:
             notes["header"] = (
@@ -246,6 +248,7 @@ def _column(name: str, cells: list[Any], as_text: bool) -> tuple[Any, Any]:
     classes = {*map(type, cells)} - {type(None)}
     if as_text or str in classes or (len(classes) > 1 and classes != {int, float}):
         texts = pa.array([None if cell is None else _text(cell) for cell in cells], pa.string())
+        # This field leaves the type open, for `columns.py` to decide from the whole table.
         return columns.guessed(name, has_floats=float in classes), texts
     values = pa.array(cells)
     return pa.field(name, values.type), values

@@ -79,6 +79,7 @@ def as_batch(
     The single commands don't exist yet. The result's `adjust` is applied to each of them when the
     job is packed.
     """
+    # `program.words` are the script and its arguments, and `program.interpreter` precedes them.
     program = command.program
     sbatch_values = directives.values
     text = inputs.text_of(program.file)
