@@ -60,6 +60,7 @@ class Connection:
                     self._session.finish()
             finally:
                 current.leave(self._session)
+                # Copy the files that remain in tasks' private folders into the working folder.
                 outside_writes.current.deliver_leftovers()
 
     def __enter__(self) -> Connection:
@@ -103,11 +104,15 @@ def connect(
     global _connection
     with current.starting:
         session = current.attached()
+        # Calls made before `connect` have started an *embedded* grid, which has only this machine.
+        # Any other working session belongs to an earlier `connect` or to a submitted job.
         if session is not None and session.error is None and not current.is_embedded():
             return _connected(session, home, name, network)
+        # With `GRID_IN_PROCESS`, tasks run in this process, and no peer is contacted.
         if current.wants_in_process():
             _connection = Connection(current.start(), home, network)
             return _connection
+        # This describes the process's script, import path and working folder, for workers to match.
         process_origin = origin()
         try:
             client = Client.open(home_folder(home))
@@ -131,12 +136,16 @@ def connect(
             channel.close()
             hint = release.advice(client.peer_version()) or "to find out why, run grid doctor"
             raise GridError(f"this machine's peer did not accept the connection: {hint}")
+        # The embedded grid finishes its calls, but gets no new ones.
         if current.is_embedded():
             current.retire()
+        # Workers inherit nothing from this process, so its settings must be sent with the calls.
         process.PROCESS.begin_elsewhere()
         session = current.attach(channel, setup)
+        # Show the text that tasks print at once, in the notebook cell that made the call.
         session.callers = Callers()
         task_output.shown_live = True
+        # Files that tasks write go directly into the user's working folder.
         folder.begin_in_user_folder(setup.workdir, setup.base_snapshot)
         import_hook.on_import = _pickle_by_value
         _connection = Connection(session, home, network)

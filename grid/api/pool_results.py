@@ -163,6 +163,8 @@ class IMapIterator:
         self._ahead = ahead
         self._items = itertools.chain(iterable)
         self._session = current()
+        # A script's session starts its reader and callback threads by itself. Inside a task, they
+        # start only on demand.
         if self._session.worker:
             self._session.start_threads()
         self._changed = Condition()
@@ -240,6 +242,7 @@ class IMapIterator:
                 raise multiprocessing.TimeoutError
             with as_in_a_pool():
                 value = self._futures.popleft().result()
+            # A call returns a list of results, except that chunks of size 1 give the bare result.
             self._values += value if self._size > 1 else [value]
         return self._values.popleft()
 
@@ -250,6 +253,7 @@ class IMapIterator:
         return bool(self._futures) or not (self._has_input or self._unfinished > 0)
 
     def _wait(self, is_ready: Callable[[], bool], timeout: float | None) -> bool:
+        # `in_process` is set if tasks run in this very process (`GRID_IN_PROCESS`).
         if self._session.in_process is None:
             return self._session.wait(self._changed, is_ready, timeout)
         with self._changed:

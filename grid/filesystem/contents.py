@@ -142,7 +142,8 @@ class Contents:
         """
         peers = self._node.peers
         plan = PlacementPlan(statuses := await peers.recent())
-        # A holder from a previous call counts again only once it has confirmed its copy.
+        # A holder from a previous call counts again only once it has confirmed its copy. `kept`
+        # leaves out those that are unreachable, are leaving or offer no storage.
         previous_holders = {blob: plan.kept(content) for blob, content in contents.items()}
         contents |= {blob: Content(blob, content.size) for blob, content in contents.items()}
         tried_peers: dict[BlobId, list[PeerId]] = {blob: [] for blob in contents}
@@ -203,6 +204,7 @@ class Contents:
         node = self._node
         node.holdings.pin_for_reader(blob)
         node.cache.touch(blob)
+        # If this peer is a holder and its copy is damaged, this removes the blob from the store.
         await node.scrubber.check(blob)
         if (path := await self._verified_path(blob)) is not None:
             return path
@@ -230,6 +232,8 @@ class Contents:
         A changed ctime would otherwise cause the file to be hashed again.
         """
         blob = BlobId(name)
+        # `holdings.copies` has the blobs of which this peer is a holder. A copy's `stamp` is its
+        # ctime at its last verification. `_last_checks` does the same for merely cached blobs.
         if (copy := self._node.holdings.copies.get(blob)) is not None and copy.stamp == before_ns:
             copy.stamp = after_ns
         if (last_check := self._last_checks.get(blob)) is not None and last_check[0] == before_ns:

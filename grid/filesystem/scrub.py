@@ -113,6 +113,7 @@ class Scrubber:
         holdings = self._holdings
         if (copy := holdings.copies.get(blob)) is not None and blob not in holdings.damaged:
             untouched = copy.stamp == holdings.stamp(blob)
+            # `holdings.check` returns True if the copy is undamaged.
             if not await holdings.check(blob, trust_s) and untouched and not self.checking:
                 self.check_all()
 
@@ -126,6 +127,8 @@ class Scrubber:
             return
         with suppress(*BLOB_ERRORS, OSError):
             content = await self._catalogue.ask(Locate(blob=blob), Content | None)
+            # `content` is None if the catalogue doesn't list the blob. `hold` downloads a new copy,
+            # and returns the blobs that it has stored.
             if content is None or await holdings.hold([content]):
                 return
             async with self._salvaging:
@@ -152,6 +155,7 @@ class Scrubber:
         holdings = self._holdings
         me = self._peers.me
         disk = self._holdings.store.disk
+        # The file "sums" has the hashes of the blob's chunks, which `names_in` splits apart.
         chunk_hashes = await disk.run(holdings.path(blob, "sums").read_bytes)
         temp = holdings.temp()
         sources = [me, *(peer for peer in await self._peers.survey() if peer != me)]

@@ -132,7 +132,8 @@ def _copy(path: str, copy: Path) -> None:
                 f"the database {path} is locked, and changed each time that it was read",
                 "submit the job again when nothing writes to that database",
             )
-        # A large input may be a link into a read-only folder, where SQLite can't create a log.
+        # A file above the tarball's limit may reach a task as a link into a read-only folder, where
+        # SQLite can't create a WAL. Such a copy is therefore taken out of WAL mode.
         if copy.stat().st_size > BYTES_MAX:
             with closing(sqlite3.connect(copy)) as connection:
                 connection.execute("PRAGMA journal_mode = DELETE")

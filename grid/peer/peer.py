@@ -218,7 +218,8 @@ class Peer:
         the next peer itself. Files in grid:// stay here, because the machine is back in seconds.
         Raises ControlError if a job would be lost, unless the parameter "force" is set.
         """
-        # A `grid.connect()` job has no log, so it can't be resumed after the restart.
+        # The second list of `stranded` has the `grid.connect()` jobs. They have no log, so they
+        # can't be resumed after the restart.
         _, connected_runs = self.jobs.stranded()
         if connected_runs and not call.params.get("force"):
             names = ", ".join(run.spec.name for run in connected_runs)

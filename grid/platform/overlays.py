@@ -143,6 +143,9 @@ class Overlays:
         The kernel refuses to do that across mounts. The file therefore passes through a temporary
         folder that has two paths: one in the overlay, and one below `UPPER`. It arrives by the
         path on the source's mount, and departs by the path on the target's mount.
+
+        The end outside the overlay must lie in `work` too. `upper` then gives a second path of that
+        same file, on the mount of `UPPER`.
         """
         os.mkdir(folder := _unused_name(root))
         arrival = departure = f"{folder}/entry"

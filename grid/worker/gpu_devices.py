@@ -83,9 +83,10 @@ def card_of(device: str) -> nvidia.Card | None:
 def variables(gpus: Gpus, leased: tuple[str, ...], sees_all: bool) -> dict[str, str]:
     """Return the environment variables that tell a job's process which GPUs it may use.
 
-    A worker with a lease gets the `leased` devices. A process that `sees_all` has asked by a tag,
-    and gets all offered devices without being counted. Any other process gets none. If the machine
-    offers no devices, every process gets the owner's own variables.
+    `gpus.devices` are the devices that the machine offers, and `leased` those that are reserved for
+    this process. Without a lease, a process gets all offered devices if `sees_all` is true, as when
+    it has asked for a GPU by a machine's tag instead of by a count. Any other process gets none. If
+    the machine offers no devices, every process gets the owner's own variables.
     """
     if not (leased or gpus.devices):
         return owner_variables()
@@ -101,12 +102,13 @@ def owner_variables() -> dict[str, str]:
 def checks(text: str | None, offered: tuple[str, ...] | None = None) -> list[Check]:
     """Return the line of `grid doctor` about the GPUs, or no line if the owner offers none.
 
-    `text` is the saved value of `--gpus`. `offered` are the devices of the peer, if it is running.
-    This function asks the driver again, so it may block for seconds.
+    `text` is the saved value of `--gpus`. `offered` are the devices that the running peer offers,
+    or None if no peer runs. This function asks the driver again, so it may block for seconds.
     """
     # Imported here because `python job.py` loads this module, but makes no checks.
     from grid.ipc.answers.machines import Check
 
+    # An `ok` of None makes the line a note, which neither passes nor fails.
     def line(ok: bool | None, text: str, hint: str = "") -> list[Check]:
         return [Check("gpus", ok, text, hint)]
 

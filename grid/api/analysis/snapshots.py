@@ -145,8 +145,8 @@ def attributes_of(part: Any) -> Namespace:
 def parts_at(value: Any, step: Any) -> Collection[Any] | None:
     """Return the parts of `value` that one step of a path leads to, or None if that is unknown.
 
-    The step is ".name" for an attribute, "[name" for a string key, an integer index, `ITEMS` or
-    `ANY` (see `ways.py`). A missing key or index leads to no parts.
+    The step is ".name" for an attribute, "[name" for a string key, an integer index, `ITEMS` for
+    iteration, or `ANY` for a slice or a computed key. A missing key or index leads to no parts.
     """
     kind: Any = type(value)
     # `prefix` is "." for an attribute, "[" for a key and "" for an index. For `ITEMS` and `ANY`, it
@@ -208,8 +208,9 @@ class View:
 
     def _parts_by_way(self, value: Any) -> dict[str, list[Any]]:
         """Return the parts that the paths read, by the way in which they do."""
-        # `_visible_attributes` tells apart only these three ways, so the others are filed under
-        # `VALUE`.
+        # `WHOLE` reads all attributes, as `vars(x)` does, `TEXT` is a use like `print(x)`, and
+        # `VALUE` is an ordinary read. `_visible_attributes` tells apart only these three ways, so
+        # the others are filed under `VALUE`.
         parts_by_way: dict[str, list[Any]] = {VALUE: [], TEXT: [], WHOLE: []}
         for *steps, way in self._paths:
             parts: list[Any] = [value]

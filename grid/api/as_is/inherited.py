@@ -152,6 +152,7 @@ def _is_shared_array(part: Any) -> bool:
     base = part.obj if type(part) is memoryview else getattr(part, "base", None)
     # The arrays of multiprocessing are ctypes objects that don't own their memory.
     is_borrowed = not getattr(base, "_b_needsfree_", True)
+    # `_writes_through` is true for a view of a writable, shared `mmap`.
     return is_borrowed or _writes_through(part) or _is_shared_array(base)
 
 
@@ -234,6 +235,7 @@ def _variables(definition: Any, loaded: Container[str]) -> Iterator[tuple[str, s
         local_only_names.add("globals()")
     if local_only_names:
         raise StaysLocal(f"the function {definition.__name__} uses {min(local_only_names)}")
+    # `peek` replaces a `LazyImport` with its target, if that comes from a module in `loaded`.
     used_globals = {
         name: peek(namespace[name], loaded)
         for name in _extract_code_globals(definition.__code__)

@@ -148,7 +148,8 @@ def _search(value: Any, place: str) -> list[_Step]:
                 None,
             )
             # A Condition is usually an internal part of a queue or an event. Stop before it, so
-            # that the message names the object that the user knows.
+            # that the message names the object that the user knows. `place` is empty only at the
+            # task's function, and a Condition that this uses directly is the user's own.
             if failing_step is None or (type(failing_step[1]) is threading.Condition and place):
                 break
             chain.append(failing_step)
@@ -178,6 +179,7 @@ def _parts(value: Any, place: str) -> Iterator[_Step]:
     if isinstance(value, types.FunctionType):
         for name in cloudpickle._extract_code_globals(value.__code__):
             if name in value.__globals__:
+                # Some globals are sent by name alone. `to_send` gives what is really pickled.
                 part = own_variables.to_send(value.__module__, name, value.__globals__[name])
                 is_code = isinstance(part, types.FunctionType | type)
                 yield name if is_code else _Variable(name, f"the global {name}"), part
@@ -198,7 +200,8 @@ def _parts(value: Any, place: str) -> Iterator[_Step]:
         yield "initargs", value._initargs
         yield from _parts(value.func, place)
     elif type(value).__name__ == "Fixed":
-        # A pool has wrapped the user's function.
+        # A pool has wrapped the user's function in this kind of partial. It is the first argument
+        # if the partial calls it for a whole chunk, and else the partial's `func`.
         yield from _parts(value.args[0] if value.args else value.func, place)
     elif isinstance(value, functools.partial):
         yield getattr(value.func, "__name__", "its function"), value.func

@@ -78,22 +78,30 @@ class UnsentChanges:
         self._changed: list[_Variable] = []
         """The variables that the script has changed, and that have yet to be reported."""
         self.covered: dict[int, _Variable] = {}
-        """The variables that need no watching while a module's name has their value, by its id."""
+        """The variables that are not watched, by the id of their value. A name in a module also
+        leads to that value or a part of it, so changes are sent under that name. If the script
+        edits the value and rebinds the name, the edit is lost, and `modules.py` calls `uncover`.
+        """
         self._warnings = 0
         self._covered_ids: set[int] = set()
-        """The functions that are watched already, and the objects that workers update in place."""
+        """The ids of the objects that need no further watching: those whose variables are listed
+        already, and those whose changes `modules.py` sends, for workers to apply in place.
+        """
 
     def add(self, module: str, snapshots: list[Snapshot]) -> None:
         """Watch the variables of a module. `snapshots` are those of the module and its classes."""
-        # `holders` has what may have variables, with its name. `values` has the objects in which to
-        # search for functions.
+        # 1. Collect the `holders`, which are the (name, object) pairs that may have unsent
+        # variables. `values` has the objects in which to search for functions.
         holders = []
         values = []
         for snapshot in snapshots:
+            # `parts` covers each object within the values that are sent. The first reference
+            # returns that object, and it is *updatable* if its whole state can be overwritten.
             for references in snapshot.parts.values():
                 if contents.is_updatable(part := references[0]()):
                     self._covered_ids.add(id(part))
                 values += [child for _, child in contents.children(part)]
+            # A name without a checksum has a constant, a function, or an object that can't be read.
             for name, value in snapshot.values.items():
                 if name[:2] != "__" and name not in snapshot.checksums:
                     values.append(value)
@@ -103,6 +111,7 @@ class UnsentChanges:
             for function in functions_in(values, module)
             if not is_cache_name(function.__code__.co_qualname)
         ]
+        # 2. Watch each variable of the holders, unless its value is or contains a covered object.
         found = [
             (holder_name, *each)
             for holder_name, holder in holders

@@ -131,6 +131,8 @@ class Cutter:
         """
         node = replace(node, inputs=tuple(map(self._cut, node.inputs)))
         if node.kind == Kind.REPARTITION:
+            # A node's `settings` are its Protocol Buffers message, from which `get` reads a field.
+            # Its `text` is DataFusion's one-line description of it.
             is_hashed = get(get(node.settings, plan.PARTITIONING), plan.HASH)
             # A shuffle doesn't preserve the order of rows, and operators above may rely on that
             # order. A repartition that must keep the order therefore does not end a stage.
@@ -173,8 +175,7 @@ class Cutter:
         if join.join_type != plan.FULL:
             right = plan.semi_join(left, right, keys, get(join.settings, plan.JOIN_NULL_EQUALITY))
         inputs = []
-        # The settings are Protocol Buffers. In each pair of keys, field 1 is the left key and field
-        # 2 the right one.
+        # In each pair of keys, field 1 of the message is the left key and field 2 the right one.
         for side, node in enumerate((left, right), 1):
             hash_settings = b"".join(field(plan.HASH_KEYS, get(pair, side)) for pair in keys)
             hash_settings += field(plan.HASH_COUNT, join.partitions)
@@ -195,8 +196,9 @@ class Cutter:
 
     def _materialized(self, node: Node) -> Node:
         """Return a plan that reads the rows of `node` from a stage, adding that stage if needed."""
-        # If `node` only reads a stage's output, another stage would merely copy the rows. That also
-        # holds under a plain COALESCE, which combines all partitions into one.
+        # `stage_read` is set on an operator whose input is the scan of a stage's output. Another
+        # stage would merely copy those rows. That also holds under a COALESCE without settings,
+        # which only combines all partitions into one.
         below = node.inputs[0] if node.kind == Kind.COALESCE and not node.settings else node
         return node if below.stage_read is not None else self._add_stage(node)
 

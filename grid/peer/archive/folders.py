@@ -78,6 +78,7 @@ class ArchivedJob:
         self.spec = spec
         self.outcome = outcome
         self.output = output or JobOutput(folder)
+        # Any output that the outcome counts, but that this peer lacks, is recorded as a gap.
         self.output.stdout.expect(outcome.stdout_bytes)
         self.output.stderr.expect(outcome.stderr_bytes)
         self.output.outcome = outcome

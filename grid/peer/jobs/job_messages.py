@@ -87,6 +87,7 @@ class JobMessages:
         Both exist if this peer was elected while it was running tasks for the previous leader. The
         message is queued if the run is not ready, or if earlier messages are still queued.
         """
+        # A run is `abandoned` once another peer leads its job. `hold` queues a message in `early`.
         if (run := self.jobs.led.get(_job_of(message))) is None or run.abandoned:
             return
         if run.helpers is None or run.early:
@@ -103,6 +104,7 @@ class JobMessages:
 
     def _discard(self, peer: PeerId, message: Discard) -> None:
         """Discard the copies that this peer keeps of some blobs, and deliver the message too."""
+        # `keep` handles both kinds of request about copies, `Keep` and `Discard`.
         self.hosted.keep(peer, message)
         self.deliver(peer, message)
 
@@ -136,6 +138,8 @@ class JobMessages:
             else:
                 run.hold(peer, message)
             return
+        # A *remote* is the helper's link to a job's leader. It exists while the helper has an open
+        # workspace for the job.
         if self.helper.remotes(job):
             self.helper.handle(job, peer, message)
         elif isinstance(message, Claims | Completed) and job in self.jobs.archived:

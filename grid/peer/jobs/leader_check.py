@@ -68,8 +68,9 @@ class Witnesses:
     _waiting: dict[tuple[object, ...], tuple[PeerId, Announcement]] = field(
         default_factory=dict, init=False
     )
-    """The claims that are being checked, by (job, leadership). Each value has the peer that first
-    delivered the claim, and the newest announcement that makes it.
+    """The claims that are being checked, by (job, leadership). A *leadership* is the triple of
+    branch, Raft term and leader. Each value has the peer that first delivered the claim, and the
+    newest announcement that makes it.
     """
 
     def check(
@@ -116,13 +117,14 @@ class Witnesses:
     def _needs_witnesses(self, job: JobId, spec: JobSpec, claim: Announcement) -> bool:
         """Return True if the claim names a new leadership that no majority of voters has signed."""
         entry = self.board.get(job)
+        # The job's first leader was not elected, and an outdated claim replaces nothing.
         if is_first(claim) or not self.board.is_newer(job, claim):
             return False
         if entry is not None and leadership(entry.announcement) == leadership(claim):
             return False
         branch, voters = self._branch_and_voters(job, spec)
         # The known voters can judge only a claim on their own branch, or on one that descends from
-        # it.
+        # it. `path` lists the names of a branch's ancestors, and its own.
         return branch in path(claim.branch) and 2 * len(voters & _signers(claim)) <= len(voters)
 
     async def _investigate(
@@ -163,6 +165,7 @@ class Witnesses:
         objectors = set[bytes]()
 
         async def ask(peer: PeerId) -> None:
+            # A replica is `steady` if it has had no long period without a leader lately.
             answer = await self.survey(peer, Survey(job, branch))
             if (
                 answer is not None

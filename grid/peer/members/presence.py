@@ -59,6 +59,7 @@ class Presence:
         tell: Callable[[str, bool], None],
     ) -> None:
         """`tell(text, is_loss)` shows one line to the user."""
+        # `name` gives one machine's name, and `names` a phrase for several, such as "desk and lap".
         self.name = names.name
         self.names = names.series
         self.news: deque[News] = deque(maxlen=NEWS_MAX)

@@ -73,9 +73,8 @@ def read_any_info(info: bytes, peer: bytes = b"") -> Machine:
             info, tuple[str, bytes, Count, Count, tuple[bytes, ...], str, str, str]
         )
         name, owner, _, _, _, version, _, user = fields
-        # A newer peer may wrongly believe that our machine is the early 0.1.0. It then sends the
-        # old format too. Such a sender is not itself old, so its row must not be marked as
-        # incompatible.
+        # `UNNUMBERED` is "0.1.0". A sender of another version has used the old format only because
+        # it mistook our machine for the early 0.1.0. Its row must not be marked as incompatible.
         if version != release.UNNUMBERED:
             raise
         return Machine(

@@ -73,6 +73,7 @@ class Ended(NamedTuple):
 
     dependency: Step
     shown: Description
+    """The dependency's description, as `grid show` gives it."""
     files: Sequence[File]
     targets: Mapping[str, str]
     """The target of each symbolic link among `files`, by the link's name."""
@@ -131,6 +132,7 @@ class Inheritance:
                 if stat.S_ISLNK(mode):
                     self._links[path] = ended.targets[file.name]
                 else:
+                    # The file begins at byte `start` of its blob, and `whole` is that blob's size.
                     size_blob_offset = file.size, blob_id_from_hex(file.blob), file.start
                     mode_and_mtime = mode & 0o777, (file.time_ns or 0) / 1e9
                     self._files[path] = InputFile(

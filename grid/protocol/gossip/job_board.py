@@ -254,6 +254,7 @@ class JobBoard:
             for entry in self._entries.values()
             if entry.announcement.state in FINAL
         ]
+        # The original history is the branch with an empty name.
         disputable_ends = [end for end in ends if end.branch.name or isinstance(end, LoneFailure)]
         return disputable_ends[-ENDS_TOLD_MAX:]
 

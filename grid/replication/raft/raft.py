@@ -69,6 +69,8 @@ class Raft(CandidateRole, FollowerRole):
         Raises InvariantError if the stored state is inconsistent.
         """
         super().__init__(node, durable, rng, now_s)
+        # Start with the empty state of each role: a candidate's replies, the snapshot that a
+        # follower is receiving, and all that a leader keeps.
         self.votes = {}
         self.incoming = None
         self._stop_leading()
@@ -106,6 +108,7 @@ class Raft(CandidateRole, FollowerRole):
             )
         records = founding(config, leader, data, payloads)
         raft = cls(node, Durable(records), rng, now_s)
+        # A `Point` labels a write or a message, so that tests can crash the member there.
         raft._persist(Point.PERSIST_FOUNDING, records)
         raft._start()
         if leader == node:
@@ -158,10 +161,12 @@ class Raft(CandidateRole, FollowerRole):
 
     def _receive(self, sender: NodeId, message: RaftMessage) -> None:
         """Handle a message. Terms are compared first, because either side's may be outdated."""
+        # `adopts_term` is false for a pre-vote request or grant, whose term is only a proposal.
         if message.term > self.term and adopts_term(message):
             if isinstance(message, RequestVote) and not message.force and self._hears_leader():
                 # A member that has recently heard from its leader ignores candidates, so that they
-                # can't disrupt a working group (section 4.2.3).
+                # can't disrupt a working group (section 4.2.3). `force` marks a candidate in whose
+                # favour the leader has resigned.
                 return
             self.incoming = None
             self._become_follower(message.term, None)

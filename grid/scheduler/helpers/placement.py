@@ -142,6 +142,7 @@ class Placement:
         parsed_reads: list[Read] = []
         inputs = self._copies.inputs if self._copies is not None else {}
         try:
+            # The task reads `size` bytes. With `whole`, its peer fetches and keeps the whole blob.
             for task, blob, size, whole, holders in reads:
                 if not 0 <= task < limits.TASKS_MAX:
                     raise ValueError(f"there is no task {task}")
@@ -177,10 +178,12 @@ class Placement:
         queue = self._runner.queue
         ranges: list[TaskRange] = []
         stay_s = 0.0
+        # A stage is in `locality` while it has tasks to place.
         for stage in filter(queue.count, self.locality.stages()):
-            # All tasks come from one stage, which the thief must be able to run. A stage that is
-            # held back by an executor's `max_workers` (finite `queue.room`) is skipped.
             definition = self._runner.store.stages[stage]
+            # All tasks come from one stage, which the thief must be able to run. A stage that an
+            # executor's `max_workers` holds back is skipped. `queue.room` is finite for such a
+            # stage, and is unrelated to the parameter `room`.
             if ranges or not steal.offer.covers(definition.needs) or queue.room(stage) < math.inf:
                 continue
             # A thief asks again when it has `STEAL_LOW_WATER_S` of work left for each slot. While

@@ -141,6 +141,7 @@ class ChangedFiles:
             (names for lo, hi, names in reversed(checked.files_in_arguments) if lo <= task < hi), ()
         )
         # Compute the digest again, from this run's versions of the files that the task has used.
+        # The loose identity doesn't enter the digest, so b"" stands in for it.
         marks = {*fingerprint.marks, *map(file_use.mark, named_files)}
         if FileFingerprint.of(b"", marks, checked.files).digest == fingerprint.digest:
             return ""
@@ -179,6 +180,7 @@ def _fingerprint_of(body: Payload) -> FileFingerprint | None:
 
 def _describe_first(files: Iterable[tuple[str, int] | OwnFile]) -> str:
     """Name the first of these files for the user, skipping folders that contain another."""
+    # A name with the prefix `EXISTENCE` stands for the mere fact that the file exists.
     names = [name.removeprefix(file_use.EXISTENCE) for name, *_ in files if name]
     leaves = (name for name in names if not any(each.startswith(f"{name}/") for each in names))
     return next((f"the file {name!r}" for name in leaves), UNKNOWN)

@@ -245,7 +245,8 @@ class Assignment:
         """Yield a sentence for each stage without a suitable machine. Report overdue checks."""
         for stage in list(self._scheduler.ledger.live):
             ballots = self._validator.ballots.setdefault(stage.index, {}).values()
-            # This is None if no task is queued, and empty if no peer can run the queued ones.
+            # `able` maps each peer that can run the stage's tasks to its owner. `capable_peers` is
+            # thus None if no task is queued, and {} if no peer can run the queued ones.
             capable_peers = (
                 self.verifier.conditions(stage).able
                 if self._leader_queue.count(stage.index)

@@ -100,9 +100,13 @@ class Findings:
         """Record the outcomes of verifying tasks of `function`. Return False if the results of
         those tasks must not be used.
 
-        A decision's `witnesses` are the runs that gave the accepted result, and its `dissent` are
-        the others. If other machines contradict the leader, the job fails, because the leader also
-        runs the script, whose own work nobody checks.
+        A *vote* is one run of a task. A decision's `witnesses` are the votes for the accepted
+        result. Its `dissent` pairs each other vote with a possible honest cause, or "". Its `basis`
+        says why the result was accepted, for example because a quorum `AGREED`, or because results
+        differ and one is used unverified (`VARIES`).
+
+        If a quorum has `CONTRADICTED` the leader, the job fails, because the leader also runs the
+        script, whose own work nobody checks.
         """
         for task, decision, _, liars in decisions:
             vouchers = tuple(sorted({vote.peer for vote in decision.witnesses}))
@@ -116,6 +120,7 @@ class Findings:
                 )
                 return False
             self._log_vouching_group(vouchers)
+            # The accepted result may itself be an exception. Such a task is not counted.
             if not decision.witnesses[0].failed:
                 self.counts[decision.basis.value] += 1
                 dissenters = [vote for vote, _ in decision.dissent]

@@ -187,6 +187,7 @@ def _context(cache: Any, states: States) -> object:
 def _versions(path: str) -> list[tuple[int, int]]:
     """Return the size and time of a file, or of those directly in a folder."""
     with contextlib.suppress(OSError):
+        # The empty name stands for `path` itself.
         names = sorted(os.listdir(path)) if os.path.isdir(path) else [""]
         stats = (os.stat(os.path.join(path, name).removesuffix("/")) for name in names)
         return [(stat.st_size, stat.st_mtime_ns) for stat in stats]

@@ -226,6 +226,7 @@ def array(values: list[Any], kind: Any, tell: Tell) -> Any:
             inner = array(items, None if kind is None else kind.value_type, tell)
             return pa.ListArray.from_arrays(pa.array(offsets, pa.int32()), inner, mask=null_mask)
         kinds = {} if kind is None else {each.name: each.type for each in kind}
+        # Parquet can't store a struct without fields, so empty objects get the dummy `NO_MEMBER`.
         member_values = members(values, [*kinds]) or {NO_MEMBER: [None] * len(values)}
         arrays = [array(each, kinds.get(name), tell) for name, each in member_values.items()]
         return pa.StructArray.from_arrays(arrays, [*member_values], mask=null_mask)

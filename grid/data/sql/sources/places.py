@@ -235,6 +235,7 @@ def _postgres(text: str) -> Place:
         raise SqlError(
             f"{address} is not a valid URL: {error}. Write postgresql://USER@HOST/DATABASE/TABLE"
         ) from None
+    # The default is just any valid name, so that a URL without `secret` passes.
     if not secrets.NAME.fullmatch(options.get("secret", "none")):
         raise SqlError(
             "?secret= takes the name of a secret, not the password. Type: grid secret NAME"

@@ -62,6 +62,7 @@ class Postgres:
     """
     encoding: str = "UTF8"
     """The database's encoding. `describe` finds it."""
+    # The collation that compares strings byte by byte, as DataFusion does.
     bytewise = '"C"'
 
     def __str__(self) -> str:
@@ -124,7 +125,9 @@ class Postgres:
 
     def describe(self, cursor: Any) -> TableDescription:
         name, declared_columns = self._find(cursor)
+        # With `?numeric=float`, a `numeric` is read as a float, so its digits need no measuring.
         wants_digits = "numeric" not in self.place.options
+        # For each column, this maps the fields of `Measured` to the SQL aggregates that find them.
         measurements = {
             column.name: postgres_types.measuring_sql(column, wants_digits)
             for column in declared_columns
@@ -139,10 +142,12 @@ class Postgres:
         cursor.execute(query)
         results = iter(cursor.fetchall()[0])
         columns = {}
+        # For a column that is read as text but is none in the database, this has the reason.
         why_text = {}
         for column in declared_columns:
             extremes = {field: next(results) for field in measurements.get(column.name, ())}
             measured = Measured(**{key: value for key, value in extremes.items() if value})
+            # "scale" is among the extremes if the column's digits were measured.
             columns[column.name] = postgres_types.column(
                 column, measured, "scale" in extremes, str(self)
             )

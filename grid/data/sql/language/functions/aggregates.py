@@ -51,6 +51,7 @@ def _sum(call: Call) -> Replacement:
     # A sum of decimals wraps around at 128 bits, which only the widest whole numbers can reach.
     if is_a(value, "decimal128") and (type_of(value).precision, type_of(value).scale) == (38, 0):
         cast_in_place(value, "DECIMAL(60, 0)")
+        # `whole` is the call together with its FILTER and OVER.
         return cast(call.whole, "DECIMAL(38, 0)")
     if not is_a(value, "integer"):
         return None
@@ -61,7 +62,9 @@ def _sum(call: Call) -> Replacement:
         return None
     kind = "BIGINT UNSIGNED" if is_a(value, "unsigned_integer") else "BIGINT"
     cast_in_place(value, "DECIMAL(28, 0)")
-    # The column may have been renamed, but its input has the name that it has in the table.
+    # `meta["field"]` is the field that a column refers to (`scopes.py`), and its `inputs` are the
+    # fields that supply its values. If the query has renamed the column, an input may still have
+    # the table's name for it.
     field = value.meta.get("field") if isinstance(value, exp.Column) else None
     origins = [field, *field.inputs] if field else []
     names = {each.name for each in origins}
@@ -119,6 +122,7 @@ def _all_not_null(*values: exp.Expr) -> exp.Expr:
 def _renamed(call: Call) -> Replacement:
     if call.name in ("first", "last") and len(call.arguments) == 2:
         raise call.error(f"{call.name} takes 1 argument. Write {call.name}(x IGNORE NULLS)")
+    # `counted` returns the arguments, and raises SqlError unless there are that many.
     return _with_same_clauses(call, _RENAMED[call.name], *call.counted(1))
 
 
@@ -158,7 +162,8 @@ def _extreme(call: Call) -> Replacement:
     if call.is_distinct:
         raise call.error(f"{call.name} can't have DISTINCT. Leave it out")
     if isinstance(call.whole, exp.Window):
-        # A window function can't sort its input. Structs are compared by their first member.
+        # A window function can't sort its input, so take the extreme of the structs (key, value).
+        # They are compared by their first member, and DataFusion names the second one `c1`.
         pair = build("CASE WHEN $1 THEN struct($2, $3) END", present, key, value)
         return build(
             "get_field($1, 'c1')",

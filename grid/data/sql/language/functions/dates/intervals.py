@@ -114,7 +114,7 @@ def is_whole_days(span: exp.Expr | Field) -> bool:
             bool(words) and is_whole_count and _WHOLE_DAY_UNITS.issuperset(map(unit_named, words))
         )
     else:
-        # The conditions of a CASE don't matter.
+        # Of each WHEN in a CASE, only the result matters, which sqlglot stores as "true".
         values = (each.args.get("true", each) for each in span.iter_expressions())
         parts = [each for each in values if is_a(each, "interval", "duration")]
     return bool(parts) and all(map(is_whole_days, parts))
@@ -155,6 +155,7 @@ def _scaled(node: exp.Expr, context: Context) -> Replacement:
     constant = written(span)
     # This form is faster than the general one, and evaluates a random factor only once.
     if constant and is_product and (is_a(factor, "integer") or is_volatile(factor)):
+        # `constant` is (amount, unit).
         return interval(factor, constant[1], constant[0])
     # The fraction of a month is carried into days, and that of a day into microseconds. Half of
     # '1 month 1 day' is thus 0 months, 15 days and 12 hours. The casts to BIGINT drop the fractions
@@ -191,6 +192,7 @@ def _comparison(node: exp.Expr, context: Context) -> None:
     # An IN list may be very long, so only the first sides are tested before giving up.
     if not any(is_a(side, "interval", "duration") for side in sides[:3]):
         return
+    # "query" is the subquery of `x IN (SELECT ...)`. Such a comparison is left as it is.
     if node.args.get("query") or not all(
         is_a(side, "interval", "duration", "text", "null") for side in sides
     ):

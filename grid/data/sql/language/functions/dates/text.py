@@ -148,6 +148,8 @@ def _parse_time(call: Call, value: exp.Expr, pattern: exp.Expr, is_strict: bool)
     """Return the timestamp in the text `value`. A mismatch is an error if `is_strict`, or null."""
     text = _as_text(value)
     with _reporting_pattern_errors(call, pattern):
+        # Both results are SQL expressions. `iso` is the text in ISO 8601 form, or null unless it
+        # `matches` the pattern. The last argument lets `to_date` accept a time after the date.
         iso, matches = patterns.read(text, _pieces(call, pattern.name), "to_date" in call.name)
     if not is_strict:
         return build("TRY_CAST($1 AS TIMESTAMP(6))", iso)
