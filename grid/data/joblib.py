@@ -78,9 +78,11 @@ def _without_unused_context(call: tuple[Any, Any, Any]) -> tuple[Any, Any, Any]:
 
 def _caller(initializer: Any = None, initargs: tuple[Any, ...] = (), **options: Any) -> Any:
     """Return an object whose `submit` applies these task options and the initializer, if any."""
-    calls = grid.options(**options)
+    submitter = grid.options(**options)
     return (
-        calls if initializer is None else grid.Executor(None, initializer, initargs, options=calls)
+        submitter
+        if initializer is None
+        else grid.Executor(None, initializer, initargs, options=submitter)
     )
 
 

@@ -195,9 +195,9 @@ class GridCommands:
     ) -> None:
         """Fill in each machine's role, link, resources, copy and quarantines."""
         roles = self.members.directory.roles()
-        copies = self.presence.copies()
+        clone_addresses = self.presence.copies()
         for peer, row in rows.items():
-            row.role, row.copy = roles.get(peer, ""), copies.get(peer, UNSET)
+            row.role, row.copy = roles.get(peer, ""), clone_addresses.get(peer, UNSET)
             row.unreachable_because = unreachable.get(peer, "")
             if (path := self.mesh.path(peer)) is None:
                 row.link = "unreachable" if peer in unreachable else None

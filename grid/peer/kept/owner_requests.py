@@ -181,13 +181,13 @@ class OwnerRequests:
             except (ValueError, *INVALID) as error:
                 raise ControlError("not-owner", str(error)) from None
             return
-        source = self.jobs.get(job)
-        entry = self.jobs.board.get(job)
-        assert source is not None
-        self._check_owner(asker, job, source.spec.owner.hex(), source.spec.owner_name)
+        known_job = self.jobs.get(job)
+        board_entry = self.jobs.board.get(job)
+        assert known_job is not None
+        self._check_owner(asker, job, known_job.spec.owner.hex(), known_job.spec.owner_name)
         if method == "fetched":
             self.jobs.archived.mark_fetched(job)
-        elif source.output.outcome is None and (entry is None or entry.live):
+        elif known_job.output.outcome is None and (board_entry is None or board_entry.live):
             raise _still_running_error(job)
         else:
             await self.removals.remove(job, None)

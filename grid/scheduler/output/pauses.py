@@ -130,7 +130,7 @@ class Pauses(Extension):
         """Delete the blobs of the delivered files that are no longer in the script's folder."""
         # 1. List the folder. Copy the (name, blob) pairs first: the search may miss a file that
         # arrives meanwhile, and that file must not count as removed.
-        arrived = dict.fromkeys(self._delivered_files)
+        delivered = dict.fromkeys(self._delivered_files)
         data = self._place.data
         blob_by_name = await trio.to_thread.run_sync(blobs_by_name, self._place, self._root())
         replica = self._run.replica
@@ -148,7 +148,7 @@ class Pauses(Extension):
         # file doesn't count as gone.
         removed_files = {
             (name, blob)
-            for name, blob in arrived
+            for name, blob in delivered
             if blob not in needed_blobs and blob_by_name.get(name) != b""
         }
         blobs = [blob for name, blob in self._delivered_files if (name, blob) in removed_files]

@@ -127,15 +127,17 @@ class Loader:
         self._check_pool(states)
         # All functions of a pool with an initializer share one `__main__`, so that they see the
         # globals that the initializer has set.
-        if (pool := states.get(initializers.POOL)) and (script := states.get(DEFINITIONS.name)):
-            script.module = self._mains.setdefault(pool, main_module.TaskMain(script))
+        if (initializer_pool := states.get(initializers.POOL)) and (
+            script := states.get(DEFINITIONS.name)
+        ):
+            script.module = self._mains.setdefault(initializer_pool, main_module.TaskMain(script))
         self._apply_states(states, run.threads)
         # Unpickling must not reset the functions and classes that an initializer has changed.
         with main_module.after_initializer():
             function, caches = self._caches.load(partial(load_function, pickled), states)
         if ALIASES in states:
             # An initializer's changes must reach a module that only a later function imports.
-            if pool:
+            if initializer_pool:
                 script_aliases.import_modules(states[ALIASES])
             linked = script_aliases.link(states[ALIASES], MODULES.counterpart)
             if initializers.FRESH in states:

@@ -223,9 +223,9 @@ class Entries:
         try:
             # "/." follows the folder if it is a symbolic link. An unchanged folder is not listed.
             status = lstat(f"{self._folder}/.")
-            if self._folder_stamp == (version := (status.st_mtime_ns, status.st_nlink)):
+            if self._folder_stamp == (stamp := (status.st_mtime_ns, status.st_nlink)):
                 return []
-            self._folder_stamp, names = version, listdir(self._folder)
+            self._folder_stamp, names = stamp, listdir(self._folder)
         except OSError:
             return []
         previous_names = self._handled_names

@@ -74,23 +74,23 @@ def _rewritten(table: Table, order: Order, indexes: list[int]) -> Table:
     """
     paths = list(map(table.path, range(len(table.files))))
     # Each task gets (the index of a file, the offset at which its byte range starts).
-    shares = [
+    pieces = [
         (index, start)
         for index in indexes
         for start in range(0, table.files[index].size, TASK_BYTES)
     ]
     results = grid.options(tags=local.tags_of(table.files)).map(
         progress.Named("convert", rewrite_file),
-        [table.files[index] for index, _ in shares],
-        [paths[index] for index, _ in shares],
-        [(start, start + TASK_BYTES) for _, start in shares],
-        [order] * len(shares),
+        [table.files[index] for index, _ in pieces],
+        [paths[index] for index, _ in pieces],
+        [(start, start + TASK_BYTES) for _, start in pieces],
+        [order] * len(pieces),
     )
     # `files[i]` lists the files that take the place of file i. The result for offset 0 replaces the
     # original, and later results are appended.
     files = [[file] for file in table.files]
-    counted = progress.counted(results, "converting columns", len(shares))
-    for (index, start), file in zip(shares, counted, strict=True):
+    counted = progress.counted(results, "converting columns", len(pieces))
+    for (index, start), file in zip(pieces, counted, strict=True):
         # `part()` makes the file lazy, so that a task downloads only the bytes that it reads.
         files[index] = [*(files[index] if start else ()), file.part()]
     # This has the original's index for each new file, which inherits its path and partitions.

@@ -116,8 +116,8 @@ def tokens(text: str) -> list[Token]:
     tokenizer = DIALECT.tokenizer()
     with contextlib.suppress(SqlglotError):
         tokenizer.tokenize(text)
-    steps = (_BRACKETS.get(token.token_type, 0) for token in tokenizer.tokens)
-    if max(itertools.accumulate(steps), default=0) > BRACKETS_MAX:
+    depth_changes = (_BRACKETS.get(token.token_type, 0) for token in tokenizer.tokens)
+    if max(itertools.accumulate(depth_changes), default=0) > BRACKETS_MAX:
         raise _too_deep(BRACKETS_MAX, "nested brackets")
     return tokenizer.tokens
 
@@ -184,19 +184,21 @@ def _check_depth(node: exp.Expr, depth: int, nesting: int, ctes: dict[str, int])
         raise _too_deep(DEPTH_MAX, "levels of operators")
     if nesting > SUBQUERIES_MAX:
         raise _too_deep(SUBQUERIES_MAX, "nested subqueries")
-    steps = ctes.get(node.name.lower(), 0) if isinstance(node, exp.Table) else 0
+    chain_length = ctes.get(node.name.lower(), 0) if isinstance(node, exp.Table) else 0
     # Visit WITH first, so that `ctes` is filled before its tables are used. A WITH query adds to
     # the chain only where it is read, not where it is defined.
     for child in sorted(node.iter_expressions(), key=lambda each: not isinstance(each, exp.With)):
-        child_steps = _check_depth(child, depth + 1, nesting, ctes)
-        steps = steps if isinstance(child, exp.With) else max(steps, child_steps)
+        child_length = _check_depth(child, depth + 1, nesting, ctes)
+        chain_length = (
+            chain_length if isinstance(child, exp.With) else max(chain_length, child_length)
+        )
     if isinstance(node, exp.Select):
-        steps += 1
-    if steps > STEPS_MAX:
+        chain_length += 1
+    if chain_length > STEPS_MAX:
         raise _too_deep(STEPS_MAX, "queries that each read the previous one")
     if isinstance(node, exp.CTE):
-        ctes[node.alias.lower()] = steps
-    return steps
+        ctes[node.alias.lower()] = chain_length
+    return chain_length
 
 
 def _is_complete(text: str, words: list[Token]) -> bool:
