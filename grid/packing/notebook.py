@@ -260,8 +260,8 @@ def _add_libraries(modules: NamedFiles, notes: Notes) -> None:
     folders: dict[str, list[str]] = {}
     for name, path in modules.items():
         # An installed distribution lists its libraries among its own files.
-        is_own = str(path).endswith(f"/{name}") and not is_installed(str(path))
-        if is_own and libraries.LIBRARY.search(name):
+        is_users_module = str(path).endswith(f"/{name}") and not is_installed(str(path))
+        if is_users_module and libraries.LIBRARY.search(name):
             folders.setdefault(str(path).removesuffix(name), []).append(str(path))
     for folder, files in folders.items():
         for library in libraries.neighbours(files, Path(folder), notes):

@@ -114,8 +114,8 @@ def class_at(key: bytes) -> type:
             name if cached_class.__module__ == "__main__" else "", cached_class
         )
         return cached_class
-    identity, data = loading.classes[key]
-    local_class = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(identity)
+    identifier, data = loading.classes[key]
+    local_class = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(identifier)
     if local_class is not None and local_class in _own and loading.states is None:
         return local_class  # type: ignore[no-any-return]
     class_: type = pickle.loads(data)

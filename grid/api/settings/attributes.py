@@ -145,9 +145,10 @@ def _values(targets: list[Target], replaced: _Values) -> _Values:
     paths = dict.fromkeys(replaced)
     for name, rest, imported, _ in targets:
         owner = script_globals[name] if name in script_globals else _loaded(imported)
-        if (place := _module_of(name, owner)) is not None:
+        if (module_and_prefix := _module_of(name, owner)) is not None:
             paths.update(
-                ((place[0], place[1] + attribute), None) for attribute in _expanded(owner, rest)
+                ((module_and_prefix[0], module_and_prefix[1] + attribute), None)
+                for attribute in _expanded(owner, rest)
             )
     # This hook must run in the script's process, so `warning_hooks.py` covers it.
     paths.pop(("warnings", "showwarning"), None)
@@ -165,9 +166,11 @@ def _pack(value: _Values, _base: Any) -> list[tuple[Path, Any]]:
     `can_send` completes the warning by appending "can't be sent" and the error.
     """
     return [
-        (path, part)
-        for path, part in value.items()
-        if can_send(part, f"tasks don't see the value assigned to {'.'.join(path)}, because it")
+        (path, attribute_value)
+        for path, attribute_value in value.items()
+        if can_send(
+            attribute_value, f"tasks don't see the value assigned to {'.'.join(path)}, because it"
+        )
     ]
 
 

@@ -114,16 +114,23 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
         constant_columns["filename"] = [entry.path for entry in found]
         partition_texts.pop("filename", None)
     # Make the files readable everywhere, and find their common format, such as "csv".
-    kind, files = _identified(name, [shared(entry.file) for entry in found], reader.format)
+    file_format, files = _identified(name, [shared(entry.file) for entry in found], reader.format)
     paths = [entry.path for entry in found]
     union_by_name = flags.get("union_by_name", False)
-    if remarks and kind == "parquet":
+    if remarks and file_format == "parquet":
         remarks = _without_declared_partitions(remarks, files[0])
     # Warn if one file seems to be a backup of another.
-    remarks += copies.remarks(kind, files, paths, constant_columns)
-    if kind != "parquet":
+    remarks += copies.remarks(file_format, files, paths, constant_columns)
+    if file_format != "parquet":
         table = convert.to_table(
-            name, kind, files, constant_columns, query, options, reader.as_text, union_by_name
+            name,
+            file_format,
+            files,
+            constant_columns,
+            query,
+            options,
+            reader.as_text,
+            union_by_name,
         )
         return replace(table, remarks=(*remarks, *table.remarks))
     if options:
@@ -148,10 +155,10 @@ def _without_declared_partitions(
     times. The declared type replaces the guess that the remark warns of.
     """
     with contextlib.suppress(OSError, pa.ArrowException), file.open("rb") as data:
-        kinds = partitions.declared_types(pq.read_metadata(data))
+        declared_types = partitions.declared_types(pq.read_metadata(data))
         typed = {
             name
-            for name, kind in kinds.items()
+            for name, kind in declared_types.items()
             if pa.types.is_floating(kind) or pa.types.is_temporal(kind)
         }
         return tuple(each for each in remarks if each.column.lower() not in typed)

@@ -110,12 +110,12 @@ class JobList:
             # This peer's own row wins a tie, and is also taken if no other peer has sent one.
             if local_report.rank() >= reports.get(row.id, local_report).rank():
                 reports[row.id] = local_report
-        departed_peers = {peer.hex() for peer in self.presence.gone()}
+        gone = {peer.hex() for peer in self.presence.gone()}
         rows = []
         # Take the first row of each peer's list, then the second row, and so on. If the reply
         # fills up, one peer's long list then can't crowd out the jobs of the other peers.
         for row, _, _ in sorted(reports.values(), key=lambda report: report.position):
-            self.name_machines(row, departed_peers)
+            self.name_machines(row, gone)
             if (room := room - len(answers.write(row))) < 0:
                 break
             rows.append(row)
@@ -188,9 +188,9 @@ class JobList:
         # JSON can't hold lone surrogates, so we escape them with backslashes. The archive's index
         # of job names escapes them in the same way.
         match = text.encode(errors="backslashreplace").decode()
-        table = await self._ask_other_peers(answered=answered, match=match)
-        rows = [report.row for report in table.values()]
-        rows += [row for row in self._local_rows(text) if row.id not in table]
+        reports = await self._ask_other_peers(answered=answered, match=match)
+        rows = [report.row for report in reports.values()]
+        rows += [row for row in self._local_rows(text) if row.id not in reports]
         return sorted(rows, key=lambda row: -row.submitted_s)
 
     def _by_name(self, named: list[JobRow], answer_count: int) -> Resolved:

@@ -195,7 +195,7 @@ class Links:
         mesh = self.mesh
         contacts = self._contacts()
         now_s = trio.current_time()
-        reported = [
+        seen_by_others = [
             peer
             for peer, report in self.node.indirect_reports().items()
             if now_s < report.at_s + 2 * TEST_AGAIN_S
@@ -204,13 +204,13 @@ class Links:
             peer: peer in self._failures
             or bool(mesh.failure(peer))
             or not (peer in contacts or mesh.paths.relays_to(peer))
-            for peer in (*contacts, *mesh.paths.routes.beyond(), *reported)
+            for peer in (*contacts, *mesh.paths.routes.beyond(), *seen_by_others)
             if peer != mesh.id and mesh.path(peer) is None and not self.node.has_left(peer)
         }
 
     async def run(self) -> None:
         """Keep testing the doubtful members, and tell the user of those that are cut off."""
-        already_reported: dict[PeerId, str] = {}
+        already_told: dict[PeerId, str] = {}
         async with trio.open_nursery() as nursery:
             while True:
                 await next_tick(CHECK_S)
@@ -218,11 +218,11 @@ class Links:
                     self._tested_s[peer] = trio.current_time()
                     nursery.start_soon(self._test, peer)
                 for obstacle, peers in self.obstacles().items():
-                    if new_peers := [peer for peer in peers if peer not in already_reported]:
+                    if new_peers := [peer for peer in peers if peer not in already_told]:
                         self.tell(
                             f"can't reach {self.names(new_peers)}: {obstacle.why}. See: grid doctor"
                         )
-                already_reported = self.unreachable()
+                already_told = self.unreachable()
 
     def _due(self) -> list[PeerId]:
         """Return the doubtful members that are due for a test, and forget outdated results."""

@@ -133,8 +133,8 @@ class Target:
     @classmethod
     async def of(cls, python: str, folder: Path) -> Target:
         """Ask the interpreter `python`, in `folder`. Raises EnvironmentFailed or OSError."""
-        site = str(Path(packaging.__file__).parents[1])
-        command = [python, "-I", "-S", "-B", "-c", _DESCRIBE, site]
+        packaging_folder = str(Path(packaging.__file__).parents[1])
+        command = [python, "-I", "-S", "-B", "-c", _DESCRIBE, packaging_folder]
         answer = await tools.run(command, folder, tools.install_variables(), kept_bytes=1 << 20)
         markers, *tags = answer.splitlines()
         return cls(json.loads(markers), tags)

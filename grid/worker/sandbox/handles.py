@@ -250,10 +250,10 @@ def _duplicate_descriptor(pid: int, number: int) -> Iterator[int]:
     """
     with ExitStack() as stack:
         # The system call is made directly, because not every build of Python has os.pidfd_open.
-        if (process := libc().syscall(_PIDFD_OPEN, pid, 0)) < 0:
+        if (pidfd := libc().syscall(_PIDFD_OPEN, pid, 0)) < 0:
             raise ProcessLookupError
-        stack.callback(os.close, process)
-        if (fd := libc().syscall(_PIDFD_GETFD, process, number, 0)) < 0:
+        stack.callback(os.close, pidfd)
+        if (fd := libc().syscall(_PIDFD_GETFD, pidfd, number, 0)) < 0:
             raise FileNotFoundError
         stack.callback(os.close, fd)
         yield fd

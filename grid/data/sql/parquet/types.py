@@ -93,7 +93,7 @@ def is_interval(kind: Any) -> bool:
 
 def queried(kind: Any) -> Any:
     """Return the type that a query sees for a column of the stored type `kind`."""
-    usual = {
+    replacements = {
         pa.string_view(): pa.string(),
         pa.binary_view(): pa.binary(),
         pa.float16(): pa.float32(),
@@ -104,7 +104,7 @@ def queried(kind: Any) -> Any:
             return change(leaf.value_type)
         if isinstance(leaf, pa.BaseExtensionType):
             return pa.string() if leaf == pa.uuid() else queried(leaf.storage_type)
-        return usual.get(leaf, leaf)
+        return replacements.get(leaf, leaf)
 
     return nested.retyped(kind, change)
 
@@ -170,13 +170,13 @@ def _digits(kind: Any) -> tuple[int, int] | None:
 
 
 def _wider_nested(one: Any, other: Any) -> Any:
-    kinds = {each.name: each.type for each in nested.members(one)}
+    member_types = {each.name: each.type for each in nested.members(one)}
     for name, each in zip(names_in(other, one), nested.members(other), strict=True):
         key = name or each.name
-        kinds[key] = wider(kinds.get(key, pa.null()), each.type)
-    if any(kind is None for kind in kinds.values()):
+        member_types[key] = wider(member_types.get(key, pa.null()), each.type)
+    if any(kind is None for kind in member_types.values()):
         return None
-    fields = [pa.field(*each) for each in kinds.items()]
+    fields = [pa.field(*each) for each in member_types.items()]
     return pa.list_(fields[0]) if nested.shape(one) == "list" else nested.with_members(one, fields)
 
 

@@ -220,12 +220,12 @@ def _open(
         return database
     if place.kind == "sqlite":
         # The newest rows may still be in the write-ahead log beside the database file.
-        file, *log = (
+        file, *wal_files = (
             shared(file)
             for suffix in ("", "-wal")
             for file in _matching(glob.escape(place.path + suffix))[1]
         )
-        return Sqlite(file, next(iter(log), None), place.table, name)
+        return Sqlite(file, next(iter(wal_files), None), place.table, name)
     if place.kind == "delta":
         return delta.snapshot(place, _lake_files(place))
     return iceberg.snapshot(place, _lake_files(place), takes_parts=True)
