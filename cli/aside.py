@@ -56,8 +56,8 @@ def unseen_flag(file: File) -> int:
 class Aside:
     """Puts files aside for a download of `job` into the folder `into`.
 
-    `bodies` returns the content of one of the job's files, and `place` writes one. The methods take
-    files by the absolute paths of their usual places, and raise OSError.
+    `bodies` returns the content of one of the job's files, and `place` writes one or returns False.
+    The methods take files by the absolute paths of their usual places, and raise OSError.
     """
 
     def __init__(
@@ -76,7 +76,9 @@ class Aside:
         """Return whether `file` is only the appended part of what the user has at `path`."""
         if unseen_flag(file) != APPENDED_UNSEEN or not _has_data(path):
             return False
-        # Equal content alone proves nothing, because each run may append the same line.
+        # Nothing is lost if `path` is an earlier download of this very file. Equal content alone
+        # doesn't prove that, because each run may append the same line. The modification times must
+        # match too (`is_as_old`).
         return not (is_as_old(os.stat(path), file.time_ns or 0) and self._is_same(file, path))
 
     def write_project_files(self, files: _Files) -> list[str]:
@@ -137,6 +139,7 @@ class Aside:
         folder = self._folder(
             {name: partial(self._is_same, file) for name, file in files_by_name.items()}
         )
+        # The second argument returns the folder that a file must not leave.
         destination = Destination(folder, lambda name: folder)
         refused = []
         for display_name, (name, file) in zip(
@@ -170,6 +173,7 @@ class Aside:
         folder = self._first_folder
         numbers = itertools.count(2)
         while os.path.lexists(folder):
+            # `is_ours` rejects a link or another user's folder, which anyone could plant in /tmp.
             if is_ours(folder) and all(_can_take(folder, *each) for each in wanted.items()):
                 return folder
             folder = f"{self._first_folder}-{next(numbers)}"

@@ -170,13 +170,16 @@ def _imported(module: Any) -> None:
         importlib.import_module("grid.data.joblib_memory").install()
     if module.__name__ in ("joblib.parallel", "dask.base"):
         importlib.import_module("grid.data.hooks").register(module)
+    # `grid.api.as_is` sends the calls of standard process pools to the grid, for `--as-is`. Nothing
+    # is adapted unless it is already loaded.
     as_is: Any = sys.modules.get("grid.api.as_is")
     if module.__name__ in getattr(as_is, "MODULES", ()):
         as_is.adapt(module)
 
 
 atexit.register(_finish)
-# The program `grid` runs no script in its own process, and starts sooner without the import hook.
+# The program `grid` sets this attribute. It runs no script in its own process, and starts sooner
+# without the import hook.
 if not hasattr(sys, "is_grid_program"):
     # The hook must not import anything while it runs, even under `-X lazy_imports=all`.
     if sys.version_info >= (3, 15):

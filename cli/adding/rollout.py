@@ -79,6 +79,7 @@ class Rollout:
     """The parameters of the request for an invite."""
     python: str | None
     home: str | None
+    """The hosts' interpreter and their peers' data folder, or None for the defaults."""
     _names: dict[str, str] = field(default_factory=dict)
     """The host name of each peer that this command has handled, by the peer's id."""
     _restarted: Added | None = None
@@ -86,7 +87,9 @@ class Rollout:
     _replicas: dict[str, int] = field(default_factory=dict)
     """The number of live replicas that each job had before the last restart."""
     _deadline_s: float = 0.0
-    """The end of the wait for recovery. All hosts share it, so a stuck grid costs only one wait."""
+    """The end of the wait for recovery, or 0 if no wait has begun since the last restart. All hosts
+    share it, so a stuck grid costs only one wait.
+    """
 
     def __post_init__(self) -> None:
         status = _status()
@@ -188,6 +191,7 @@ class Rollout:
         alive = _alive_ids(status)
         below_min_version = {each.id for each in status.updates if each.below_floor}
         for job in _live_jobs(status):
+            # If the job can't be described, this empty description gives it 0 live replicas.
             description = Description()
             with suppress(ControlError):
                 description = typed(Description, call_peer("show", job=job.id))

@@ -132,6 +132,7 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if mode == "xb" and self.exists(path):
             raise fs.error(errno.EEXIST, path)
         if mode in ("wb", "xb"):
+            # An `Upload` appears in the grid when it is closed. Only "wb" may overwrite a file.
             return fs.Upload(path, mode == "wb", autocommit)
         if mode != "rb":
             return fs.open(path, mode)

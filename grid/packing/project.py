@@ -109,6 +109,7 @@ def find(script: Path) -> Project | None:
     The search doesn't leave a Git repository.
     """
     folder = script.absolute().parent.resolve()
+    # This object only carries the trusted owners (0 is root) into the calls of `at`.
     empty_project = Project(folder, frozenset(), frozenset({0, os.getuid(), _owner(script) or 0}))
     folders = (*_upwards(folder), *_upwards(Path.cwd()))
     return next(filter(None, map(empty_project.at, folders)), None)
@@ -168,10 +169,11 @@ def read_toml(path: Path) -> TomlTable:
 
 def _environment(prefix: Path) -> PythonEnvironment | None:
     """Describe the environment in the folder `prefix`, or return None if it has no Python."""
-    # conda adds the link "python3.1" beside "python3.11".
+    # conda adds the link "python3.1" beside "python3.11". Resolving it leaves only the real folder.
     sites = sorted({site.resolve() for site in prefix.glob("lib/python3.*/site-packages")})[-1:]
     if not sites or not (prefix / "bin/python").exists():
         return None
+    # The folder of a free-threaded Python is named like "python3.13t".
     version = sites[-1].parent.name.removeprefix("python").rstrip("t")
     with contextlib.suppress(OSError, ValueError):
         text = (prefix / "pyvenv.cfg").read_text("utf-8")

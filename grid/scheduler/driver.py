@@ -60,8 +60,8 @@ async def start_driver(place: Workspace, stdin: BlobRef | None) -> tuple[Child, 
     with contextlib.ExitStack() as child_fds, contextlib.ExitStack() as read_fds:
         if stdin is not None:
             path, exchange = await place.data.path(stdin.id, stdin.size), place.spool.exchange
-            # Through an open descriptor, a sandboxed script could modify the stored blob despite
-            # the read-only mounts. Such a script therefore gets a copy.
+            # `hostile` means that the script is sandboxed. Through an open descriptor, it could
+            # modify the stored blob despite the read-only mounts, so it gets a copy.
             if exchange.hostile:
                 path = await trio.to_thread.run_sync(shutil.copyfile, path, exchange.private_path())
             stdin_fd = os.open(path, os.O_RDONLY)
@@ -71,6 +71,7 @@ async def start_driver(place: Workspace, stdin: BlobRef | None) -> tuple[Child, 
             read_fds.callback(os.close, read)
             child_fds.callback(os.close, write)
         setup = msgspec.structs.replace(place.setup, shared_bytes=shared_bytes())
+        # These are the GPUs that are reserved for the job on this machine.
         devices = place.runner.slots.reservations.devices_of(place.job)
         child = await place.processes.start_driver(
             setup, stdin=stdin_fd, stdout=pipes[0][1], stderr=pipes[1][1], devices=devices
@@ -196,6 +197,7 @@ def killed(driver: Child, machine: str) -> str:
     can kill its parent (the fork server), which ends the script's process too. Or the peer's
     process pool can kill it before the kernel does.
     """
+    # `driver.why` is the reason for which this peer killed the process, or "" if it didn't.
     if driver.status not in (None, -signal.SIGKILL) or driver.why not in ("", "memory"):
         return ""
     total, _ = resources.machine_bytes()
@@ -215,6 +217,7 @@ async def start_again(
     function returns without restarting. Otherwise the function blocks until it is cancelled. `why`
     is an explanation, which is shown to the user unless it is empty.
     """
+    # `told` has the key of each notice in the job's log, and each restart adds one below.
     times = 1 + sum(key.startswith(what) for key in replica.job_state.told)
     if recorder is not None and times < times_max:
         recorder.tell(

@@ -72,6 +72,7 @@ class _Run:
     warning: str = ""
     """The reason why checkpoints are not being saved, which the worker shows to the user."""
     is_discarded: bool = False
+    """True after `discard`, in which case `then` is never called."""
     then: Callable[[], None] | None = None
     """The function to call after the last checkpoint. It is None while the task runs."""
     wake: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot)
@@ -96,6 +97,7 @@ class CheckpointCourier:
         self._stopped: dict[_Run, None] = {}
         """The runs whose task has stopped, and whose last checkpoint is still on its way."""
         self.ids = itertools.count()
+        """The ids of requests to the leader. A job's workspaces here share the counter."""
         self._answer_channels: dict[int, trio.MemorySendChannel[TaskSaved]] = {}
 
     def connect(self, data: JobData, send: Callable[[Request], None]) -> None:
@@ -117,6 +119,7 @@ class CheckpointCourier:
 
     def save(self, worker: WorkerHandle, message: wire.SaveTask, data: bytes) -> None:
         """Take a checkpoint of the worker's task, in place of any that is still waiting."""
+        # A large checkpoint comes as a file, which `adopt` takes over. It returns None if it can't.
         body = worker.adopt(self._spool, message.path) if message.path else bytes(data)
         run = self._runs.get(worker)
         if body is None or run is None:
@@ -124,6 +127,7 @@ class CheckpointCourier:
             return
         if run.newest is not None:
             payloads.release(run.newest[0])
+        # A valid reference is a blob's hash, which has 32 bytes.
         refs = tuple(ref for ref in message.refs[:TASK_REFS_MAX] if len(ref) == 32)
         run.newest = body, refs
         run.count += 1
@@ -198,6 +202,7 @@ class CheckpointCourier:
                 if earlier is not run:
                     await earlier.over.wait()
             path = await self._fetch(run)
+            # The text `SAVES` tells the worker that its checkpoints can be kept.
             saves = wire.SAVES if run.call else ""
             worker.post(wire.Reply(request, text=saves, path=path, warning=run.warning))
             while run.newest is not None or run.then is None:
@@ -217,6 +222,7 @@ class CheckpointCourier:
         newer checkpoint, which deletes the older one.
         """
         for _ in range(FETCHES_MAX):
+            # The 0 is a placeholder for the request's id, which `_ask` fills in.
             saved = await self._ask(TaskResume(self._data.job, 0, *run.task))
             # A run that must start from nothing keeps the count, so that it may replace the
             # checkpoint that is lost.
@@ -263,6 +269,8 @@ class CheckpointCourier:
         A refusal may not last: a speculative copy's checkpoints are taken once the first run is
         lost.
         """
+        # The answer names the leader's newest checkpoint of the task. Any other blob than ours
+        # means a refusal.
         while (answer := await self._ask(offer)).blob != offer.blob:
             run.warning = answer.warning
             with trio.move_on_after(AGAIN_S):

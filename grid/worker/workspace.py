@@ -182,14 +182,15 @@ class Services:
             return None
         # A job without network access has no legitimate use for secrets such as passwords.
         if network and trusted:
+            # `jobs.parent` is the peer's home.
             secrets_folder = secrets.folder(self.jobs.parent)
             # Create the folder even if it is empty, so that the job sees secrets that are added
             # later.
             secrets_folder.mkdir(mode=0o700, exist_ok=True)
             readable += (str(secrets_folder),)
         # A sandbox may be started ahead of its job. `identities` records which files its mounted
-        # paths lead to now, so that it isn't used once one has been replaced. Looking at a share
-        # whose server is `silent_shares` would hang, so those are left out.
+        # paths lead to now, so that it isn't used once one has been replaced. Shares whose file
+        # server doesn't answer are left out, because looking at them would hang.
         silent_shares = await self.unanswered_shares()
         identities: tuple[object, ...] = ()
         with trio.move_on_after(STAT_S_MAX):

@@ -130,9 +130,9 @@ def plan(
     variables = {}
     arguments = _Ways()
     for name, its_objects in objects_by_variable.items():
-        # Equal names of different attributes are told apart as `.x` and `.x'`, which is undone
-        # here. In `ways_by_name`, the variable `x` shares its key with all members called `x`.
-        # `ATTRIBUTE` and `CALLED` describe those members, so they are left out.
+        # `values` lists a second object of the same name as `x'`, but `ways_by_name` knows only
+        # `x`. That key also has the ways of all members called `x`, which are `ATTRIBUTE` and
+        # `CALLED`. They say nothing about the variable, so they are left out.
         ways = ways_by_name.get(name.rstrip("'"), set()) - {ATTRIBUTE, CALLED}
         ways = ways_of_objects_in(values[name], ways)
         if ways := ways.union(*(ways_by_object.get(id(thing), ()) for thing in its_objects)):

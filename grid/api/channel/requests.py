@@ -41,6 +41,7 @@ class Requests:
         self._wait = wait
         self._count = 0
         self._replies: dict[int, wire.Reply | None] = {}
+        """The reply to each pending request by its id, or None until it has arrived."""
         self._granted: set[str] = set()
         """The features that the leader has confirmed."""
         self._changed = threading.Condition()
@@ -61,6 +62,8 @@ class Requests:
             self._replies[number] = None
         try:
             self._send(make(number), *buffers)
+            # `for_peer` makes a worker keep its slot while it waits, instead of letting another
+            # task run in it.
             self._wait(self._changed, lambda: self._replies[number] or self._error, for_peer=True)
         finally:
             with self._changed:
@@ -88,8 +91,8 @@ class Requests:
         """Tell the leader, once, that this process is about to use `feature`.
 
         A feature is a capability that machines with an older release may lack. This request is for
-        those of releases up to 0.10.0. Later ones are declared when a job is submitted.
-        The exception is "module-objects", whose absence causes only a warning.
+        the features that were added up to release 0.10.0. Later features are declared when a job is
+        submitted, except for "module-objects", whose absence causes only a warning.
 
         A leader of this release agrees at once. One of an earlier release first takes the machines
         that lack the feature out of its job. Raises GridError if the leader refuses.

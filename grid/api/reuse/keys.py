@@ -158,6 +158,7 @@ class Describer:
         if (last := self._last) is not None and last[0] == data:
             return last[1]
         description: Described | None
+        # `unwrap` splits `data` into the pickled states and the pickled function.
         if len(unwrap(data)[1]) <= CACHED_BYTES_MAX:
             description = _describe(data, states)
         else:
@@ -177,6 +178,7 @@ def _describe(data: bytes, states: States) -> Described:
     _, function = unwrap(data)
     outlines = [_outline(function), _outline(states.get("modules"))]
     if HISTORY in states:
+        # The entry begins with a pickle. The rest may depend on the time or the job's folder.
         outlines.append(_outline(states[HISTORY][0]))
     packed_settings = [states.get("process")]
     for step in steps:
@@ -225,6 +227,7 @@ def _settings_pickles(settings: bytes | None, steps: list[Step]) -> tuple[bytes 
     if settings is None:
         return None, None
     for number, step in enumerate(steps):
+        # A set-up that runs during a module's import has no hash. Any other has the key "HASH/N".
         if not step.module:
             name = step.key.partition("/")[0].encode()
             settings = settings.replace(name, b"%0*d" % (len(name), number))

@@ -173,6 +173,7 @@ def _checksums(states: States, uses: Uses, size: int) -> dict[str, int]:
     checksums = {
         label: zlib.crc32(states[key]) for key, label in _STATE_LABELS.items() if states.get(key)
     }
+    # `uses.values` has a getter for each variable or other object that a call of the function gets.
     for key, get in uses.values.items():
         if len(checksums) < VARIABLES_MAX and not issubclass(type(value := get()), _CODE):
             # `plain` gives the variable's name. Values without one, such as a default or the object

@@ -52,11 +52,13 @@ class Meter:
         self.done = self.failed = 0
         self.total: int | None = None
         self.left_s = 0
+        """The peer's estimate of the remaining time, or 0 if it has none."""
         self.words = ""
 
     def ask_peer(self) -> None:
         """Count the tasks that have ended, including those whose results haven't arrived yet."""
         stage = self.stage
+        # `counts_ended` is false if the peer is of a release that doesn't know this request.
         if stage is not None and stage.session.setup.counts_ended and not stage.has_ended:
             with contextlib.suppress(GridError):
                 reply = stage.session.requests.ask(
@@ -73,6 +75,8 @@ class Meter:
         has_ended = stage.has_ended
         (done, failed) = stage.arrivals
         self.done, self.failed = max(self.done, done), max(self.failed, failed)
+        # `stage.total` is set once all items are sent. Until then, `expected` has the length of the
+        # input, or None if that is unknown.
         self.total = stage.expected if stage.total is None else stage.total
         elapsed_s = time.monotonic() - self.began_s
         duration = format_duration(round(elapsed_s))
@@ -179,8 +183,9 @@ class Bars:
         """Show the progress of a map in the running cell, if the map takes long."""
         with self._lock:
             display = self._current = self._current or Display(self.shell.display_pub)
-            # An ended map may hold unread results. Looking at every map for each new one would
-            # take quadratic time, so beyond a few, the thread drops them.
+            # A map that has ended may hold unread results in memory, so drop it early. Doing that
+            # for each new map would take quadratic time with many maps, so those are left to the
+            # thread.
             if len(display.young) <= LINES_MAX:
                 display.drop_short()
             display.young.append(Meter(stage))
@@ -203,6 +208,7 @@ class Bars:
                 del self._live[display]
 
     def _run(self) -> None:
+        # Block signals in this thread, so that they go to the user's threads.
         signals.refuse()
         while True:
             time.sleep(INTERVAL_S)

@@ -103,6 +103,7 @@ class Stage(open_stages.Stage):
         """While this is held, the function's number stays valid at the peer."""
         self._function_refs = definition.refs
         """The blobs that a worker needs in order to load the function."""
+        # `--reuse` recognises an unchanged function by this description (see `reuse/keys.py`).
         description = definition.described
         self.session = session
         self.name = name
@@ -120,6 +121,7 @@ class Stage(open_stages.Stage):
         # once. A call of a standard pool under `--as-is` gets a table that also checks whether the
         # script's globals still equal those that the pool's own processes would see.
         self.classes = ClassTable(definition.script, capture)
+        # `Fixed` wraps a pool's function, and has a `standard_pool` only under `--as-is`.
         if type(function) is Fixed and hasattr(function, "standard_pool"):
             self.classes = CheckedTable(function.standard_pool.check, definition.script, capture)
         # Arrays that share memory keep doing so in the user's own calls, but not in a pool's.

@@ -189,7 +189,8 @@ def _run(
     if state is not None:
         # A `Loop` saves checkpoints. Its `state` is the latest one, or else the value given here.
         loop = Loop((progress, state))
-        # The calling frame runs the user's loop. Its variables are watched for `_may_save`.
+        # The calling frame runs the user's loop. `forgotten` will list those of its variables that
+        # a checkpoint of `state` would not restore (see `_may_save`).
         loop_variables = LoopState(sys._getframe(1), state, state, is_stream=True)
         progress, saved_state = loop.state
         # A different object means that a checkpoint was restored.
@@ -199,6 +200,8 @@ def _run(
     with source as read:
         for batch_number in itertools.count():
             yield from (window for window in progress.complete if window.end <= until_s)
+            # The watermark is the event time up to which all windows are complete. It becomes
+            # infinite when the source ends.
             ended = progress.open.watermark_s >= until_s
             _report_late(progress, ended)
             if ended:
@@ -254,6 +257,8 @@ def _advance(progress: _Progress, rules: Rules, batch: Batch, follow: bool) -> N
         ):
             progress.open.add(rules, partition, chunk_result)
     progress.position = batch.position
+    # `behind` lists the source's partitions that may still have unread records. Windows stay open
+    # until those have caught up.
     progress.complete = progress.open.close(
         rules, batch.behind, ended=not follow and not batch.behind
     )

@@ -66,6 +66,9 @@ class Leadership:
     """The parts that announce, lead and replicate jobs, and answer questions about them."""
 
     def __init__(self, local: Local, net: Connections, work: Work) -> None:
+        """Build on the earlier layers: `local` has this machine's own state, `net` its connections,
+        and `work` the parts that run tasks.
+        """
         self._local = local
         self._net = net
         jobs = local.jobs
@@ -74,6 +77,7 @@ class Leadership:
         machine = local.machine
         mesh = net.mesh
         post = net.outgoing.post
+        # This is the nursery for the parts' background tasks.
         supervisor = net.supervisor
         # Disk space. Loading the ended jobs raises the store's quota, so it must come before
         # `CopyHolder` gets its fraction of that quota.
@@ -209,7 +213,8 @@ class Leadership:
             # reservation, so the job doesn't queue again. `--timeout` counts from that start.
             run.began_s = running_script.began_s
             return
-        # Skip step 2 if the queue is about to choose the script's machine anyway.
+        # Skip step 2 if the queue is about to choose the script's machine anyway. It may do that
+        # only for a job that has a `placement`.
         if run.spec.placement is None or not self.job_queue.must_queue(run):
             await self.rest_controller.scripts.elected(run)
         await self.job_queue.admit(run)

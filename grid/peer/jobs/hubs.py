@@ -147,6 +147,7 @@ class Hubs:
             await trio.sleep(RECEIPT_S)
             now_s = trio.current_time()
             for peer, detour in list(self._detours.items()):
+                # `waited_s` is the time for which this peer has been waiting for a receipt.
                 is_overdue = detour.waited_s(now_s) > SILENCE_S
                 if is_overdue or now_s > detour.offered_s + 3 * OFFER_S:
                     detour.hub = b""
@@ -180,6 +181,8 @@ class Hubs:
         is_awaited = isinstance(message, messages.Awaited) or (
             isinstance(message, messages.Completed) and self.has_idle_slots()
         )
+        # `admits` refuses a message if too many bytes would be unacknowledged. It also refuses a
+        # detour's first message, which could overtake those that were sent before the detour.
         if is_awaited or not hub or not detour.admits(size):
             return detour.directly(new_messages, size, hub)
         numbered = detour.by_hub(new_messages, size, hub, trio.current_time())
@@ -211,6 +214,8 @@ class Hubs:
             sender = PeerId(letter.sender)
             if letter.to == self.mesh.id and (detour := self._detours.get(sender)):
                 with suppress(*SENDER_ERRORS):
+                    # `open` decrypts the letter, and `take` returns the messages that are next in
+                    # sequence.
                     self._handle(sender, detour.take(detour.open(letter), is_direct=False))
             elif sender == peer and self._supports_hubs(letter.to):
                 self._carry(PeerId(letter.to), letter)

@@ -126,6 +126,7 @@ class RosterSync:
 
     async def _send_digest(self, peer: PeerId) -> None:
         try:
+            # `hello` returns the peer's handshake message, or None once it is disconnected.
             while self.mesh.hello(peer) is not None:
                 if self.mesh.post(peer, encode(RosterDigest(self.roster.digest))):
                     return
@@ -202,7 +203,10 @@ class RosterSync:
             answer = await try_request(self.mesh, peer, wanted, ASK_S, RosterPage)
             if answer is None:
                 return False
+            # The last certificate in the hello's chain is the peer's own.
             names = self.take(answer.statements, vouched=bool(hello.chain[-1].roles & Role.INVITE))
+            # `overruled` finds the revocations in the page that we reject because we regard their
+            # signers as revoked. It returns those signers.
             if names and (revoked_admins := self.roster.overruled(answer.statements)):
                 self.disagrees(peer, revoked_admins[0])
             if not names or len(answer.statements) < PAGE_BYTES:

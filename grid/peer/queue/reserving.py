@@ -90,11 +90,14 @@ class Reserving:
         """Replace a peer's request. Raises as `open_spec` does."""
         slots = self.services.slots
         reservations = slots.reservations.by_job
+        # `message.jobs` lists all wanted jobs, and `message.specs` describes those that may be new
+        # to this machine.
         for job, spec in [self.open_spec(signed) for signed in message.specs]:
             is_refused = self.services.refusal(spec) or job in self.profile.jobs.archived
             if not is_refused and job not in reservations and len(reservations) < RESERVATIONS_MAX:
-                # `Party` identifies the job and its owner, among whom the slots are shared. The
-                # rank orders one owner's jobs, by priority and then by age.
+                # `within` caps the cores at this machine's number of slots. `Party` identifies the
+                # job and its owner, among whom the slots are shared. The rank orders one owner's
+                # jobs, by priority and then by age.
                 needs = queueing.needs_of(spec).within(slots.total)
                 reservations[job] = Reservation(Party.of(job, spec), needs, queueing.rank_of(spec))
         # This peer's own scripts keep their reservations even if the peer stalls.

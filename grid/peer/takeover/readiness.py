@@ -115,6 +115,8 @@ class Readiness:
     def __post_init__(self) -> None:
         self._records = BoundedTable[JobId, _StartAttempts](limits.JOBS_KNOWN_MAX, _cancel_trial)
         self._valid_until_s = BoundedTable[Hashable, float](limits.JOBS_KNOWN_MAX)
+        # `board` has an entry for each job that this peer knows from announcements. An entry is
+        # `live` until its job is known to have ended.
         self.jobs.board.listeners.append(self._forget_if_over)
 
     def declare(self, wiring: Wiring) -> None:
@@ -148,6 +150,7 @@ class Readiness:
         if self.is_leaving():
             return unable("the machine is leaving the grid")
         has_valid_trial = trio.current_time() < self._valid_until_s.get(trial_key(spec), -math.inf)
+        # A similar job's trial counts only if this job has no trial or failure of its own.
         if has_valid_trial and job not in self._records and has_room(self.services.store):
             return READY
         record = self._records.setdefault(job, _StartAttempts())
@@ -218,7 +221,9 @@ class Readiness:
             listed_holders: Sequence[PeerId] = (
                 entry.holders[: limits.HOLDERS_MAX] if entry is not None else ()
             )
-            # Large inputs are spread over all machines, and not only over the replicas.
+            # A pack is a blob with input files. Large inputs are spread over all machines, so any
+            # connected peer may have a pack. Other blobs are sought only on `entry.holders`, the
+            # peers that store the job's log.
             is_pack = data.inputs is not None and blob in data.inputs.manifest.packs
             others = self.connected() if is_pack else ()
             return [
@@ -233,6 +238,7 @@ class Readiness:
         data.owner = f"trial:{job.hex()}"
         no_scheduler = cast(SchedulerLink, None)  # No task is queued, so nothing is reported.
         async with trio.open_nursery() as nursery:
+            # The 0 takes the place of the leader's term, and marks the workspace as a trial's.
             async with open_workspace(
                 job, spec, services, no_scheduler, data, 0, nursery, key=key
             ) as workspace:

@@ -77,6 +77,7 @@ class LedgerExchange:
         membership = self.profile.membership
         name = self.profile.name[:NAME_CHARS_MAX]
         owner = bytes(membership.owner)
+        # The last three fields are the ledger's time, its entries, and the names of owners.
         empty_ledger = Ledger(bytes(self.mesh.id), name, owner, 0.0, (), ((owner, user()),))
         self._store = LedgerStore(self.home, membership.grid, empty_ledger)
 
@@ -102,6 +103,7 @@ class LedgerExchange:
             self._store.save(copies=True)
 
     def _record_new_usage(self) -> None:
+        # `take` returns what each job has used since the previous call.
         if used := self.profile.slots.meter.take(trio.current_time()):
             self._store.enter(used, self.wall_s(), self._owner_name)
 
@@ -114,6 +116,8 @@ class LedgerExchange:
         self._record_new_usage()
         ledger = self._store.own
         now_s = self.wall_s()
+        # The rank favours machines that serve the grid permanently, and then those that started
+        # first.
         ranks = {
             peer: placement.rank(hello.info, now_s)
             for peer in self.mesh.connected()
@@ -164,7 +168,8 @@ class LedgerExchange:
 
         received = [(peer, each) for peer, answer in answers.items() for each in answer]
         ledgers = {PeerId(each.machine): each for _, each in sorted(received, key=preference)}
-        # An answer is due from each current member, and from any machine with work in the period.
+        # An answer is due from each member that isn't revoked (`out`), and from any machine with
+        # work in the period.
         names = {
             peer_id(key): each.name
             for key, each in self.members.directory.machines().items()

@@ -63,6 +63,8 @@ class Stacks:
 
     async def answer(self, peer: PeerId, wanted: StacksWanted) -> MachineStacks:
         """Return the stacks of a job's script and running tasks on this machine."""
+        # `run` is None unless this peer leads the job. Its `place` is the script's workspace, and
+        # the process with the role "driver" runs the script.
         run = self.jobs.running(JobId(wanted.job))
         stacks: list[Stack] = []
 
@@ -80,6 +82,7 @@ class Stacks:
             for child in run.place.processes.children if run is not None and run.place else ():
                 if child.role == "driver":
                     nursery.start_soon(of_script, child)
+            # A runner feeds the tasks of one job, `party.job`, to its workers.
             for runner in self.slots.runners:
                 for worker in runner.workers if runner.party.job == wanted.job else ():
                     # A worker without bundles (batches of tasks) is idle.
@@ -98,6 +101,7 @@ class Stacks:
             stacks=fitting,
             omitted=len(stacks) - len(fitting),
             helpers=helpers,
+            # A `caller` is the user's own process, which runs the script with `grid.connect`.
             is_attached=run is not None and run.caller is not None,
         )
 

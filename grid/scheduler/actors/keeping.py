@@ -108,10 +108,12 @@ class ActorKeeping(Extension):
             scheduler.recorder.keep = partial(_replicate_or_resign, run)
 
     async def prepare(self) -> None:
+        # `script_replay` gives a restarted script the recorded answers of its actors.
         if self._actors.script_replay is not None:
             await self._actors.script_replay.prepare()
 
     def conclude(self) -> str:
+        # This is an error if a restarted script has ended without repeating its calls, or else "".
         return self._actors.check_script()
 
 

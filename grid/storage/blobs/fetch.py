@@ -94,6 +94,7 @@ class Fetcher:
         self._chunk_slots = trio.Semaphore(chunks_in_flight_max)
         self._shared: dict[BlobId, _Shared] = {}
         self._export_paths = BoundedTable[BlobId, str](EXPORTS_MAX)
+        """The files outside the store into which `export` has downloaded blobs."""
         self._request = request
         self._is_connected = is_connected
         self._start_chunk = int.from_bytes(me[:4])
@@ -161,8 +162,10 @@ class Fetcher:
         with `store.read`.
         """
         async with self._lock_blob(blob, size) as shared:
+            # Copying an exported file into the store saves a download. If the user has changed or
+            # removed the file, the copy fails and the blob is downloaded after all. `copy_in` pins
+            # the blob under the owner name "exported", which is needed only during the copy.
             if path := self._export_paths.pop(blob, None):
-                # The blob has reached this machine already, but the user may have changed the file.
                 try:
                     with suppress(OSError, ValueError):
                         await self.store.copy_in(Path(path), blob, "exported")

@@ -75,6 +75,7 @@ async def open_leg(dialler: Dialler, link: Link, meeting: Meeting) -> SecureChan
     The caller must set a timeout. Raises OSError or HandshakeError.
     """
     path = link.channel.path
+    # `DIALLED` means that this side dialled the control connection.
     if path.way is Way.DIALLED:
         return await dialler.open(path.address, TICKET, meeting.peer, ticket=meeting.ticket)
     return await meeting.take()
@@ -163,6 +164,8 @@ class Relay:
                 with trio.fail_after(2 * CONNECT_S):
                     async with caller_meeting:
                         caller_channel = await open_leg(self._dialler, caller, caller_meeting)
+                        # `unwrap` gives the plain stream below the channel. The two members run
+                        # their own handshake and encryption through it.
                         caller_leg = caller_channel.unwrap()
                         legs.push_async_callback(trio.aclose_forcefully, caller_leg)
                     async with self._tickets.expect(

@@ -77,6 +77,8 @@ class Routes:
     def neighbour(self, peer: PeerId) -> Link | None:
         """Return the link to `peer` if that peer is a neighbour."""
         link = self.links.get(peer)
+        # A path is `repeatable` if one side simply dialled the other, without a relay or hole
+        # punching.
         return link if link is not None and link.channel.path.repeatable else None
 
     def beyond(self) -> dict[PeerId, list[PeerId]]:
@@ -122,6 +124,7 @@ class Routes:
         for gone in change.removed:
             members.pop(PeerId(gone), None)
         for key, address in change.added[: LISTED_MAX - len(members)]:
+            # Skip an address that is too long for a message, or can't be a real host's.
             if is_endpoint(address):
                 peer = peer_id(key)
                 members[peer] = Member(key, address)

@@ -121,7 +121,10 @@ async def run(
         try:
             watch = Watch(limits, _Running([process.pid]), folder) if limits else None
             async with trio.open_nursery() as nursery:
+                # In a peer, the program and its children get low priority. The event would end
+                # that, but cancelling the nursery does so here.
                 keep_low(nursery, process.pid, trio.Event())
+                # If the program exceeds a limit, the watch adds the error to `exceeded`.
                 if watch is not None:
                     nursery.start_soon(watch.run, exceeded.append)
                 await trio.to_thread.run_sync(process.wait, abandon_on_cancel=True)

@@ -100,6 +100,7 @@ class FromClauses:
                     condition_scope = Scope(scope.outer, *clause_columns, is_known=scope.is_known)
                     self._resolver.expression(condition, condition_scope, ctes)
                     scope.is_correlated |= condition_scope.is_correlated
+            # Keys can't be matched if some table's columns are unknown (`is_known` is false).
             keys = self._keys(join, left, right) if scope.is_known else {}
             if join.kind in ("SEMI", "ANTI"):
                 # These joins return the columns of one side only.
@@ -204,12 +205,17 @@ class FromClauses:
         node.set("alias", exp.TableAlias(this=identifier(name), columns=columns))
         # 3. Add the columns to the scope.
         for column in fields:
-            # The columns of a subquery without a name can still be named with their own tables.
+            # The columns of a subquery without a name can still be named with their own tables, as
+            # in `SELECT t.x FROM (SELECT t.x FROM t)`. `column.item` is the SELECT item that
+            # computes the column. If it is a column reference, `meta["field"]` has the field that
+            # it reads.
             selected_field = column.item.this.meta.get("field") if column.item else None
             qualifiers = tuple(names) or (
                 "",
                 *(selected_field.qualifiers if selected_field else ()),
             )
+            # The second argument lists the fields that supply the values. `qualifiers` are the
+            # table names that the user may write, and `table` is the one that DataFusion sees.
             scope.fields.append(
                 Field(column.name, [column], table=name, relation=node, qualifiers=qualifiers)
             )

@@ -86,8 +86,10 @@ def read_delta_log(place: Place, files: Files) -> tuple[Table, dict[str, str], l
         fields = pa.schema(log.schema().to_arrow())
         schema = pa.schema((field.name, field.type) for field in fields)
         column_names = _names(log, fields)
+        # A table without data files gets one empty Parquet file with its columns.
         if not log.file_uris():
             return Table([store(schema, [])], schema), {}, []
+        # An "add action" is the log's entry for one data file, with its path and partition values.
         add_actions = pa.table(log.get_add_actions(flatten=False))
         paths = list(map(urllib.parse.unquote, add_actions["path"].to_pylist()))
         partition_columns = log.metadata().partition_columns

@@ -58,6 +58,7 @@ class Sqlite:
     used: tuple[str, ...] | None = None
     """The lower-case names of the columns that the query may read, or None for all."""
     bytewise = "BINARY"
+    """The collation that compares strings byte by byte."""
 
     def __str__(self) -> str:
         return f"{self.file.name}/{self.table}".rstrip("/")
@@ -67,8 +68,9 @@ class Sqlite:
 
         path = os.path.abspath(self.file)
         mode = "immutable=1"
-        # Outside a submitted job, we read the user's original file. Another program may be writing
-        # to it, so it must not be opened as immutable.
+        # `setup.code` is the folder with a submitted job's copy of its files. Without one, we read
+        # the user's original file, unless the file is stored on the grid. Another program may be
+        # writing to the original, so it must not be opened as immutable.
         if not current().setup.code and not isinstance(self.file, StoredFile):
             mode = "mode=ro"
         elif self.log is not None:
@@ -140,6 +142,7 @@ class Sqlite:
             return bytes.fromhex(data).decode(encoding, "replace")
 
         columns = {}
+        # For each text column that also holds numbers, this has an explanation for the user.
         why_text = {}
         for (name, declared_type), value_classes in zip(
             declared_types.items(), classes_by_column, strict=True
@@ -219,6 +222,7 @@ def _column(name: str, declared_type: str, held: str, is_utf8: bool) -> Column:
     value = (
         f"CAST({name} AS {widest})" if narrower_classes or widest == "text" != affinity else name
     )
+    # The two expressions are for SELECT and for WHERE. With "" for WHERE, SQLite gets no filters.
     return Column(
         pa.type_for_alias(_CLASSES[widest]), value, value if is_utf8 or widest != "text" else ""
     )
