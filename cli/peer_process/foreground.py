@@ -142,6 +142,7 @@ def run_peer(home: Home, options: JoinOptions) -> None:
         # The file `home.out` marks a machine that is no longer a member, and so can't continue.
         report.close(may_continue=not home.out.exists())
         if options.throwaway:
+            # This is a temporary peer, as for `grid submit --local`, which keeps nothing.
             trees.remove(home.path)
 
 
@@ -177,9 +178,10 @@ def _serve(
             else ControlError("peer-failed", repr(leaf), "to look for the cause: grid doctor")
         )
         report({"text": f"the settings were not changed: {failure.message}"})
+        # Start again with the fallback. If that fails too, there is no further one.
         return replace(fallback, failed_change=(failure.code, failure.message, failure.hint)), None
     # The fallback leaves the settings unset, so that `settle` supplies the saved ones. `--until` is
-    # never saved, and must be carried over.
+    # never saved, and must be carried over. `NEVER` keeps the start from printing an invite.
     rollback_options = JoinOptions(until_s=options.until_s, invites=NEVER)
     return None if new_options is None else (new_options, rollback_options)
 

@@ -231,6 +231,7 @@ class ValueCrawl(Crawl):
         or 0 if there is none.
         """
         key = Target(self.key)
+        # The last argument tells the contact that this lookup is for the key's complement.
         contacts, records, page = await self.protocol.call_find_value(
             contact, key, self.kind, 0, node.id != self.key
         )
@@ -248,6 +249,10 @@ class ValueCrawl(Crawl):
         return neighbours
 
     async def _take(self, contact: Contact, records: Iterable[Record]) -> None:
+        """Keep the records that were asked for. If `kind` is "", all kinds are.
+
+        `believe` checks that a record is valid and that a member has issued it.
+        """
         for record in records:
             if record.key != self.key or (self.kind and record.kind != self.kind):
                 continue

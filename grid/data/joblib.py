@@ -49,6 +49,7 @@ def joblib_call(calls: list[tuple[Any, Any, Any]], nested: Any, n_jobs: int | No
     If the calls use joblib themselves, they get the backend `nested` and the given `n_jobs`.
     """
     with joblib.parallel_config(backend=nested, n_jobs=n_jobs):
+        # `_Run._launch` has replaced large values with proxies, which `load` turns back.
         return [load(function)(*load(args), **load(kwargs)) for function, args, kwargs in calls]
 
 
@@ -113,7 +114,9 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
         options.pop("idle_worker_timeout", None)
         self._options = options
         self._calls = _caller(**options)
+        """The object whose `submit` starts a task with these options."""
         self._slots = 0
+        """The number of tasks that the grid can run at once, or 0 until it has been asked."""
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         """Return the number of parts into which callers should divide their work.
@@ -136,6 +139,7 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
     def configure(self, n_jobs: int = 1, parallel: Any = None, **given: Any) -> int:
         """Give `parallel` a backend of its own, because several `Parallel`s may run at once."""
         job_count = self.effective_n_jobs(n_jobs)
+        # `pre_dispatch` is the number of calls that joblib hands out ahead. Raise only its default.
         if n_jobs == -1 and str(parallel.pre_dispatch).replace(" ", "") == "2*n_jobs":
             parallel.pre_dispatch = max(AHEAD_CALLS, 4 * job_count)
         options = self._options | {name: given[name] for name in _OPTIONS if name in given}
@@ -144,7 +148,8 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
                 raise ValueError(
                     f"inner_max_num_threads must be a whole number above 0, not {thread_count!r}"
                 )
-            # Machines of older releases may lack `limited_call`, so tell the leader about it.
+            # Machines of older releases may lack `limited_call`, so declare that the job needs the
+            # protocol feature that includes it.
             current().need("libraries")
         parallel._backend = backend = _Configured(self.nesting_level, thread_count, **options)
         backend._slots, backend.limit = self._slots, None if n_jobs == -1 else job_count
@@ -240,7 +245,9 @@ class _Run:
             batch, callback = self._waiting.popleft()
             try:
                 items = map(_without_unused_context, batch.items)
+                # `share` stores each large value on the grid once, and returns a proxy for it.
                 calls = [tuple(map(self._sharing.share, call)) for call in items]
+                # These attributes are joblib's settings for nested uses of joblib.
                 args = calls, batch._backend, batch._n_jobs
                 # Without a number of threads, the call is one that peers of every release can run.
                 if self._thread_count:

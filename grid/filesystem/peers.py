@@ -126,7 +126,8 @@ class Peers:
 
         The caller passes `standing` if it leads the Raft group that replicates the list of files.
         `standing` describes that group. `standing` is sent with each request, so the surveyed peers
-        learn who leads. `founding` is explained at `Survey`.
+        learn who leads. `founding` says that the caller is about to create that list. The peers
+        then report for a while that the grid has files, so that nobody creates a second list.
         """
         statuses: Statuses = {}
         now_s = boot_time_s()
@@ -167,7 +168,8 @@ class Peers:
 
     def cut_off(self) -> dict[PeerId, str]:
         """Return the members that are running but can't be reached, each with the reason."""
-        # A survey may give up on a member before this peer has finished its own test.
+        # A survey may give up on a member before `members.test` has found it to be cut off. So a
+        # silent member counts too if a neighbour is connected to it and we are not (no `hello`).
         beyond = self.members.beyond() if self._silent else {}
         return {
             peer: "it does not answer this machine, although other machines are connected to it"

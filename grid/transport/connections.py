@@ -70,6 +70,7 @@ class Connections:
         """
         if remote.link is not None:
             self.lose(remote, remote.link, "replaced by a newer connection")
+        # The other peer has dialled us, so our own attempt to dial it is no longer needed.
         if remote.dial is not None and not channel.initiator:
             remote.dial.scope.cancel()
         link = Link(
@@ -77,9 +78,11 @@ class Connections:
             partial(self.answer, remote),
             REQUESTS_RUNNING_MAX,
             first,
+            # `kept` means that the mesh stays connected to this peer, even if the link is idle.
             kept=lambda: remote.kept,
         )
         remote.link = link
+        # `protocol` is set only while the peer is known to have an incompatible version.
         remote.protocol = None
         remote.forget_failures()
         remote.unreported_links.append(link)
@@ -88,10 +91,11 @@ class Connections:
             link.ping()
         self.paths.attach(link, control=True)
         self.nursery().start_soon(self._run_link, remote, link)
-        # One task per peer passes its links' events to the handler, one link after another. If an
-        # earlier link is still listed, that task is already running.
+        # One `dispatch` task per peer reports each link's start, messages and end, and then drops
+        # it from `unreported_links`. If an earlier link is still listed, that task is running.
         if len(remote.unreported_links) == 1:
             self.nursery().start_soon(self.service.dispatch, remote, self.lose)
+        # Wake the tasks that wait for a control connection to this peer.
         remote.up.unpark_all()
 
     def adopt_for_blobs(
@@ -103,7 +107,8 @@ class Connections:
             channel, partial(self.service.read_blob, remote.id, meter), BLOB_SERVED_AT_ONCE, first
         )
         link.meter = meter
-        # Requests for blobs need not wait until the connection has been reported to the handler.
+        # A link serves requests once `known` is set. For a control link, `dispatch` does that after
+        # reporting it. Links for blobs are not reported.
         link.known.set()
         self.paths.attach(link, control=False)
         remote.add_blob_link(link)

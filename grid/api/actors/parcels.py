@@ -86,6 +86,7 @@ def pack_call(actor: bytes, method: str, args: Args, kwargs: Kwargs) -> tuple[by
             item = _with_results(item, futures)
         for part in (*item.parts, *item.buffers):
             digest.update(part)
+    # `saw_instances` is true if pickling has met anything other than built-in data.
     elif len(item) > ARGUMENT_BYTES_MAX or table.saw_instances:
         digest.update(item)
     else:
@@ -145,6 +146,7 @@ def _without_identities(value: Any) -> bytes:
     data = b"".join(parts)
     parts.clear()
     _plain_picklers.append((pickler, parts))
+    # Take the job's folder and its secrets out of the strings. The folder differs between runs.
     return relocatable(data)
 
 
@@ -152,10 +154,12 @@ def _wrap(item: bytes | Pickled, table: ClassTable, inline_bytes_max: int) -> wi
     """Put a pickled value into the first of the three forms that suits it."""
     if isinstance(item, bytes) and len(item) <= inline_bytes_max:
         return wire.Parcel(item)
+    # `segment_format.STORED` is the kind of segment that `grid.put` uses, not our marker `STORED`.
     writer = serialize.SegmentWriter(segment_format.STORED, table)
     writer.add_pickled(item)
     parts, size = writer.finish()
     # Collect the blobs that the value reads in full, such as those of `grid.put`, with their sizes.
+    # `item.refs` has the blobs' hashes in hex. A `BlobRead` is such a string with details.
     blobs = {}
     for name in item.refs if isinstance(item, Pickled) else ():
         if isinstance(name, BlobRead):

@@ -109,6 +109,7 @@ class Original:
 
     def changed(self) -> bool:
         """Return True if the object looks different in the view that the script has of it."""
+        # `_old` is b"" if the object couldn't be pickled. It then never counts as changed.
         new = self._old and self._dump(2 * PICKLE_BYTES_MAX)
         if not new or new == self._last_equivalent:
             return False
@@ -135,6 +136,7 @@ class Original:
         try:
             dump(
                 self.thing,
+                # `is_loaded` gives the opaque parts persistent ids, which `_load` resolves.
                 Policy(self._reduce, _REDUCERS, is_loaded=True),
                 write,
                 opaque=self._opaque.values(),
@@ -162,6 +164,7 @@ class Original:
 def _ask_forked_process(question: Callable[[], bool]) -> bool:
     """Return the result of `question` in a forked process, or False if that gives no answer."""
     try:
+        # `own_child` keeps the fork from counting as a program that the task has started.
         with warnings.catch_warnings(action="ignore"), observer.own_child():
             child = os.fork()
             if child == 0:

@@ -63,6 +63,7 @@ class Callbacks:
         self.ended = 0
         """The number of queued futures whose callbacks have run."""
         self.backlogs_ended = 0
+        """The number of backlogs that have ever ended. `_backlogs` counts the open ones."""
         self._backlogs = 0
         self._queue: deque[tuple[Future, Any]] = deque()
         """The futures whose callbacks have yet to run, each with its outcome."""
@@ -163,7 +164,8 @@ class Callbacks:
                     if self._stopped:
                         self._thread = None
                         return
-                    # Signals belong to the user's threads, but a callback's programs need them too.
+                    # Block signals while idle, so that the user's threads get them. They are not
+                    # blocked during a callback, because programs that it starts would inherit that.
                     with signals.delayed():
                         self._arrived.wait()
             self._run_next()

@@ -82,6 +82,7 @@ def same_items(
 
 def _arguments(item: Any, kind: int) -> dict[int | str, Any]:
     """Return the arguments in one item of a segment, by their position or keyword."""
+    # An item is (args, kwargs) for `CALL`, a tuple of arguments for `MANY`, or else one argument.
     if kind == segment_format.CALL:
         args, kwargs = item
         return {**dict(enumerate(args)), **(kwargs or {})}
@@ -150,6 +151,7 @@ def _load(data: memoryview) -> tuple[serialize.Segment, States]:
 
     A class state holds the attributes that the pickle stores for one class.
     """
+    # While `loading.states` is a dict, unpickling a class records its attributes there.
     loading.states = {}
     try:
         return serialize.load_segment(bytes(data)), loading.states

@@ -174,6 +174,7 @@ class Installed:
     def _identity(self, name: str, resolver: Resolver) -> str:
         """Return a hash of a package's installed files and of the settings of the indexes."""
         record = self.distributions[name].read_text("RECORD")
+        # `resolver.settings` has the job's indexes, and `resolver.machine` has this machine's.
         return cache_key((record, self.environment.prefix, resolver.settings, resolver.machine))
 
     def _on_index(self, names: Collection[str], resolver: Resolver) -> dict[str, Package]:
@@ -191,6 +192,7 @@ class Installed:
         def look_up(*batch: str) -> Packages:
             pins = [f"{name}=={self.distributions[name].version}" for name in sorted(batch)]
             with contextlib.suppress(PackError):
+                # With `complete`, the resolver adds no dependencies to the list.
                 return resolver.resolve(Request(pins, complete=True)) if pins else []
             return []
 
@@ -275,11 +277,11 @@ class Installed:
         return all(file_matches) if is_same_build else 2 * sum(file_matches) >= len(file_matches)
 
     def _own(self, name: str, resolver: Resolver) -> Package:
-        """Return a package that is sent as it is installed."""
+        """Return a package that is sent with the job, as a wheel of its installed files."""
         distribution = self.distributions[name]
         origin: Mapping[str, object] = json.loads(distribution.read_text("direct_url.json") or "{}")
         if origin.get("dir_info") == {"editable": True}:
-            # Its installed files only point to its folder.
+            # The installed files of an editable package only point to its folder, so use that.
             return resolver.resolve(Request([f"{name} @ {origin['url']}"], complete=True))[0]
         files = {
             file.as_posix(): path

@@ -126,6 +126,8 @@ def sources_of(project: Project | None) -> dict[str, list[TomlTable]]:
 
 def workspace(project: Project) -> Project:
     """Return the uv workspace that has the project as a member, or else the project itself."""
+    # Only a project with a name in its table `[project]` can be a member. `project.at` returns the
+    # project in another folder, or None if that has no files of a trusted user.
     for folder in project.root.parents if project.name else ():
         if (folder / PYPROJECT).is_file() and (outer := project.at(folder)) is not None:
             members = table(outer).get("workspace", {}).get("members", ())

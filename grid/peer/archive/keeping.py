@@ -116,6 +116,7 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
     if kept.sealed or any(stage.key and stage.results for stage in call_index.stages):
         blobs = {ref.id: ref.size for ref in (spec.code, spec.inputs) if ref is not None}
         blobs |= {part.blob: part.blob_size for part in earlier.parts_of(call_index)}
+    # `replica.info.blobs` lists the files that a peer needs in order to run the job's script.
     inputs = {blob: size for blob, size in replica.info.blobs if store.has(BlobId(blob))}
     is_small = sum(inputs.values()) <= SMALL_INPUTS_BYTES_MAX
     if is_small and unpack_outcome(state.outcome).state != FINISHED:
@@ -126,6 +127,7 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
         # Only reading the volumes would tell which blobs they refer to, and that is slow. Keep the
         # volumes, and every blob that this machine has pinned for the job.
         blobs |= {blob: store.size(blob) or 0 for blob in store.pinned_by(owner_of(replica.job))}
+        # Each `stored` is a piece of `size` bytes within a blob of `blob_size` bytes.
         blobs |= {
             stored.blob: stored.blob_size
             for stored in state.compacted_history.blobs()

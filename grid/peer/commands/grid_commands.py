@@ -100,6 +100,7 @@ class GridCommands:
         rows, occupancies = await self._survey(jobs)
         unreachable = self.links.unreachable()
         self._add_absent(rows, unreachable)
+        # Revoked machines (`members.out`) are shown only if they still answer.
         rows = {
             peer: row
             for peer, row in rows.items()
@@ -107,6 +108,7 @@ class GridCommands:
         }
         own_row = read_info(self.profile.info(), me)
         own_row.address = self.profile.address
+        # This adds each machine's protocol to its row, and returns those that should be updated.
         updates = self.releases.annotate(own_row, rows)
         self._add_details(rows | {me: own_row}, occupancies, unreachable)
         # A peer reports an ended job as removed once it has deleted its own copy of the job. We
@@ -128,6 +130,7 @@ class GridCommands:
             jobs_known=self.jobs.archived.count_listed({row.id for row in job_rows}),
             alone=self.disconnection.why(),
             updates=updates,
+            # Events are timed by trio's clock, which is converted to Unix time here.
             news=[replace(each, at_s=wall_s - (now_s - each.at_s)) for each in self.presence.news],
             metrics=self.profile.metrics,
             refused=Refused(**self.refused()),
@@ -137,6 +140,9 @@ class GridCommands:
         self, jobs: list[JobRow]
     ) -> tuple[dict[PeerId, Machine], dict[PeerId, Occupancy | None]]:
         """Return the rows and the occupancies that other machines tell within `STATUS_S`.
+
+        An occupancy describes a machine's resources and their use. A machine that doesn't answer
+        keeps a row with the state "silent".
 
         The contents of `jobs` are replaced if their leaders' lists arrive in that time.
         """
@@ -157,6 +163,7 @@ class GridCommands:
                 row.address = format_address(contact.address)
                 rows[contact.id] = row
                 self.presence.met(contact.id, row.name)
+                # This call only serves to remember the owner's user name.
                 self.jobs.owners.label(row.owner, row.owner_name, row.id)
 
         with trio.move_on_after(STATUS_S):
@@ -195,6 +202,7 @@ class GridCommands:
     ) -> None:
         """Fill in each machine's role, link, resources, copy and quarantines."""
         roles = self.members.directory.roles()
+        # A clone, or "copy", is a second machine with the same identity.
         clone_addresses = self.presence.copies()
         for peer, row in rows.items():
             row.role, row.copy = roles.get(peer, ""), clone_addresses.get(peer, UNSET)

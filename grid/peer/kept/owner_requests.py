@@ -70,6 +70,8 @@ class OwnerRequests:
         Raises ControlError if the job is unknown, has not ended, or belongs to another owner.
         """
         archive = self.jobs.archived
+        # A tombstone is the record of a job that was removed here. It lists the machines that may
+        # still have the job. Without a tombstone, the list is empty.
         replicas = archive.tombstone(job).holders
         try:
             description = await self.queries.show(job)
@@ -88,7 +90,9 @@ class OwnerRequests:
             known_holders += self.queries.replicas(job)
         await self.removals.holdings.connect(known_holders)
         order = await self.removals.order(job)
+        # These jobs have yet to start, and depend on this one. They are only reported.
         dependent_jobs = self.jobs.awaited().get(job, {})
+        # `queries.holders` adds all connected peers, since any of them may have the job's data.
         peers = list(dict.fromkeys((self.jobs.me, *known_holders, *self.queries.holders(job))))[
             :MACHINES_ASKED_MAX
         ]
@@ -100,6 +104,7 @@ class OwnerRequests:
                 await self._forget_on(peer, job, order)
                 removed_from.append(peer)
             except ControlError as error:
+                # Despite its name, this code says that `peer` can't be reached.
                 if error.code == "leader-unreachable":
                     # The other peers were asked only in case they have the job.
                     if peer in known_holders:
@@ -109,7 +114,8 @@ class OwnerRequests:
 
         await for_each(ask, peers)
         if archive.was_removed(job):
-            # A repeated command must not name the machines that have removed the job and are off.
+            # Strike the machines that have removed the job from the tombstone (`bury` saves it). If
+            # one of them is off later, a repeated command would report it as unreachable.
             holders = [peer.hex() for peer in why_kept]
             archive.bury(job, replace(archive.tombstone(job), holders=holders))
         names = self.jobs.names
@@ -126,6 +132,7 @@ class OwnerRequests:
 
     async def _forget_on(self, peer: PeerId, job: JobId, order: Notice) -> None:
         """Have one machine remove the job. Raises ControlError if it doesn't."""
+        # `understands` is true only for a connected peer of a recent release.
         if peer != self.jobs.me and not self.removals.holdings.understands(peer):
             # First find out whether the peer has the job. We use the "credentials" request for
             # that, because peers of every release answer it if they have the job. The request also
@@ -146,6 +153,7 @@ class OwnerRequests:
 
         The job counts as fetched once the command has also downloaded those files.
         """
+        # `whole` is the size of the file's blob. An empty blob needs no download.
         self._missing[job] = {file.blob for file in files if file.whole}
         # No blob has this id. The call sends "fetched" at once if there is nothing to download.
         self.blob_sent(job, "")
@@ -181,6 +189,8 @@ class OwnerRequests:
             except (ValueError, *INVALID) as error:
                 raise ControlError("not-owner", str(error)) from None
             return
+        # This is "fetched", or "forget" from an earlier release. `known_job` is this peer's own
+        # record. The board has what gossip says, and may know of an end that the record lacks.
         known_job = self.jobs.get(job)
         board_entry = self.jobs.board.get(job)
         assert known_job is not None

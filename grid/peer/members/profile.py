@@ -65,6 +65,7 @@ class Profile:
     is_draining: bool = False
     """True if this borrowed machine starts no more tasks, because it leaves soon."""
     idle_because: Callable[[], str] = field(default=lambda: "")
+    """A function that returns the reason why this peer takes no work, or ""."""
     metrics: Metrics = field(default_factory=Metrics)
 
     @property
@@ -75,6 +76,7 @@ class Profile:
     @property
     def tenure(self) -> placement.Tenure:
         """The terms on which this machine serves the grid."""
+        # A borrowed machine must have left the grid by the time `until_s`.
         if self.options.until_s:
             return placement.Tenure.BORROWED
         is_workstation = self.options.when_idle or self.options.hours not in (None, "off")
@@ -128,12 +130,14 @@ class Profile:
 
     def info(self) -> bytes:
         """Return this peer's row of `grid status`, encoded in less than 1 KiB."""
+        # These are the unfinished jobs of which this peer is the leader.
         leads = [job for job, run in self.jobs.led.items() if run.output.state not in FINAL]
         return codec.encode(
             (
                 self.name[:NAME_CHARS_MAX],
                 bytes(self.membership.owner),
-                # Peers of every release add up these numbers for `grid.slots()`.
+                # This is the total of slots, or 0 while the machine takes no work. Peers of every
+                # release add up these numbers for `grid.slots()`.
                 self.slots.working,
                 self.slots.busy,
                 tuple(leads[:LEADS_LISTED_MAX]),

@@ -81,6 +81,7 @@ class Placer:
             # `distrusts_leaders` means `--verify` or `--replicas 1`, which show that the user
             # doesn't trust every machine to lead the job.
             must_stay_here = spec.options.distrusts_leaders or script_on == "here"
+            # A spec that is returned unchanged has no placement.
             return spec if must_stay_here else replace(spec, placement=Placement())
         spec_with_placement = replace(spec, placement=self._script_placement(spec, script_on))
         if not self._could_hold(spec_with_placement):
@@ -123,8 +124,11 @@ class Placer:
 
     def fitting(self, spec: JobSpec) -> list[PeerId]:
         """Return the machines that could hold the job's reservation, now or once they are free."""
+        # `needs` has the resources of one task. An offer's `slots` and `total` include what is in
+        # use.
         needs = queueing.needs_of(spec)
         offers = self.offers.latest
+        # A machine that only runs tasks or commands need not be fit to host a script.
         if spec.placement is None or kind_of(spec) is JobKind.COMMANDS:
             allowed = [peer for peer in offers if self.may_help(peer, spec)]
         else:
@@ -151,6 +155,8 @@ class Placer:
 
     def may_lead(self, peer: PeerId, spec: JobSpec) -> bool:
         """Return True if a waiting job may be moved to this peer."""
+        # `takes_reservations` is false for a peer that is not connected, or whose release is too
+        # old. Unlike `may_help`, `candidates.may_run` asks whether the peer may lead the job.
         return self.offers.takes_reservations(peer) and self.candidates.may_run(peer, spec)
 
     def preferred(self, peers: Iterable[PeerId], spec: JobSpec) -> tuple[PeerId, ...]:

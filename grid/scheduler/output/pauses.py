@@ -122,8 +122,8 @@ class Pauses(Extension):
             elif not is_pause_reported and began_s >= quiet_until_s:
                 is_pause_reported = True
                 quiet_until_s = began_s + NOTICE_S
-                # The first argument is a key. Each key is shown only once, so each pause gets its
-                # own.
+                # `tell` shows only one message for each key, its first argument. The leader's term
+                # (`epoch`) and the time give each pause a key of its own.
                 helpers.scheduler.recorder.tell(f"paused {helpers.epoch} {began_s:.0f}", PAUSED)
 
     async def _free_removed_files(self) -> None:
@@ -131,9 +131,12 @@ class Pauses(Extension):
         # 1. List the folder. Copy the (name, blob) pairs first: the search may miss a file that
         # arrives meanwhile, and that file must not count as removed.
         delivered = dict.fromkeys(self._delivered_files)
+        # `data` manages the job's blobs, and `data.counts` counts the references to them.
         data = self._place.data
+        # This maps each stub's name to its blob, and each ordinary file's name to b"".
         blob_by_name = await trio.to_thread.run_sync(blobs_by_name, self._place, self._root())
         replica = self._run.replica
+        # `replica` has the job's log, and `copies` replicates its blobs to other machines.
         copies = self._run.copies
         if replica is None or copies is None or not self._is_script_running:
             return
@@ -144,8 +147,7 @@ class Pauses(Extension):
             blob for each in replica.job_state.checkpoints.values() for blob, _ in each.blobs
         )
         needed_blobs = {*blob_by_name.values(), *checkpoint_blobs, *copies.inputs}
-        # A stub that the script has opened is an ordinary file, with b"" in `blob_by_name`. Such a
-        # file doesn't count as gone.
+        # A stub that the script has opened has become an ordinary file, and is not gone.
         removed_files = {
             (name, blob)
             for name, blob in delivered

@@ -89,6 +89,7 @@ class Applicant:
         self._credentials = Credentials(
             invite.grid,
             identity,
+            # This machine has no certificates yet. `ANY_TIME` skips the check for expiry.
             chain=lambda: (),
             check=lambda chain: verify_chain(invite.grid, chain, ANY_TIME),
             claim=make_claim(identity, name, invite),
@@ -116,6 +117,8 @@ class Applicant:
         # so they stay in `untried` for the next round.
         while untried:
             async with trio.open_nursery() as nursery:
+                # A race is `decided` once a member has proven its identity. Any member will do, so
+                # the hook that could reject one does nothing. `pause` staggers the starts.
                 race = Race(nursery, lambda hello: None)
                 for label in untried:
                     if not race.decided and self.joined is None:
@@ -212,6 +215,7 @@ class Applicant:
         roster = Roster(grid, identity.public)
         try:
             if verdict.statements:
+                # `vouched` also accepts statements whose signers' certificates have since expired.
                 roster.take(verdict.statements, now_s, vouched=True)
             verify_chain(grid, verdict.chain, now_s, roster.amendments)
             membership = Membership(grid, identity, verdict.chain, roster.amendments)

@@ -62,6 +62,9 @@ class LoadedFunction:
     ) -> None:
         self.function = function
         self.caches = caches
+        """The script's `functools.cache` functions that `function` uses. Other loaded functions may
+        share them, so `kept_caches.bind` must point them at this one's globals before it runs.
+        """
         self.has_own_seed = False
         """True if the function's initializer has seeded PyTorch."""
         self.states = states
@@ -97,7 +100,7 @@ class Loader:
         tasks outside of pools have run.
         """
         self._linked_by_pools: set[Target] = set()
-        """The modules' values that pools' functions have got in place of the script's globals."""
+        """The modules' objects for which pools' functions have aliases (see `function`)."""
         self._caches = kept_caches.KeptCaches()
         self._segments: deque[tuple[wire.Run, Any, serialize.Segment]] = deque(maxlen=SEGMENTS_KEPT)
         """The partly used segments, as (bundle, its message's body, unpickled segment)."""
@@ -126,7 +129,7 @@ class Loader:
         states = load_states(pickled_states)
         self._check_pool(states)
         # All functions of a pool with an initializer share one `__main__`, so that they see the
-        # globals that the initializer has set.
+        # globals that the initializer has set. `script` is the state with the script's definitions.
         if (initializer_pool := states.get(initializers.POOL)) and (
             script := states.get(DEFINITIONS.name)
         ):
@@ -135,6 +138,8 @@ class Loader:
         # Unpickling must not reset the functions and classes that an initializer has changed.
         with main_module.after_initializer():
             function, caches = self._caches.load(partial(load_function, pickled), states)
+        # An alias is a global of the script that is also a module's object, as after `from config
+        # import OPTIONS`. It arrives as a copy, which `link` replaces with the module's object.
         if ALIASES in states:
             # An initializer's changes must reach a module that only a later function imports.
             if initializer_pool:
@@ -178,6 +183,7 @@ class Loader:
         module's value through one of the script's globals, which a forked process keeps to itself.
         """
         pool = states.get(initializers.FRESH, ())
+        # `is_pristine` is false if a task may have changed the job's own modules.
         if pool and self._pool not in (None, pool) and not pristine.is_pristine():
             raise OutdatedWorkerError
         is_leaving_pool = not pool and initializers.FRESH in (self._applied_states or ())
@@ -216,9 +222,11 @@ class Loader:
         hi = run.hi - run.first
         segment = self._cached_segment(run, body, lo, hi)
         if segment is None:
+            # The segment is either in the file `run.path` or in the message's body.
             data = self._map(run) if run.path else body
             # A file that the arguments name counts as one that this worker's tasks have used.
             touches.current.add_arguments(data)
+            # As for functions, unpickling must not undo the changes of a pool's initializer.
             if initializers.has_begun:
                 with main_module.after_initializer():
                     segment = serialize.load_segment(data)

@@ -161,7 +161,8 @@ class Reservations:
         if demand.needs.gpus:
             reservation.lease = self._gpus.take(demand.party, demand.needs.gpus, now_s)
             if reservation.lease is None:
-                # Stay pending, but have `Slots` keep the resources free until those workers exit.
+                # Stay pending. `promised` counts the tasks for which `Slots` keeps resources free,
+                # which it must do until the idle workers have exited.
                 demand.promised = 1
                 demand.awaits_exits = True
                 return
@@ -176,7 +177,11 @@ class Reservations:
         return self._gpus.has_room(demand.needs.gpus)
 
     def keeps_gpus(self, demand: Demand) -> bool:
-        """Return False: unlike some tasks, a reservation never gets GPUs out of turn."""
+        """Return False, because a reservation never gets GPUs out of turn.
+
+        `Slots` asks this of every source of demands. A task may skip its turn if its job's workers
+        hold GPUs already.
+        """
         return False
 
 

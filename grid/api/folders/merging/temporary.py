@@ -196,6 +196,7 @@ class Entries:
             # Any missing part of the path may be the script's folder, so report each one.
             while path and not exists(path):
                 path, _, name = path.rpartition("/")
+                # `unsent()` has the effects that this worker sends with its next result.
                 outside_writes.current.unsent().temporaries.append(Temporary(_hash(name)))
 
     def take(self) -> list[Temporary]:

@@ -44,7 +44,7 @@ class Order(NamedTuple):
     rows: int | None
     """The number of rows that suffice for the query, or None if it needs all."""
     differences: dict[str, str]
-    """See `TableLayout.differences`."""
+    """For each column whose types differ, a sentence that names two files and their types."""
 
 
 class Needed(GridError):
@@ -79,6 +79,7 @@ def _rewritten(table: Table, order: Order, indexes: list[int]) -> Table:
         for index in indexes
         for start in range(0, table.files[index].size, TASK_BYTES)
     ]
+    # The tags select the machines that can read these files.
     results = grid.options(tags=local.tags_of(table.files)).map(
         progress.Named("convert", rewrite_file),
         [table.files[index] for index, _ in pieces],
@@ -96,6 +97,8 @@ def _rewritten(table: Table, order: Order, indexes: list[int]) -> Table:
     # This has the original's index for each new file, which inherits its path and partitions.
     origins = [index for index, each in enumerate(files) for _ in each]
 
+    # `partitions` has the columns that are constant within a file, with one value for each file.
+    # `spelled` has their original text in the folders' names.
     def repeated(columns: Partitions) -> Partitions:
         return {key: [values[index] for index in origins] for key, values in columns.items()}
 
@@ -177,6 +180,7 @@ def _conformed(array: Any, stored: Any, target: Any) -> Any:
     array = array.storage if isinstance(array, pa.ExtensionArray) else array
     if array.null_count == len(array):
         return pa.nulls(len(array), kind)
+    # `shape` is "struct", "list" or "map", or "" for a type that is not nested.
     if nested.shape(stored) and nested.shape(stored) == nested.shape(target):
         # Convert a struct, list or map member by member. This maps each member's name in `target`
         # to (its array, its stored type). A member that the file lacks is filled with nulls.

@@ -111,8 +111,8 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
     If no file looks like data, files that would have been left out are returned after all. Raises
     SqlError if the files include a Delta or Iceberg table.
     """
-    # 1. Find each file's tail, and its path as the user would write it. Escapes such as `[*]` are
-    # masked, so that the pattern splits at its first real wildcard.
+    # 1. Find each file's tail, and its path as the user would write it. `root` is the folder before
+    # the first wildcard. Escapes such as `[*]` are masked, because they are no wildcards.
     root, rest = split_pattern(re.sub(r"\[[*?[]\]", "_", pattern))
     root_depth = len(_parts(root, script_folder()))
     wildcard_parts = _parts(rest, "")
@@ -143,6 +143,7 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
 
     def is_asked_for(tail: tuple[str, ...]) -> bool:
         """Return whether the pattern picks this very file, and not just a folder that holds it."""
+        # `of_path` gives the format that a suffix indicates, or here "" for one that we can't read.
         return (
             UNFINISHED not in tail
             and is_match("/".join(tail))
@@ -192,6 +193,7 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
             f"'{'/'.join([*fixed_parts, '**', '*' + skipped[0].file.suffix])}'",
             file=sys.stderr,
         )
+    # The last resort is every match, even empty files and those without a suffix.
     return data or skipped or candidates
 
 

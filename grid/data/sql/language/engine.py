@@ -68,7 +68,8 @@ def type_of(node: exp.Expr) -> Any:
 def _type_of_field(field: Field) -> Any:
     """Return the type of `field`, or None, and keep it in the field.
 
-    It is that of the expression that computes the field, or else the common type of its inputs.
+    `field.item` is the expression in a SELECT that computes the field. Without one, the field has
+    the common type of `field.inputs`, the fields that supply its values, as in a UNION.
     """
     if field.type is None and field.item:
         field.type = type_of(field.item)
@@ -93,7 +94,8 @@ class _Prober(Writer):
     def sql(self, expression: Any, key: str | None = None, comment: bool = True) -> str:
         # With `key`, sqlglot asks for a child of `expression`, and calls us again with that child.
         if not key and isinstance(expression, exp.Expr) and "field" in expression.meta:
-            # A constant is written out, because some functions inspect the value of an argument.
+            # A part that is no column (its field has no name) and contains none is a constant. It
+            # is written out, because some functions inspect the value of an argument.
             if not expression.meta["field"].name and not expression.find(exp.Column, exp.Query):
                 return write(expression)
             self.kinds.append(_type_of_field(expression.meta["field"]))

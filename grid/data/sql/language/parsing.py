@@ -229,11 +229,12 @@ def source_of(table: exp.Table, text: str) -> Source | None:
     """
     node = table.this
     if isinstance(node, exp.Identifier) and node.quoted and not table.db:
-        # The tree doesn't say which quotes were used. 'sales' is always a path, whereas a name in
-        # double quotes is one only if it has a dot or a slash.
+        # The tree doesn't say which quotes were used, so look at the name's offset in `text`.
+        # 'sales' is always a path. A name in double quotes is one only if it has a dot or a slash.
         is_string = text[node.meta.get("start", 0)] == "'"
         if is_string or re.search(r"[./]", node.name):
             return Source(node.name, (node.name,), Reader())
+    # `Anonymous` is sqlglot's node for a call of a function that it has no class for.
     if not isinstance(node, exp.Anonymous) or node.name.lower() not in READERS:
         return None
     usage = f"{node.name} takes a path in quotes or a list of paths, and then NAME = VALUE options"

@@ -87,6 +87,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     wanted = {*map(folded, chunk.columns)}
     kept_names = [name for name in layout.names if not wanted or folded(name) in wanted]
     kept_names = kept_names or [layout.names[0]]
+    # If rows end with a delimiter, the last `layout.unnamed` columns have no name in the file.
     unnamed = layout.names[len(layout.names) - layout.unnamed :]
 
     def notes() -> Iterator[Note]:
@@ -95,6 +96,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
             for kind in WARNINGS
             if kind in repair_examples
         }
+        # `doubts` has a sentence about each guess at the layout that may be wrong.
         for kind, text in (description | layout.doubts).items():
             yield Note(kind, chunk.file.name, text)
 
@@ -120,6 +122,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     # 4. Report the layout once for each file, as the options that DESCRIBE prints.
     layout_options = {
         "header": bool(layout.header),
+        # `is_padded` means that a space follows each delimiter. It is unrelated to `null_padding`.
         "delim": layout.syntax.delim + (" " if layout.is_padded else ""),
         "skip": layout.skip,
         "quote": layout.syntax.quote,
@@ -142,6 +145,7 @@ def _table(block: bytes, layout: Layout, kept: list[str], options: Options, tell
     syntax = layout.syntax
     width = len(layout.names)
     if options.get("null_padding"):
+        # `cut` splits a block into its rows.
         block = b"".join(_padded(row, layout) for row in syntax.cut(block))
     table = _parsed(block, layout, kept, options)
     if options.get("verbatim") or width == 1:
@@ -159,7 +163,8 @@ def _table(block: bytes, layout: Layout, kept: list[str], options: Options, tell
         rows = []
         is_empty = re.compile(syntax.pattern(r"(?:QQ)?D(?:D|QQ)*[\r\n]*")).fullmatch
         for row in syntax.cut(block):
-            # If files were concatenated, a repeated header may begin with a byte order mark.
+            # If files were concatenated, a repeated header may begin with a byte order mark. `or
+            # None` keeps a blank row from matching in a file without a header.
             if row.removeprefix(b"\xef\xbb\xbf").rstrip(b"\r\n") == (layout.header or None):
                 tell("repeated", row)
             elif not drops_empty or not is_empty(row):

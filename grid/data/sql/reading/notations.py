@@ -95,10 +95,11 @@ class Calendar:
     """Dates and times in the usual spellings, or in a user's `pattern`. See `times.py`."""
 
     order: str
+    """The order of the fields, such as "dmy", or "" to accept only dates that need none."""
     pattern: str = ""
 
     def keeps(self, kind: Any) -> bool:
-        # Such a pattern looks like ISO 8601, but swaps the day and the month.
+        # A pattern that starts with "%Y-%d" looks like ISO 8601, but swaps the day and the month.
         return bool(pa.types.is_temporal(kind)) and not self.pattern.startswith("%Y-%d")
 
     def to_plain(self, texts: Any) -> Any:
@@ -156,6 +157,7 @@ def merged(texts: Any, notation: Notation, kind: Any) -> tuple[str, ...]:
     """
     if not len(texts := pc.unique(texts)) or kind not in (pa.int64(), pa.float64()):
         return ()
+    # If the notation doesn't fit, the texts stand for themselves, and so none merge.
     values = parsed(texts, [notation], kind).get(notation, texts)
     # Fewer distinct values than texts means that two have merged. Spellings of NaN are harmless.
     if len(pc.unique(values)) < len(texts):
@@ -163,6 +165,7 @@ def merged(texts: Any, notation: Notation, kind: Any) -> tuple[str, ...]:
         for text, value in zip(texts.to_pylist(), map(repr, values.to_pylist()), strict=True):
             if text_by_value.setdefault(value, text) != text and value != "nan":
                 return text_by_value[value], text
+    # A float holds every integer of up to 15 digits exactly.
     long_integers = texts.filter(pc.match_substring_regex(texts, r"^[-+]?\d{16,19}$")).to_pylist()
     rounded = (each for each in long_integers if kind == pa.float64() and float(each) != int(each))
     return next(((each, f"{float(each):.0f}") for each in rounded), ())

@@ -79,6 +79,8 @@ def find(
        their size. The summary describes these. Other paths are sent only if they fit.
     5. Warn about absolute paths and environment variables that the job won't have.
     """
+    # `program.words` is the script followed by its arguments, and `program.file` is its path.
+    # `text` is shell code only, because step 3 deals with Python.
     text = "" if program.is_python else text_of(program.file)
     if any(str(file).lower().endswith(CONDA_SUFFIXES) for file in options.get("requirements", ())):
         # A job with conda packages has paths such as ~/.bashrc, so they need no warning.
@@ -86,7 +88,8 @@ def find(
     # Step 1.
     words = [*dict.fromkeys([*words, *program.words[1:], *_words(text, program.words)])]
     paths = [*dict.fromkeys(path for word in words for path in _places(word, directory))]
-    # This collector finds no files. It only carries the names of variables to step 5.
+    # This collector finds no files. It only carries the names of the environment variables that the
+    # script reads to `check_variables` in step 5.
     collector = FileCollector(Path.cwd(), Path(program.file))
     collector.variables = dict.fromkeys(SHELL_VARIABLE.findall(text))
     # Step 2. Any text file that the script names may be a list of inputs, or another shell script.
@@ -119,7 +122,8 @@ def find(
         options["files"] = [*options.get("files", ()), *file_sizes]
         size = format_size(sum(file_sizes.values()))
         summaries.append(f"{first_few([*file_sizes], SHOWN_MAX)} ({size})")
-    # Step 5. Only the first path that is absolute or in the home folder gets a warning.
+    # Step 5. Only the first path that is absolute or in the home folder gets a warning. Startup
+    # files such as ~/.bashrc get none, because the sandbox supplies empty ones.
     checked_words = [word for word in (*words, *listed_words) if word not in STARTUP_FILES]
     if absolute := next(filter(ABSOLUTE.fullmatch, checked_words), None):
         shown = re.sub(f"[{UNKNOWN}{INDEX}]", "*", absolute)

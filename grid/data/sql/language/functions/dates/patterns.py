@@ -78,7 +78,8 @@ def duckdb(pattern: str) -> Iterator[Piece]:
 
 def postgres(pattern: str) -> Iterator[Piece]:
     """Yield the pieces of a pattern such as 'YYYY-MM-DD HH24:MI'. Raises PatternError."""
-    # PostgreSQL would write the month here, which nobody means.
+    # These look like minutes, as in HH:MM, or like Spark's MMM for a month's name. PostgreSQL would
+    # write the month's number, which nobody means.
     if mistake := re.search(r"(?i)(?<=:)mm|mm(?=:ss)|mmm+", pattern):
         raise PatternError(mistake[0])
     # Longer keys come first, so that DDD is not read as DD and D. Each match is text in quotes, a
@@ -106,7 +107,7 @@ def postgres(pattern: str) -> Iterator[Piece]:
 
 def spark(pattern: str) -> Iterator[Piece]:
     """Yield the pieces of a pattern such as 'yyyy-MM-dd HH:mm'. Raises PatternError."""
-    # Spark would write the minutes here, which nobody means.
+    # In a pattern such as yyyy-mm-dd, Spark would write the minutes, although the month is meant.
     if re.search(r"[yd]\W?mm\W?[yd]|^y+\W?mm$", pattern):
         raise PatternError("mm")
     # Each match is text in quotes, a run of one letter such as yyyy, or another character.
@@ -221,6 +222,7 @@ def read(text: exp.Expr, pieces: Sequence[Piece], is_day: bool = False) -> tuple
             group = group.replace("{1,2}", "{2}")
         regex += group
         fields[name] = sql.format(f"array_element({match_sql}, {len(fields) + 1})")
+    # On a 12-hour clock (%I), add the field "noon", which is 12 for PM and 0 for AM.
     if "noon" in fields and "I" in letters:
         hour = f"CAST({fields['hour']} AS INT) % 12 + {fields['noon']}"
         fields["hour"] = f"lpad(CAST({hour} AS VARCHAR), 2, '0')"
