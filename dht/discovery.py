@@ -110,6 +110,7 @@ class Discovery:
     def _own_addresses(self) -> list[Interface]:
         """Return the addresses (with netmasks) on which this peer listens, best first.
 
+        A peer that listens on "::" has all addresses, and one on "0.0.0.0" all those of IPv4.
         Link-local IPv6 addresses are left out, because an announcement can't name their interface.
         """
         return [
@@ -206,6 +207,7 @@ class Discovery:
         """Try the addresses of one announced peer side by side, until a member answers at one."""
 
         async def attempt(address: Address) -> None:
+            # `add` pings the address, and returns None unless a member answers.
             if await self._node.add(address, or_tcp=True) is None:
                 await self._on_no_member(address)
             else:
@@ -223,7 +225,8 @@ class Discovery:
 
     async def _scan(self) -> None:
         """Probe the subnet whenever this peer has no contacts, until cancelled."""
-        # A grid's first peer knows no address when it starts, so the latest contacts count too.
+        # `node.known` has the addresses that the peer had at its start. A grid's first peer had
+        # none, so the latest contacts count too.
         last_contacts: list[Address] = []
         while True:
             await trio.sleep(ALONE_S)

@@ -180,12 +180,14 @@ def _lock(
         if not pins:
             return ""
         try:
+            # `complete` says that the pins list every package, so no dependencies are added.
             packages = resolver.resolve(Request(pins, complete=True))
         except PackError as error:
             # The cause is uv's error, which names the unknown packages only in its text.
             why = error.message
             uv_error = str(error.__cause__ or error)
         else:
+            # Only packages from PyPI or this machine's default index (`is_default`) are pinned.
             to_send += [to_pin[each.name] for each in packages if not resolver.is_default(each)]
             return "".join(map(pinned.lock_line, filter(resolver.is_default, packages)))
         unknown = [
@@ -277,6 +279,7 @@ def _add_libraries(modules: NamedFiles, notes: Notes) -> None:
 def _write(modules: NamedFiles, target: Path, notes: Notes) -> None:
     """Write the tarball. If there is not enough room, the largest files are left out."""
     sizes = {name: path.stat().st_size for name, path in modules.items()}
+    # `fit` takes the smallest files first.
     taken, _ = tarball.fit(sizes, tarball.BYTES_MAX)
     if omitted := sizes.keys() - taken:
         path = modules[min(omitted, key=lambda name: (sizes[name], name))]

@@ -45,7 +45,8 @@ class Unreadable(NamedTuple):
 class _Note(NamedTuple):
     """The record of one unreadable item.
 
-    Both paths are relative to the home. They are equal if the item has not been moved.
+    `path` is where the item is now, and `origin` is where it was, or "" if that is unknown. Both
+    are relative to the home. They are equal if the item has not been moved.
     """
 
     path: str
@@ -73,6 +74,7 @@ def move(home: Path, path: Path, reason: str) -> Path:
     path.rename(target)
     sync_folder(folder)
     sync_folder(path.parent)
+    # The item may have had a note at its old place, which the new note replaces.
     withdraw(home, path)
     return target
 
@@ -100,6 +102,7 @@ def read(home: Path, path: Path, decode: Callable[[bytes], T]) -> T | None:
 
 def set_aside(folder: Path, reason: str = UNREADABLE) -> Path:
     """Move a job's folder, which must not be open, to `aside/`. Raises OSError."""
+    # A job's folder is HOME/jobs/ID.
     return move(folder.parent.parent, folder, reason)
 
 

@@ -109,7 +109,11 @@ def _kind_of(cls: Any) -> Kind | None:
 
 
 def holders_in(value: Any, libraries: bool = True) -> _Holders:
-    """Return the objects in `value` that may have hidden state, each with its kind."""
+    """Return the objects in `value` that may have hidden state, each with its kind.
+
+    The search enters containers and the script's own objects. With `libraries`, it also enters the
+    objects of libraries.
+    """
     return _holders(parts_of(value, libraries=libraries))
 
 
@@ -258,7 +262,9 @@ def _observed_generators(task_names: set[str], later: Later) -> set[int]:
 
 def _observed_gradients(candidates: _Holders, later: Later) -> set[int]:
     """Return the ids of the tensors whose gradients the script uses without supplying them."""
-    # A script that assigns `.grad` or calls `backward` supplies the gradients itself.
+    # A script that assigns `.grad` (`STORED`) or calls `backward` supplies the gradients itself.
+    # `later.names` has the ways in which an attribute is used under ".grad", and also lists a read
+    # of it under "grad".
     if STORED in later.names.get(".grad", ()) or "backward" in later.names:
         return set()
     # A script that reads `.grad` may see any tensor's gradient. Otherwise only an optimiser can.

@@ -91,6 +91,7 @@ class _Child:
 
     def reap(self) -> bool:
         """Reap all children that have ended, and return True if the command itself has."""
+        # The argument is a hook for cleaning up after each child, which is not needed here.
         while ended := processes.reap(lambda _: None):
             pid, status = ended
             if pid == self.pid:
@@ -182,6 +183,7 @@ class _Capture:
         """Send a live copy of the new bytes to the users who watch the job, if they are text."""
         if self._shown < len(self._head) and b"\0" not in self._head:
             session = current()
+            # `session.task` starts with the stage and the index of the running task.
             message = wire.Print(*session.task[:2], self._fd)
             for start in range(self._shown, len(self._head), READ_BYTES):
                 session.channel.send(message, bytes(self._head[start : start + READ_BYTES]))
@@ -221,6 +223,7 @@ def execute(
     tmp_hooks.hold_paths_in(argv)
     with contextlib.ExitStack() as stack:
         stdin_file = stack.enter_context(FileIO(stdin))
+        # If both streams go to one log, they must be read in the order of the writes.
         pipes = Pipes(stack, is_ordered=logs[0] is logs[1] is not None)
         try:
             in_start_folder = contextlib.chdir(folder) if folder else contextlib.nullcontext()
@@ -251,7 +254,7 @@ def _read(process: _Child, pipes: Pipes, captures: list[_Capture], limit: _Limit
     - It has exited in time. Descendants that hold the pipes get `LINGER_S` to close them.
     - It has closed the pipes but still runs. We wait for its exit instead of for output.
 
-    The caller kills whatever is left.
+    `pipes.open` has the pipes that have not ended yet. The caller kills whatever is left.
     """
     began_s = time.monotonic()
     age_limit_s = math.inf

@@ -109,6 +109,7 @@ def class_at(key: bytes) -> type:
     # While `loading.states` collects states for a comparison, the class is always unpickled.
     cached_class = main_module.loaded_classes.get(key)
     if cached_class is not None and _contents.get(cached_class) == key and loading.states is None:
+        # Like `find_class`, bind a class of the script to its name in the worker's `__main__`.
         name: str = cached_class.__qualname__
         main_module.define_class(
             name if cached_class.__module__ == "__main__" else "", cached_class
@@ -132,6 +133,8 @@ def find_class(identity: str, make: Any, arguments: Args, name: str = "") -> Any
     """
     existing = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(identity)
     class_ = _create(make, arguments) if existing is None else existing
+    # Bind the name in a worker's `__main__`. The last argument lets `must_keep_state` protect a
+    # class that existed before this pickle.
     main_module.define_class(name, class_, existing is not None)
     return class_
 
@@ -197,13 +200,14 @@ def settle_class(class_: type, state: Any) -> None:
     script's global variables in two parts, and both parts contain the class (see
     `main_module.must_keep_state`).
     """
-    # `state` is (attributes, extras). `CloudPickler._reduce_class` writes the extras.
+    # `state` is (attributes, extras). `CloudPickler._reduce_class` writes the extras, of which
+    # "reduce" is the class's reducer in `copyreg`, and "members" is for an enum.
     if loading.states is not None:
         loading.states.setdefault(class_, []).append(state)
     if class_ not in _own and not main_module.must_keep_state(class_):
         _contents.pop(class_, None)
         attributes, extras = state
-        # ctypes lets a structure's fields be set only once.
+        # `NAMELESS_TYPES` has the metaclasses of ctypes, whose `_fields_` can be set only once.
         if isinstance(class_, tuple(foreign.NAMELESS_TYPES)) and "_fields_" in vars(class_):
             attributes = {name: part for name, part in attributes.items() if name != "_fields_"}
         cloudpickle._class_setstate(class_, (attributes, extras))

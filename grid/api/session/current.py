@@ -53,8 +53,9 @@ def attach(
 ) -> Session:
     """Create this process's session and return it.
 
-    `setup` is the first message that the peer sent on `channel`. `make` is called with the other
-    three arguments to construct the session.
+    `setup` is the first message that the peer sent on `channel`. `on_other` gets each message that
+    the session doesn't handle itself, with its body. `make` is called with the other three
+    arguments to construct the session.
     """
     return _adopt(make(channel, setup, on_other))
 
@@ -77,7 +78,10 @@ def _end_cell(cell: Any) -> None:
     Those calls are not cancelled, since the user may only have stopped waiting for their futures.
     """
     error = getattr(cell, "error_in_exec", None)
+    # Print the calls that the grid has refused, unless the cell has ended with that very error.
     refusals.report(error)
+    # Only a session of `grid.connect` has `callers`. `left` lists the files that its tasks wrote
+    # outside their folder, and `preview` puts the new ones into `grid-outside/`.
     if _session is not None and _session.callers and outside_writes.current.left():
         outside_writes.current.leftovers().preview(os.getcwd())
     if _session is not None and isinstance(error, KeyboardInterrupt):
@@ -114,6 +118,7 @@ def current() -> Session:
     if session is not None:
         if session.error is None:
             return session
+        # A session that was closed on purpose has an error too, but is replaced by a new one.
         if not session.closing:
             raise session.error
     if getattr(sys.modules.get("grid_bootstrap"), "started_by_task", False):
@@ -186,6 +191,7 @@ def leave(session: Session) -> None:
     global _embedded
     session.close()
     detach()
+    # Only `grid.connect` shows the tasks' text as soon as it is printed.
     task_output.shown_live = False
     if _embedded is not None:
         _embedded.stop()
@@ -196,6 +202,7 @@ def _after_fork() -> None:
     global _forked
     if _session is not None:
         _forked = True
+        # With an error and without `closing`, `current` raises instead of starting a new session.
         _session.closing = False
         _session.error = GridError(
             "this process was forked from a process that uses the grid: "

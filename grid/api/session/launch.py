@@ -66,8 +66,10 @@ class Embedded(NamedTuple):
 def start() -> Embedded:
     """Start an embedded grid for this process's script. Raises GridError if it doesn't start."""
     our_socket, child_socket = socket.socketpair()
+    # `-X peergrid` makes the child import our modules in preference to the user's.
     command = [own_python(), "-P", "-X", "peergrid", "-m", "grid.peer.embedded"]
     command += ["--fd", str(child_socket.fileno())]
+    # This is `os.environ`, with the original values of the variables that Python needs to start.
     environment = loader.restarting_environment()
     root = os.path.dirname(os.path.abspath(grid.__path__[0]))
     python_path = environment.get("PYTHONPATH")
@@ -90,6 +92,8 @@ def start() -> Embedded:
     finally:
         child_socket.close()
     assert child.stdin is not None
+    # "inherited" has the process-wide settings that a child doesn't get automatically, and
+    # "started_with" has the environment with which this process was started.
     description = json.dumps(
         {
             **origin(),
@@ -99,6 +103,7 @@ def start() -> Embedded:
             "started_with": loader.started_with(),
         }
     )
+    # The present settings become the baseline against which later changes are detected.
     process.PROCESS.begin()
     with contextlib.suppress(OSError), child.stdin as pipe:
         pipe.write(description.encode())
@@ -151,12 +156,16 @@ def greet(channel: Channel) -> wire.Setup | None:
 
 
 def _first_message(channel: Channel, starting_pid: int) -> object:
-    """Return the first message, or None. `starting_pid` is the sender's, or 0 if it is up."""
+    """Send `Ready`, and return the other side's first message, or None if none comes.
+
+    `starting_pid` is the other side's process if that is still starting, and otherwise 0.
+    """
     # If the other side has already closed the socket, it may have sent the reason first. We
     # therefore ignore a failure to send, and still try to read.
     with contextlib.suppress(ChannelClosed):
         channel.send(wire.Ready(os.getpid(), platform.python_version()))
     try:
+        # `waits` yields timeouts until that process counts as stuck. `ready` waits for each.
         if not any(map(channel.ready, progress.waits(starting_pid, tell, "the grid"))):
             return None
         message, _ = channel.receive()

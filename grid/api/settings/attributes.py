@@ -95,14 +95,20 @@ def _module_of(name: str, value: Any) -> Path | None:
         return (value.__name__, "") if built_in or installed else None
     module = type(value).__module__
     while module not in ("", "__main__", "builtins"):
+        # `types` is only a stand-in for a module that is not loaded.
         if vars(sys.modules.get(module, types)).get(name) is value:
+            # `covers` is true if `modules.py` already sends all changes to this object.
             return None if MODULES.covers(module, name) else (module, f"{name}.")
         module = module.rpartition(".")[0]
     return None
 
 
 def _expanded(owner: Any, rest: str) -> list[str]:
-    """Return the attribute names that `rest` matches in `owner`, expanding a final `ANY_NAME`."""
+    """Return the attribute names that `rest` matches in `owner`.
+
+    A final `ANY_NAME` stands for a name that the script computes at run time. It matches all public
+    attributes whose values are scalars.
+    """
     *parents, last = rest.split(".")
     if last != ANY_NAME:
         return [rest]
@@ -140,9 +146,14 @@ def _read() -> _Values:
 
 
 def _values(targets: list[Target], replaced: _Values) -> _Values:
-    """Return the current values of the `targets` in installed modules, and of `replaced`."""
+    """Return the current values of the `targets` in installed modules.
+
+    The attributes in `replaced`, which a worker has overwritten, are read as well.
+    """
     script_globals = vars(sys.modules["__main__"])
     paths = dict.fromkeys(replaced)
+    # For `a.b.c = 1`, `name` is "a" and `rest` is "b.c". `imported` is the dotted name of what the
+    # script imports as `a`. It is needed if `a` is no global, as after an import in a function.
     for name, rest, imported, _ in targets:
         owner = script_globals[name] if name in script_globals else _loaded(imported)
         if (module_and_prefix := _module_of(name, owner)) is not None:
@@ -175,6 +186,7 @@ def _pack(value: _Values, _base: Any) -> list[tuple[Path, Any]]:
 
 
 def _apply(value: _Values) -> None:
+    # In a worker, set the script's values, and reset the attributes that are no longer among them.
     to_restore = {path: original for path, original in _originals.items() if path not in value}
     for path, new_value in (to_restore | value).items():
         *parents, name = path[1].split(".")

@@ -89,8 +89,9 @@ class Snapshot:
         self.checksums: dict[str, Checksum] = {}
         """The checksums of the values in both `data` and `tracked`, by name."""
         self.parts: dict[tuple[str, Path], list[Callable[[], Any]]] = {}
-        """After `find_parts`, a reference to each object in those values, by name and path. A
-        worker may append further objects that stand for the same one (see `applied_changes.py`).
+        """After `find_parts`, a reference to each object in those values, by name and path. The
+        path has the keys and attributes that lead from the value to the object. A worker may append
+        further objects that stand for the same one (see `applied_changes.py`).
         """
         self.settings: dict[str, dict[Any, Any]] = {}
         """After `find_parts`, the result of `settings_in` for each of the small values."""
@@ -100,6 +101,8 @@ class Snapshot:
             if name[:2] == "__" or is_constant(value):
                 continue
             tracked = all_tracked.get(id(value)) or TrackedValue(f"{holder.__name__}.{name}", value)
+            # `size` is that of the value's pickle, or 0 if the value can't be read, and is then not
+            # watched. `is_complete` is false if a part, such as a lock, had to be left out.
             checksum = tracked.checksum
             if checksum.is_complete and checksum.size <= QUICK_BYTES_MAX and dump(value):
                 self.data.append(value)
@@ -143,7 +146,10 @@ class Snapshot:
         return checksum_of(value) == self.checksums.get(name)
 
     def is_mutated(self, name: str) -> bool:
-        """Return True if a value has changed in place. A tracked value is not read for this."""
+        """Return True if a value has changed in place.
+
+        A value in `tracked` is not pickled again. Its last check by `Modules.check_tracked` counts.
+        """
         value = self.values[name]
         if any(tracked.value is value for tracked in self.tracked):
             return id(value) in mutated_ids(self.tracked)

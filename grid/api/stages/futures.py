@@ -156,6 +156,7 @@ class OrderedFuture(awaiting.AwaitableFuture):
             else:
                 self._outcome = outcome
                 self._state = FINISHED
+            # An outcome that gives up its values as they are read has a lasting pickle in `kept`.
             self.kept = outcome.kept or outcome
             self.settled = next(_completion_order)
             if self.inputs:
@@ -204,6 +205,8 @@ class OrderedFuture(awaiting.AwaitableFuture):
                 if self._outcome is not None:
                     self._result, self._exception = outcome.load(self.index)
                     self._outcome = None
+                    # An outcome may hold the values of several tasks. It need not keep ours any
+                    # more.
                     outcome.release(self.index)
         return self._exception
 
@@ -213,6 +216,7 @@ class OrderedFuture(awaiting.AwaitableFuture):
         if error is None:
             return self._result
         try:
+            # `adopt` chains the error to the exception being handled, as a local call would.
             exceptions.throw(exceptions.adopt(error))
         finally:
             # The error's traceback refers to this frame. Delete these variables, because they would

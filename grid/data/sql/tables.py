@@ -106,6 +106,7 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
         )
     # In Hive partitioning, a folder such as `year=2024` defines a column that is constant within
     # each file. The type is guessed from the text, and remarks tell the user about such guesses.
+    # Without the flag, only folders below the table's own count. If it is true, all folders do.
     hive = flags.get("hive_partitioning")
     partition_texts = {} if hive is False else partitions.spelled(found, everywhere=bool(hive))
     constant_columns = partitions.columns(partition_texts)
@@ -137,6 +138,8 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
         raise SqlError(
             f"read_parquet has no option {next(iter(options))}. Its options are {', '.join(FLAGS)}"
         )
+    # The schema is None, so it is derived from the files. With `mixes`, a column becomes text if
+    # the files have no common type for it. `spelled` keeps the texts whose types were guessed.
     return Table(
         files,
         None,

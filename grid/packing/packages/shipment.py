@@ -73,11 +73,14 @@ def pack_packages(
 
     Raises PackError also if no package provides a module that the script imports.
     """
+    # A dry run chooses no packages. `Resolver.python` is this process's version of Python.
     if "dry-run" in wanted.options:
         return Shipment(Resolver.python)
     choice = choose(wanted, cache, show)
     # `absent` has the imported modules that no package provides. Such a module may be the user's
-    # own, in a folder where Python doesn't look, which gets a more specific error.
+    # own, in a folder where Python doesn't look, which gets a more specific error. Both errors name
+    # the script as the user typed it. `choice.private` has the packages that would provide such
+    # modules, but that the default index lacks.
     if choice.absent:
         typed = wanted.typed or str(wanted.script)
         misplaced_error = misplaced.imports(wanted.script, typed, choice.absent)
@@ -96,6 +99,7 @@ def ship(choice: Choice, staging: Path, peers_index: PeersIndex = None) -> Shipm
         # One line at the start of the lock describes all conda packages.
         shipment.lock = conda.lock.line + (shipment.lock or "")
         shipment.has_conda = True
+        # These are the `variables:` of conda's environment files.
         shipment.env = choice.variables
         if conda.python and not conda.lock.runs_job:
             # conda's Python is there only for the job's shell commands. The workers that start

@@ -110,7 +110,7 @@ class Retention:
         def may_go(job: JobId) -> bool:
             return not self._is_open(job) and job not in awaited
 
-        # 1. Remove a batch of expired jobs.
+        # 1. Remove a batch of expired jobs. `since_s` is the time at which a job was archived.
         expired = (
             job for job, entry in archive.entries.items() if entry.since_s + archive.keep_s <= now_s
         )
@@ -153,6 +153,7 @@ class Retention:
     def _victims(self, now_s: float, is_removable: Callable[[JobId], bool]) -> list[JobId]:
         """Return the jobs to evict, in order."""
         entries = self._counted_entries()
+        # A job takes `folder_bytes` for its folder in the archive, plus the size of its blobs.
         job_bytes_min = self.share_bytes // KEPT_JOBS_MAX
         if (
             sum(max(entry.folder_bytes, job_bytes_min) + entry.blob_bytes for entry in entries)
@@ -220,5 +221,6 @@ def delete_pinned(store: BlobStore, owner: str) -> None:
 
     Each of these blobs is deleted as soon as no other pin protects it.
     """
+    # Without `doom`, the unpinned blobs would stay in the store as cache entries.
     store.pins.doom(owner)
     store.unpin(owner)

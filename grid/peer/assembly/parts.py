@@ -122,6 +122,9 @@ class Parts:
         - A new connection carries this peer's policy and roster before anything about jobs.
         - The replicas hear of a lost peer before the runs that they lead.
         - After a change of the policy, runs are given up before the helper looks at their jobs.
+
+        A *replica* is this peer's copy of a job's log, and a *run* executes a job that is led here.
+        The *helper* asks other peers for work, and runs their jobs' tasks.
         """
         local = self._local
         net = self._net
@@ -131,6 +134,7 @@ class Parts:
         profile = local.profile
         jobs = local.jobs
         mesh = net.mesh
+        # A hub is a peer that combines the messages between a leader and its helpers.
         hubs = Hubs(
             mesh,
             net.outgoing,

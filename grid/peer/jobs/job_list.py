@@ -103,6 +103,8 @@ class JobList:
         - The rows take at most `room` bytes.
         """
         reports = await self._ask_other_peers(leaders, answered, older=older)
+        # `known` returns this peer's rows of running and recent jobs. Its argument adds older
+        # archived jobs, here those that other peers have reported.
         local_rows = self.jobs.known([JobId(bytes.fromhex(job)) for job in reports])
         await self.add_reasons(local_rows)
         for row in local_rows.values():
@@ -245,6 +247,7 @@ class JobList:
             except (TransportError, CodecError, trio.TooSlowError) as error:
                 self.mesh.counters["malformed"] += isinstance(error, CodecError)
                 return
+            # A list that reaches the sender's limit on rows or on bytes may lack some jobs.
             is_cut = len(rows) >= LISTED_MAX or len(answer.result) >= FULL_LIST_BYTES
             if answered is not None and not (is_cut and question.get("older")):
                 answered.append(peer)

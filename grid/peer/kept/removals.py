@@ -144,6 +144,7 @@ class Removals:
             log.debug("job %s: a notice of its removal fails: %s", short_id(notice.job), error)
 
     def _signed_spec(self, job: JobId) -> SignedSpec | None:
+        # Without a replica, the spec may be on the `board`, the table of the announced jobs.
         if (replica := self.hosted.replicas.get(job)) is not None:
             return replica.info.signed
         entry = self._jobs.board.get(job)
@@ -217,6 +218,7 @@ class Removals:
             # The tombstone comes first, so that no leader can make this peer a replica again.
             jobs.archived.bury_running(hosted.spec, hosted.describe(), FORGOTTEN, notice)
         with trio.move_on_after(CLOSING_S):
+            # The job is open while it is led or hosted here. `closed` wakes us when any job closes.
             while jobs.is_open(job):
                 self.hosted.replicas.drop(job)
                 await jobs.closed.park()

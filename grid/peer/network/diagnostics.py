@@ -75,6 +75,8 @@ class Diagnostics:
         with trio.move_on_after(DIAGNOSTICS_S):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.links.test, self.links.unconnected()[:TESTED_MAX])
+                # If no member is in reach, this probes the known addresses, for `_reach` to say
+                # why.
                 nursery.start_soon(self.disconnection.knock)
                 for peer in near:
                     nursery.start_soon(self._dial_back, peer, self._port, answers)
@@ -142,6 +144,7 @@ class Diagnostics:
         text = f"other machines: {len(members)} known, {len(connected)} connected"
         if unreachable:
             return Check("reach", ok=False, text=f"{text}, {len(unreachable)} unreachable")
+        # It is only a note if every other member has an incompatible version.
         return Check("reach", bool(connected) if members - incompatible else None, text)
 
     def _unreachable(self) -> Iterator[Check]:

@@ -80,6 +80,7 @@ class Links:
     tell: Callable[[str], None]
 
     def __post_init__(self) -> None:
+        # Each member's failure in its latest test, and the time at which `run` last began a test.
         self._failures: dict[PeerId, _Failure] = {}
         self._tested_s: dict[PeerId, float] = {}
 
@@ -137,6 +138,7 @@ class Links:
             if answers and not self.node.is_tunnelled(peer)
             else "neither machine can dial the other"
         )
+        # `hello` is a connected member's handshake, which lists the features of its release.
         if seen_by is not None and (hello := self.mesh.hello(seen_by)) is not None:
             name = self.name(seen_by)
             if could_relay:

@@ -64,7 +64,9 @@ class Offers:
     resized_s: float = field(default=-math.inf, init=False)
     """The last time at which a machine came, went, or changed what it offers in total."""
     _asked: dict[PeerId, _Asked] = field(default_factory=dict, init=False)
+    # The time of the last `refresh`.
     _refreshed_s: float = field(default=0.0, init=False)
+    # `survey` waits here for the next offer.
     _heard: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot, init=False)
 
     def declare(self, wiring: Wiring) -> None:
@@ -75,6 +77,7 @@ class Offers:
     def heard(self, peer: PeerId, offer: Offer) -> None:
         """Record a machine's offer, if this peer has asked for it."""
         if peer in self._asked and (old := self.latest.get(peer)) != offer:
+            # `total` is all of the machine's resources, and `shares` the folders that it shares.
             if old is None or (old.total, old.shares) != (offer.total, offer.shares):
                 self.resized_s = trio.current_time()
             self.latest[peer] = offer
@@ -168,6 +171,7 @@ class Offers:
         occupancy = await self.inventory.occupancy(peer)
         if occupancy is None or peer not in self._asked:
             return
+        # `rests_because` is set if the machine starts no tasks, for example while it is paused.
         free_slots = 0 if occupancy.rests_because else max(1, occupancy.slots - occupancy.busy)
         granted = self._asked[peer].message.jobs[:free_slots]
         offer = Offer(

@@ -85,6 +85,7 @@ class RestController:
         The arguments are the steps of `grid leave`, which a borrowed machine takes by itself. They
         hand over its files in `grid://`, hand over its jobs, and stop the peer.
         """
+        # `look` finds out whether the machine is in use or on battery.
         await self._reasons.look()
         self.apply()
         self._supervisor.keep(self._watch)
@@ -133,6 +134,7 @@ class RestController:
         if self._departure is not None:
             left_s = self._departure.closes_s - self._machine.wall_s()
             self._slots.closes_s = trio.current_time() + left_s
+        # A reason with an empty `text` means that the machine works, and restarts the slots.
         if (reason := self._reasons.current()) != self._reason:
             self._reason = reason
             self._slots.rest(*reason)

@@ -52,7 +52,9 @@ UPLOAD: Final = "upload"
 """The machine waited until the leader had received and logged `size` bytes of its results."""
 
 ROW_KINDS: Final = (TASKS, RUNNING, STOPPED)
-"""The kinds of spans whose `track` is a worker's row."""
+"""The kinds of spans whose `track` is a *row*: the number of the worker that ran the tasks. On a
+very large machine, several workers share a row.
+"""
 
 # ---- the states of single tasks, apart from RUNNING ----
 
@@ -74,6 +76,7 @@ TRACE_BYTES_MAX: Final = 8 << 20
 LANES_MAX: Final = 2_000
 
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]
+# An `Index` is -1 if it doesn't apply or is unknown.
 Index: TypeAlias = Annotated[int, msgspec.Meta(ge=-1, le=1 << 53)]
 Track: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 10)]
 

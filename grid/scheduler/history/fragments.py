@@ -91,6 +91,7 @@ class Fragment(msgspec.Struct, array_like=True, frozen=True, gc=False):
         """Put the rows into a record of the same stage, which must not have their tasks yet."""
         for piece in self.segments:
             record.segments.record(*msgspec.structs.astuple(piece))
+            # `declared` has the tasks that exist, which are those that the segments cover.
             record.declared.add(piece.lo, piece.hi)
         for done in self.results:
             record.results.record(*done)
@@ -196,6 +197,7 @@ class Draft:
             if self.is_full:
                 break
             # A segment with unsettled tasks or lost results stays, because those may still run.
+            # `is_free` means that no lost result lies in the range.
             if (settled is not None and not settled.covers(piece.lo, piece.hi)) or (
                 stage.lost is not None and not stage.lost.is_free(piece.lo, piece.hi)
             ):

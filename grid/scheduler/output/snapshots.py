@@ -94,6 +94,7 @@ async def _refresh(
     old_snapshot = workspace.snapshot
     workspace.snapshot = {}
     left_out = 0
+    # `COUNTING` is the name of the marker file.
     with trees.announced_walk(workspace.folder, COUNTING):
         for root, since_ns in since_ns_by_root.items():
             # A worker may exit at any time, and its folder is then removed.
@@ -103,8 +104,8 @@ async def _refresh(
     current_blobs = {file.blob.id for file in workspace.snapshot.values()}
     for blob in {file.blob.id for file in old_snapshot.values()} - current_blobs:
         store.discard(BlobId(blob))
-    # The names so far start at the root of the job's folder. The user expects them relative to the
-    # folder in which the script started, which may lie below that root.
+    # The names so far start at the root of the job's folder (`setup.code`). The user expects them
+    # relative to the folder in which the script started (`setup.workdir`), which may lie below.
     workdir = workspace.setup.workdir.removeprefix(workspace.setup.code).strip("/")
     files = [
         replace(file, name=posixpath.relpath(f"/{file.name}", f"/{workdir}"))
@@ -120,7 +121,8 @@ def _running_tasks(workspace: Workspace) -> dict[Path, int]:
     start_ns_by_folder = {}
     for worker in workspace.runner.workers:
         index, started_ns = worker.child.progress()
-        # The task counts only if it is among the worker's unreported tasks, [bundle.at, bundle.hi).
+        # `index` is the task that the worker runs, or -1. It counts only if it is in the worker's
+        # current batch (`bundle`) and not yet reported, which is the range [bundle.at, bundle.hi).
         if worker.child.root and (bundle := worker.running) and bundle.at <= index < bundle.hi:
             start_ns_by_folder[Path(worker.child.root)] = booted_ns + started_ns
     return start_ns_by_folder
@@ -154,6 +156,7 @@ async def _add_folder(
                 workspace.snapshot[root, file] = stub
             else:
                 changed.append(file)
+        # Each batch becomes one blob. `()` says that none of these files is in a blob already.
         for batch in batches(changed, ()):
             for file, entry in await _store_batch(workspace, root_fd, batch, store):
                 workspace.snapshot[root, file] = entry
@@ -165,7 +168,8 @@ def _files_written_since(
 ) -> list[Found]:
     """Return the regular files in `root` that were written since `since_ns`."""
     files = []
-    # `left_in` lists the files that differ from the job's files as they were submitted.
+    # `left_in` lists the files that differ from the job's files as they were submitted. It also
+    # counts them in a `Tally`, which we don't need.
     for file in left_in(root_fd, root, submitted(workspace), umask_of(workspace), Tally()):
         path, mode, _, _ = file
         folder, name = os.path.split(path)
@@ -190,8 +194,9 @@ def _stub_entry(workspace: Workspace, root: Path, file: Found) -> OutputFile | N
     """
     name, mode, size, time_ns = file
     path = str(root / name)
-    # A worker's folder may be an overlay mount. A mere `chmod` then copies a stub into the worker's
-    # layer. Such an "unadopted" copy is looked up by the path of its original.
+    # A worker's folder may be an overlay mount on top of `setup.code`. A mere `chmod` then copies a
+    # stub into the worker's layer. `stubs` doesn't know such an "unadopted" copy, so we look up the
+    # path of its original.
     with suppress(OSError):
         if workspace.stubs and overlays.is_unadopted(path):
             path = os.path.join(workspace.setup.code, name)

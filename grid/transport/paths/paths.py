@@ -123,6 +123,8 @@ class Paths:
             self._nursery().start_soon(self._seek_direct_path, link)
 
     async def _seek_direct_path(self, link: Link) -> None:
+        # `lead` keeps proposing `GoDirect` until the link is direct or has ended. The other end
+        # answers with `follow`.
         await self._direct.lead(link)
         self._update_route(link)
 
@@ -149,6 +151,7 @@ class Paths:
 
     async def _open_own_leg(self, link: Link, meeting: Meeting) -> tuple[HalfCloseableStream, Path]:
         leg = await open_leg(self._dialler, link, meeting)
+        # `unwrap` drops the channel to the relay, and leaves the plain stream that it copies.
         return leg.unwrap(), leg.path._replace(way=Way.RELAYED, relay=meeting.peer)
 
     async def dial_back(self, peer: PeerId, port: int) -> messages.DialledBack:
@@ -245,6 +248,7 @@ class Paths:
         address = (link.channel.path.address[0], port)
         error = ""
         try:
+            # `KNOCK` tells the other end that this connection ends with the handshake.
             await (await self._dialler.open(address, KNOCK, link.channel.peer)).aclose()
         except (OSError, HandshakeError) as failure:
             error = brief(failure)[:200]

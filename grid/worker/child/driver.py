@@ -55,7 +55,8 @@ def main(sock: socket.socket) -> int:
         as_is.script_pid = os.getpid()
     else:
         pool_hints.script_pid = os.getpid()
-    # Some modules with pools may have been imported before this process was forked.
+    # `adapt` patches a module's pools when it is imported. Some such modules may have been imported
+    # before this process was forked, so they are patched now.
     for name in sorted(sys.modules.keys() & as_is.MODULES):
         as_is.adapt(sys.modules[name])
     # A fork may be the start of a pool. `bootstrap.py` reports processes that start in other ways.
@@ -129,21 +130,26 @@ def _attach(channel: Channel, setup: wire.Setup) -> Session:
             comparer.take(message, body)
 
     session = current.attach(channel, setup, take)
-    # Describe the script's functions, so that a later job can tell which results it may reuse.
+    # `logs_keys` means that the peer logs a description (a key) of each stage's function. A later
+    # job can then tell which results it may reuse.
     if setup.logs_keys:
         # Results may depend on temporary files, which `has_files` looks for in the sandbox. Without
         # a sandbox, `bool` stands in as a function that returns False.
         has_files = Private(setup, setup.sandbox).has_files if setup.sandbox else bool
         session.functions.describe = keys.Describer(bool(setup.reuse), has_files).describe
+        # These further hashes let a replay reuse results although the script has written other
+        # files this time, such as a log with another name.
         session.functions.identities = Identities()
     # With `--reuse`, a `Judge` pairs this job's stages with those of an earlier job.
     if setup.reuse:
         from grid.api.reuse.judge import Judge
 
         session.judge = Judge.of(setup, session.requests)
-        # Pickled classes get the same identifiers as in that job, so that equal calls match.
+        # The identifiers of pickled classes are derived from a namespace. We take that of the
+        # earlier job, so that equal calls have equal pickles.
         set_namespace(session.judge.book.earlier.namespace)
     if comparer is not None:
+        # The comparer looks a stage up by its number, to describe a difference in words.
         comparer.stage_of = session.stages.by_number.get
         session.on_close.append(comparer.stop)
     return session

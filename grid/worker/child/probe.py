@@ -120,12 +120,14 @@ class Probe:
             # assume that the task used them.
             if "numpy" in sys.modules:
                 self.reads |= NUMERIC
+            # A task that has changed a global makes later results depend on this worker's history.
             if any(_state(code, names) != state for code, (names, state) in self._globals.items()):
                 self.reads |= LOCAL
             self._globals.clear()
 
     @staticmethod
     def _audit(event: str, arguments: tuple[Any, ...]) -> None:
+        # The active probe is the one whose bound method is this thread's profile function.
         if event == "open" and isinstance(
             probe := getattr(sys.getprofile(), "__self__", None), Probe
         ):

@@ -87,6 +87,7 @@ class Tidy:
     @property
     def due(self) -> bool:
         """True if the process has changed and must be restored."""
+        # `installed` is false if a task has replaced `sys.stdout` or `sys.stderr`.
         return not (self._prints.installed and PROCESS.is_unchanged)
 
     def put_right(self) -> None:

@@ -33,6 +33,8 @@ from grid.protocol.job import WHEEL_NAME
 from grid.worker.processes import tools
 from grid.worker.processes.tools import CANT_BUILD, EnvironmentFailed
 
+# Matches a line of a lock: `name[extras]`, then `==version` or ` @ url`, an optional ` ; marker`,
+# and one or more hashes.
 _LINE: Final = re.compile(
     r"(?P<name>[a-z0-9][\w.-]*)(\[[\w.,-]+\])?"
     r"(==(?P<version>[\w.+!]+)| @ (?P<scheme>https?|file)://[\w.:/%+~=?&#@-]+)"
@@ -133,6 +135,7 @@ class Target:
     @classmethod
     async def of(cls, python: str, folder: Path) -> Target:
         """Ask the interpreter `python`, in `folder`. Raises EnvironmentFailed or OSError."""
+        # That interpreter may lack `packaging`, so `_DESCRIBE` imports our copy from this folder.
         packaging_folder = str(Path(packaging.__file__).parents[1])
         command = [python, "-I", "-S", "-B", "-c", _DESCRIBE, packaging_folder]
         answer = await tools.run(command, folder, tools.install_variables(), kept_bytes=1 << 20)

@@ -183,6 +183,7 @@ def explained(error: BaseException, text: str) -> SqlError:
         return errors.at_word(_no_function(match[1]), text, match[1])
     if _is_engines_fault(error, engine_text, text):
         return SqlError(UNSUPPORTED)
+    # Group 1 is the whole name, such as `t."x"`, and group 2 is its last part without quotes.
     if match := re.match(r"No field named (\S*?\"?([^\s.\"]+)\"?)\.(?: |$)", engine_text):
         return errors.at_word(errors.no_column(_tidied(match[1]), match[2], []), text, match[2])
     if match := re.match(r"table '(?:datafusion\.)?(?:public\.)?(.*)' not found", engine_text):
@@ -191,6 +192,7 @@ def explained(error: BaseException, text: str) -> SqlError:
         if match := re.search(pattern, engine_text):
             word = match.groupdict().get("word", "")
             return errors.at_word(_tidied(match.expand(message)), text, word)
+    # An unknown message is kept. Its first quoted word is probably the one at fault.
     quoted = re.search(r"'([^'(]+)['(]", engine_text)
     return errors.at_word(_tidied(engine_text), text, quoted[1] if quoted else "")
 
@@ -214,6 +216,7 @@ def _tidied(message: str) -> str:
     # Leave the user's own values alone, which are in quotes.
     parts = re.split(r"((?<!\w)'[^']*')", message)
     for index in range(0, len(parts), 2):
+        # `_table1` etc. are aliases that our translation has made up.
         parts[index] = re.sub(r"\b_table\d+\.", "", parts[index])
         for pattern, name in _TYPES.items():
             parts[index] = re.sub(rf"\b{pattern}(?!\w)", name, parts[index])
@@ -226,7 +229,8 @@ def _syntax_error(engine_text: str, line: str | None, column: str | None, text: 
     from grid.data.sql.language import parsing
 
     if parsing.parse(text):
-        # The position is one in the translated query.
+        # Our own parser accepts the query, so DataFusion has rejected its translation. `line` and
+        # `column` refer to that, so we search the user's text for the rejected word instead.
         word = engine_text.partition("found: ")[2]
         message = f"the syntax at or before {word} is not supported. Write that part another way"
         return errors.at_word(message, text, word)
@@ -235,7 +239,8 @@ def _syntax_error(engine_text: str, line: str | None, column: str | None, text: 
         start = sum(len(each) + 1 for each in text.split("\n")[: int(line) - 1]) + int(column) - 1
     message = engine_text.replace("Expected:", "expected").replace("found: EOF", "found the end")
     message = _tidied(message.replace("found:", "found"))
-    # DataFusion may have stumbled over valid syntax that it lacks, before the real mistake.
+    # DataFusion may have stumbled over valid syntax that it lacks, before the real mistake. So if
+    # our own parser fails only after that word, its position is used.
     if (mistake_start := parsing.first_mistake(text)) > start + len(text[start:].partition(" ")[0]):
         start = mistake_start
         message = "this was not expected"

@@ -78,12 +78,14 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
 
         `is_own` is true if `within` is the user's query, and false if it is a view's.
         """
+        # `takes_parts` says that we handle `Table.parts` (see `keep`), unlike earlier releases.
         reader = replace(reader, as_text=as_text, takes_parts=True)
         try:
             found = _open(name, source, reader, within, is_own)
         except FileNotFoundError as error:
             raise errors.at_word(str(error), within, name) from None
-        # Describing a column may scan its values, so say which columns the query can read.
+        # Describing a column may scan its values, so say which columns the query can read. None
+        # stands for all of them, as with `SELECT *`.
         if isinstance(found, Postgres | Sqlite):
             found = replace(found, used=text.columns(within) or None)
         # This is step 1. An empty table with the same columns takes the place of a database table.
@@ -108,7 +110,8 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
                 keep(part_key, part, is_own=False)
             found = Table((), view=(" UNION ALL ".join(f"FROM {each}" for each in scope), scope))
         # `File.part()` is unrelated to those parts. It makes a file lazy, so that a task downloads
-        # only the bytes that it reads.
+        # only the bytes that it reads. `is_rewritable` tells tasks that they may ask this script to
+        # rewrite files that can't be scanned as they are, which earlier releases can't do.
         tables[key] = replace(
             found,
             files=[file.part() for file in found.files],
@@ -133,6 +136,7 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
         )
     # `database_tables` has the database tables, which are still empty. Do steps 2 and 3 for them.
     if database_tables:
+        # These are the tags that a machine needs in order to read all the tables' files.
         tags = local.tags_of(files_of(tables))
         statements = _call(pushdown.plan_reads, query, tables, database_tables, tags=tags)
         reads = {
@@ -143,7 +147,8 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
             if read
         }
         for key, statement in statements.items():
-            # If no rows were fetched, the table keeps its empty file from step 1.
+            # If no rows were fetched, the table keeps its empty file from step 1. `asked` records
+            # the statement that was sent to the database.
             files = reads[key].result() if read else []
             tables[key] = replace(
                 tables[key], files=files or tables[key].files, asked=statement.text
@@ -207,15 +212,17 @@ def _open(
     if place.kind == "postgresql":
         # Tasks on a grid don't see the user's variables, such as PGHOST, so their values are added
         # to the URL (see `libpq.py`). They must not affect a view's table. A URL with the option
-        # `machine` comes from `grid sql`, which has added them already.
+        # `machine` comes from `grid sql`, which has added them already. The script is on a grid
+        # after `grid.connect` (`is_session`), or if it was submitted with those variables.
         is_on_grid = is_session(current().setup) or libpq.SUBMITTED in os.environ
         if is_own and is_on_grid and "machine" not in place.options:
             place = libpq.completed(place)
         database = Postgres(place)
         if is_own and not current().setup.is_remote:
             # A secret is a password that `grid secret` has stored on one machine, and tasks that
-            # need it run only there. Check that this machine has the secret. If its name were
-            # misspelt, the query would otherwise wait forever for a machine that has it.
+            # need it run only there. On the submitting machine (not `is_remote`), check that it has
+            # the secret. If its name were misspelt, the query would otherwise wait forever for a
+            # machine that has it.
             database.password()
         return database
     if place.kind == "sqlite":

@@ -24,6 +24,7 @@ from grid.data.sql.language.tree import COMPARISONS
 
 templates(
     {
+        # A key lists names of one function. A list has a template for each number of arguments.
         "if iff iif": "CASE WHEN $1 THEN $2 ELSE $3 END",
         "isnull": ["$1 IS NULL", "coalesce($1, $2)"],
         # DataFusion's own `nvl` turns decimals into floats, and dates into text.
@@ -74,6 +75,8 @@ _TYPE_NAMES = {
 @function("len", "length")
 def _length(call: Call) -> Replacement:
     """Count the items of a list. DataFusion would count the characters of its text."""
+    # `plain` returns the arguments. It refuses any number of them but those given, and clauses such
+    # as DISTINCT or OVER.
     (value,) = call.plain(1)
     # If the type is unknown, the generated SQL must tell a list from text by itself.
     if type_of(value) is None:
@@ -195,6 +198,7 @@ def _count_from_end(text: exp.Expr, start: exp.Expr) -> None:
 def _alias(call: Call) -> Replacement:
     """Return a column's name as its table spells it. UNPIVOT is rewritten with this function."""
     (column,) = call.plain(1)
+    # `meta["name"]` is that spelling, which was noted when the column was resolved.
     return exp.Literal.string(column.unnest().meta.get("name") or write(column))
 
 
@@ -228,6 +232,7 @@ def _type_name(kind: Any) -> str:
 @rule(*COMPARISONS)
 def _fraction_in_quotes(node: exp.Expr, context: Context) -> None:
     """Read a string such as '2.0' as a number if it is compared with an integer."""
+    # BETWEEN and IN may have more than two operands. Only the first two are tested for integers.
     sides = list(node.iter_expressions())
     quoted = [each for each in sides if each.is_string and re.fullmatch(r"-?\d+\.\d+", each.name)]
     if quoted and any(is_a(side, "integer") for side in sides[:2]):
