@@ -122,8 +122,8 @@ def join(flags: JoinFlags) -> None:
             home.record_machine()
     # 3. Start the peer, which normally redeems the invite itself. With `--wait`, or in the
     # foreground of a terminal, this command joins first, and may wait for a member to dial in.
-    is_watched = invite and is_terminal(sys.stderr) and not (flags.detach or console.json)
-    if (flags.wait or is_watched) and not flags.service:
+    joins_in_terminal = invite and is_terminal(sys.stderr) and not (flags.detach or console.json)
+    if (flags.wait or joins_in_terminal) and not flags.service:
         from cli.peer_process.waiting import join_or_wait
 
         options = join_or_wait(home, options)

@@ -217,12 +217,12 @@ def _used(query: str, given: list[str]) -> Locations:
     tables: Locations = {}
     for word in given:
         places.refuse_password(word)
-        name, _, place = word.partition("=")
-        if not name or not place or "://" in name:
+        name, _, location = word.partition("=")
+        if not name or not location or "://" in name:
             raise UsageError(
                 f"--table {word} doesn't give a name and a path", "write --table NAME=PATH"
             )
-        tables.setdefault(name, []).append(place)
+        tables.setdefault(name, []).append(location)
     return {name: tables.get(name, [name]) for name in text.tables(query, tables)}
 
 

@@ -69,10 +69,10 @@ def view(
             console.record(_record(key, definition))
         else:
             table_comments = [
-                f"-- --table {alias}={place}"
+                f"-- --table {alias}={location}"
                 for alias, locations in definition.tables.items()
-                for place in locations
-                if place != alias
+                for location in locations
+                if location != alias
             ]
             console.data("\n".join([definition.query, *table_comments]))
     except SqlError as error:
@@ -136,7 +136,9 @@ def _define(store: Views, name: str, query: str, table_options: list[str]) -> No
         store.put(name, new_view := View(query.strip(), tables.texts, copies_folder))
     # The old definition's copies are removed, unless the new one still reads them.
     if old_view is not None and not any(
-        old_view.copies in place for locations in new_view.tables.values() for place in locations
+        old_view.copies in location
+        for locations in new_view.tables.values()
+        for location in locations
     ):
         _remove_copies(old_view)
     where = "This machine is not on a grid, so only this machine" if store.folder else "The grid"

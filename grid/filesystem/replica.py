@@ -123,13 +123,13 @@ class CatalogueReplica:
 
     def latest(self) -> Catalogue:
         """Return the catalogue with all entries of this log applied, including uncommitted ones."""
-        entries = self.raft.log
+        log = self.raft.log
         end = self.standing.end
-        if self.applied == entries.last_index:
+        if self.applied == log.last_index:
             return self.state
         if self._latest is None or self._latest[0] != end:
-            state = catalogue.decode(entries.snapshot.data)
-            for entry in entries.slice(entries.snapshot.index + 1, entries.last_index):
+            state = catalogue.decode(log.snapshot.data)
+            for entry in log.slice(log.snapshot.index + 1, log.last_index):
                 self._apply(state, entry)
             self._latest = end, state
         return self._latest[1]

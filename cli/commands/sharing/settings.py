@@ -135,8 +135,8 @@ def set_(flags: SetFlags) -> None:
             folder = os.open(home.path, os.O_RDONLY)
             stack.callback(os.close, folder)
             fcntl.flock(folder, fcntl.LOCK_EX)
-        old_options = saved_options(home)
-        _show(_apply(home, flags, old_options), old_options, saved_options(home))
+        before = saved_options(home)
+        _show(_apply(home, flags, before), before, saved_options(home))
 
 
 def _apply(home: Home, flags: SetFlags, before: JoinOptions) -> Offer:

@@ -219,11 +219,11 @@ class Router:
             if not str(definition.__module__).startswith(_POOL_MODULES)
         )
         name = next((definition.__qualname__ for definition in candidates), "pool")
-        code, pool_checksums, function = self._wrappers.get(name, ({}, {}, None))
-        if function is not None and scan.code.keys() <= code.keys():
-            return function
-        code = code | scan.code
-        definitions = [*code.values()]
+        known_code, pool_checksums, wrapper = self._wrappers.get(name, ({}, {}, None))
+        if wrapper is not None and scan.code.keys() <= known_code.keys():
+            return wrapper
+        known_code = known_code | scan.code
+        definitions = [*known_code.values()]
         # 2. Ask the pool's own processes for the random generators' states and the variables that
         # the call would have found there. A checksum's key is (module name, variable name).
         if self._generator_states is None:
@@ -252,22 +252,22 @@ class Router:
         script_definitions = [
             definition for definition in definitions if definition.__module__ == "__main__"
         ]
-        function = Fixed(
+        wrapper = Fixed(
             in_workers.run_on_grid,
             self._pool_number,
             self._generator_states,
             script_definitions,
             prepared,
         )
-        vars(function).update(__name__=name, __qualname__=name)
+        vars(wrapper).update(__name__=name, __qualname__=name)
         # This is the key of the pool's initializer, and unrelated to `_pool_number`.
-        function.pool = self.executor._number
+        wrapper.pool = self.executor._number
         check = partial(self._check_script, definitions, pool_checksums)
-        function.standard_pool = StandardPool(check, self._settings)
+        wrapper.standard_pool = StandardPool(check, self._settings)
         if len(self._wrappers) >= PREPARED_MAX:
             self._wrappers.clear()
-        self._wrappers[name] = code, pool_checksums, function
-        return function
+        self._wrappers[name] = known_code, pool_checksums, wrapper
+        return wrapper
 
     def _check_script(self, code: list[Any], pool_checksums: Checksums) -> None:
         """Raise StaysLocal unless the user's variables here are those of the pool's processes."""

@@ -139,9 +139,14 @@ def tags_in(text: str) -> list[str]:
 
 def _file_name(files: NamedFiles) -> str:
     """Return the standard name of the wheel that has these files."""
-    info = next(name for name in files if name.split("/")[1:] == ["WHEEL"] and ".dist-info" in name)
-    name, _, version = info.partition(".dist-info")[0].rpartition("-")
-    tags = [tag.split("-") for tag in tags_in(files[info].read_text("utf-8")) or ["py3-none-any"]]
+    metadata_name = next(
+        name for name in files if name.split("/")[1:] == ["WHEEL"] and ".dist-info" in name
+    )
+    name, _, version = metadata_name.partition(".dist-info")[0].rpartition("-")
+    tags = [
+        tag.split("-")
+        for tag in tags_in(files[metadata_name].read_text("utf-8")) or ["py3-none-any"]
+    ]
     # A tag is PYTHON-ABI-PLATFORM. The name joins the values of each part, as in py2.py3-none-any.
     parts = (".".join(sorted(set(column))) for column in zip(*tags, strict=True))
     return "-".join((canonicalize_name(name).replace("-", "_"), version, *parts)) + ".whl"

@@ -194,10 +194,10 @@ class OutputStream:
             if answer.held:
                 await self._call.note(answer.held)
         body_offset = 0
-        for name, (offset, length) in (("stdout", answer.stdout), ("stderr", answer.stderr)):
+        for name, (stream_offset, length) in (("stdout", answer.stdout), ("stderr", answer.stderr)):
             if length:
                 await self._call.event(
-                    name, Piece(offset), body[body_offset : body_offset + length]
+                    name, Piece(stream_offset), body[body_offset : body_offset + length]
                 )
                 self._output[name].add(body[body_offset : body_offset + length])
             body_offset += length

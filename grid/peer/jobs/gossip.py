@@ -140,7 +140,7 @@ class Gossip:
     ) -> None:
         """Store and forward a verified announcement, and correct its sender if it is outdated."""
         old_entry = self.board.get(job)
-        end = (
+        old_ending = (
             old_entry.announcement
             if old_entry is not None and old_entry.announcement.state in FINAL
             else None
@@ -159,12 +159,12 @@ class Gossip:
             for peer in self.mesh.neighbours():
                 if peer != by and peer != announcement.leader:
                     self.send(peer, announcement)
-        if end is not None and end.branch.name != entry.announcement.branch.name:
+        if old_ending is not None and old_ending.branch.name != entry.announcement.branch.name:
             # This peer knew the ending `end`, and another branch's ending has replaced it. Peers on
             # the other side of the split may never have heard of `end`, so send it to all
             # neighbours.
             for peer in self.mesh.neighbours():
-                self.send(peer, end)
+                self.send(peer, old_ending)
         if by is not None and wins(standing(entry.announcement), standing(announcement)):
             self._correct(by, job, entry, announcement)
 

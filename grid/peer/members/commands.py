@@ -89,7 +89,7 @@ class MemberCommands:
         the revoked machines and the kept ones. If "ask" is set and further machines would be
         revoked, nothing is changed. The user can then review the lists and confirm.
         """
-        member = self.membership
+        own_membership = self.membership
         params = call.params
         directory = self.directory
         self._need_admin("revoke")
@@ -98,7 +98,7 @@ class MemberCommands:
         machines = directory.machines()
         target = directory.resolve(machines, str(params["peer"]))
         spared = [directory.resolve(machines, str(text)) for text in params.get("keep", ())]
-        if target == member.identity.public:
+        if target == own_membership.identity.public:
             raise ControlError(
                 "refused",
                 "this machine can't revoke itself",
@@ -114,7 +114,7 @@ class MemberCommands:
             self.sync.roster,
             machines,
             target,
-            [member.identity.public, *spared],
+            [own_membership.identity.public, *spared],
             bool(params.get("with_invited")),
         )
         revoked, kept = (
@@ -125,14 +125,17 @@ class MemberCommands:
             return Revoked(revoked, kept)
         # If the target founded the grid with an older release, it still has the grid's root key,
         # which can admit machines. The root key is therefore revoked with the founder.
-        root = [member.grid] if target == member.chain[0].key else []
+        root = [own_membership.grid] if target == own_membership.chain[0].key else []
         # A revocation holds at most `KEYS_MAX` keys. The machines whose keys don't fit lose their
         # membership anyway. They were admitted through a revoked machine, and that makes their
         # certificates invalid unless the revocation lists them as kept.
         keys = (target, *root, *plan.going)[:KEYS_MAX]
         with _recording():
             self.sync.add(
-                signed(Revocation(member.chain, keys, tuple(plan.kept[:KEYS_MAX])), member.identity)
+                signed(
+                    Revocation(own_membership.chain, keys, tuple(plan.kept[:KEYS_MAX])),
+                    own_membership.identity,
+                )
             )
             self._withdraw_invites_held_by(set(keys))
         return Revoked(revoked, kept, await self.sync.spread())

@@ -133,8 +133,8 @@ class RecordedFiles:
             # the machine's name, which differs on a new leader. The hash that identifies the
             # request therefore leaves out the file's contents. That way, the request still matches
             # its record.
-            for path in staged_files if request.overwrite else ():
-                with exchange.open(path) as file:
+            for staged_file in staged_files if request.overwrite else ():
+                with exchange.open(staged_file) as file:
                     await trio.to_thread.run_sync(
                         hash_into, digest, file, os.fstat(file.fileno()).st_size
                     )
@@ -143,8 +143,8 @@ class RecordedFiles:
             event = self._unused_answers[key].popleft()
             # The script may read back what it has written, although grid:// may have freed those
             # bytes since the first run. So the job keeps its own copy.
-            for path in staged_files:
-                await self._data.take(path)
+            for staged_file in staged_files:
+                await self._data.take(staged_file)
             return zlib.decompressobj().decompress(event.answer, frames.HEADER_BYTES_MAX).decode()
         if is_change := not isinstance(request, file_requests.List):
             self._diverged_paths |= self._recorded_paths.intersection(paths)

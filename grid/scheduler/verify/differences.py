@@ -163,10 +163,10 @@ def _is_close(ours: Atom, theirs: Atom) -> bool:
         our_parts = _DECIMAL.split(a, SAMPLES_MAX)
         their_parts = _DECIMAL.split(b, SAMPLES_MAX)
         # The parts alternate between text and decimal numbers. The text must be equal.
-        words = slice(0, 2 * SAMPLES_MAX, 2)
+        text_parts = slice(0, 2 * SAMPLES_MAX, 2)
         return (
             len(our_parts) == len(their_parts)
-            and our_parts[words] == their_parts[words]
+            and our_parts[text_parts] == their_parts[text_parts]
             and _are_close([*map(float, our_parts[1::2])], [*map(float, their_parts[1::2])])
         )
     if code != their_code or len(a) != len(b):

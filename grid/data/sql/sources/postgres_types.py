@@ -211,14 +211,14 @@ def converted(batch: Any, schema: Any, with_nan: dict[str, None]) -> Any:
     columns = []
     for field in schema:
         array = next(driver_columns)
-        kind = field.type
+        element_type = field.type
         depth = 0
-        while pa.types.is_list(kind):
-            kind = kind.value_type
+        while pa.types.is_list(element_type):
+            element_type = element_type.value_type
             depth = depth + 1
         # Work on the elements of all rows as one flat array, and then wrap them in lists again.
         values = array.values if depth else array
-        if pa.types.is_decimal(kind):
+        if pa.types.is_decimal(element_type):
             is_nan = pc.is_in(values, pa.array(_NOT_FINITE))
             if is_nan.true_count:
                 with_nan[field.name] = None

@@ -137,7 +137,7 @@ def _connect(bucket: str, endpoint: str, region: str, keys: tuple[str, ...]) -> 
         names = ("access_key_id", "secret_access_key", "token")
         return {"expires_at": None, **dict(zip(names, keys, strict=False))}
 
-    client: Any = {
+    client_options: Any = {
         "allow_http": True,
         "connect_timeout": f"{failures.SILENCE_S}s",
         "read_timeout": f"{failures.SILENCE_S}s",
@@ -145,7 +145,7 @@ def _connect(bucket: str, endpoint: str, region: str, keys: tuple[str, ...]) -> 
         "timeout": "1day",
     }
     if os.path.isfile(authorities := os.environ.get("AWS_CA_BUNDLE", "")):
-        client["root_certificate"] = Path(authorities).read_bytes()
+        client_options["root_certificate"] = Path(authorities).read_bytes()
     # The library takes any setting that we leave out from the environment.
     return S3Store(
         bucket,
@@ -155,7 +155,7 @@ def _connect(bucket: str, endpoint: str, region: str, keys: tuple[str, ...]) -> 
         virtual_hosted_style_request=False,
         skip_signature=not keys,
         credential_provider=credentials,
-        client_options=client,
+        client_options=client_options,
         retry_config={
             "max_retries": failures.RETRIES_MAX,
             "backoff": {"init_backoff": datetime.timedelta(seconds=failures.PAUSE_S)},

@@ -72,12 +72,12 @@ def open_table(name: str, given: list[Place], query: str, reader: Reader) -> Tab
     with tagged(objects.tags(*given)):
         for place in given:
             objects.check_machine(place)
-            kind, files = _list_bucket(place) if place.kind == "s3" else _probe_server(place)
-            if kind != "files" and len(given) > 1:
+            table_kind, files = _list_bucket(place) if place.kind == "s3" else _probe_server(place)
+            if table_kind != "files" and len(given) > 1:
                 raise SqlError(f"{place.path} can't be combined with other files. Use UNION ALL")
-            if kind != "files":
-                access.check_package(kind, name)
-                return _snapshot(kind, place, files, reader.takes_parts)
+            if table_kind != "files":
+                access.check_package(table_kind, name)
+                return _snapshot(table_kind, place, files, reader.takes_parts)
             if place.kind == "web":
                 data_files += [listing.Found(file, files.url, ()) for file in files.values()]
             elif time_travel := [key for key in urls.TRAVEL if key in place.options]:
