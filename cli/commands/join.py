@@ -82,8 +82,10 @@ def join(flags: JoinFlags) -> None:
     # from `grid invite --short`, `code` is set, and the real invite has yet to be fetched.
     invite = _invite_or_code(flags.words)
     code = checked_code(invite)
-    # The started peer prints an invite for the next machine: always with `--json`, and otherwise
-    # while it is the only member. A service never does, because others may read its journal.
+    # `invite` is the one that this machine joins with, whereas `invites` says when the started peer
+    # prints one for the next machine: always with `--json`, and otherwise while it is the only
+    # member. A service never does, because others may read its journal. With `next_invite`, the
+    # peer prints another when that one has been used.
     invites = ALWAYS if console.json else IF_ALONE
     options = replace(
         flags.checked(is_service=flags.service),
@@ -158,6 +160,7 @@ def _prepare_for_invite(home: Home, invite: str, new_identity: bool) -> None:
                 "type grid leave --forget, and use the invite again. To be in both: --home DIR",
             ) from None
         forget_if_out(home)
+        # `role_despite` names the role that the machine keeps in place of the invite's, if any.
         if not new_identity and (role := role_despite(home, invite)):
             console.warn(
                 f"this machine is in that grid already, and keeps its role ({role}) and "

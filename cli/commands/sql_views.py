@@ -72,6 +72,7 @@ def view(
                 f"-- --table {alias}={location}"
                 for alias, locations in definition.tables.items()
                 for location in locations
+                # A table that the query names by its path needs no `--table`.
                 if location != alias
             ]
             console.data("\n".join([definition.query, *table_comments]))
@@ -119,6 +120,7 @@ def _define(store: Views, name: str, query: str, table_options: list[str]) -> No
         tables = Tables(query, table_options, stack, is_view=True)
         # This raises SqlError if the new view would use itself, however indirectly.
         store.closure(views.named(query, tables.places), within=(name,))
+        # Check the query by planning it, and discard the plan.
         if status := sql.run(query, tables, "explain", os.devnull):
             raise Exit(status)
         old_view = None
@@ -134,7 +136,8 @@ def _define(store: Views, name: str, query: str, table_options: list[str]) -> No
                 "the view's file was damaged, and a new definition replaced it",
             )
         store.put(name, new_view := View(query.strip(), tables.texts, copies_folder))
-    # The old definition's copies are removed, unless the new one still reads them.
+    # `old_view.copies` is the folder with the old definition's copies. Remove it, unless a location
+    # of the new definition lies within it.
     if old_view is not None and not any(
         old_view.copies in location
         for locations in new_view.tables.values()

@@ -115,6 +115,8 @@ class CatalogueReplica:
         has_leader = self.loop.hears_leader() and not self.closed.is_set()
         leader = PeerId(raft.leader.peer) if raft.leader is not None and has_leader else None
         end = raft.log.last_term, raft.log.last_index
+        # A replica's id contains a number that Raft messages to it must quote. `masked` hashes that
+        # number, so that peers outside the group can't forge such messages.
         members = tuple(map(masked, raft.log.config.members))
         # `awaited` is not empty while the history is provisional, having begun without a majority.
         return Standing(
@@ -145,6 +147,7 @@ class CatalogueReplica:
         term = self._own_term
         self._batch.add([event], boot_time_s())
         self.loop.wake()
+        # Applying an event records its outcome in the catalogue, under the event's id.
         while (outcome := self.state.outcomes.get(event.id)) is None:
             if self._own_term != term:
                 raise NoAnswer("this peer does not lead the catalogue any more")
@@ -220,5 +223,6 @@ class CatalogueReplica:
         self._own_term = 0
         self.complete = False
         self.united = False
+        # Drop the events that are not committed yet. Their `commit` calls wake up and raise.
         self._batch.lose()
         self._progress.unpark_all()

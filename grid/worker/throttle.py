@@ -106,6 +106,7 @@ class Throttle:
         previous_tasks = self.tasks
         self.tasks = {}
         for worker, stage_number in self._running().items():
+            # A worker that is `gone` is being killed, or has closed its channel.
             if worker.gone:
                 continue
             stage = self.runner.store.stages[stage_number]
@@ -127,6 +128,7 @@ class Throttle:
                 self,
                 stage.name,
                 began_s,
+                # The task's declared memory, or else the share of its cores.
                 worker.memory_bytes or self.share_bytes * worker.cpus,
                 has_effects=self.runner.is_exclusive or not is_pure,
                 inherited_bytes=earlier_task.used_bytes if earlier_task else 0,
@@ -145,6 +147,8 @@ class Throttle:
         Idle workers end first, and then tasks are stopped. Return False if neither is possible.
         """
         self.update()
+        # `free` ends idle workers, and returns True if that releases enough. `releasing` is the
+        # memory of all workers that are exiting.
         if idle.free(self.runner.workers, excess_bytes):
             return True
         excess_bytes -= idle.releasing(self.runner.workers)
@@ -179,6 +183,7 @@ class Throttle:
                 )
                 self.tell(worker, wire.STOPPED_TASKS_FD, text)
                 self._print(worker, 2, "grid: this task was stopped to free memory, and runs again")
+            # This reason blames no task, so the task is queued again.
             worker.end("dropped")
 
     def tell(self, worker: WorkerHandle, fd: int, text: str) -> None:

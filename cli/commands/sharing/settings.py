@@ -272,7 +272,7 @@ def _comparable(options: JoinOptions) -> dict[str, object]:
 
 
 def _show(offer: Offer, before: JoinOptions, options: JoinOptions) -> None:
-    """Print all settings, and name those that differ from `before`."""
+    """Print all settings, and name those that changed. `options` are the ones saved by now."""
     offer.settings = {name: getattr(options, each.field) for name, each in SETTINGS.items()}
     if console.json:
         console.record(offer)

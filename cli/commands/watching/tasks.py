@@ -74,6 +74,7 @@ def tasks(
         console.lines(task_lines(shown_rows, width))
     if len(shown_rows) < len(rows):
         console.say(f"and {len(rows) - len(shown_rows):,} more, which --json or a pipe lists")
+    # `missing_text` names the machines that worked on the job but are not in the trace.
     for note in filter(None, (_unlisted(trace, state, rows), trace.missing_text())):
         console.say(note, "dim" if rows else "")
     if first_failure := next((row for row in rows if row.state == FAILED), None):
@@ -81,6 +82,7 @@ def tasks(
             f"a task's output and traceback: "
             f"grid logs {short(job_id)} --task {task_name(first_failure)}"
         )
+        # The job's tasks are shell commands, and not Python functions.
         if COMMANDS in trace.job.needs:
             hint = f"the commands' output: grid logs {short(job_id)}"
         console.note(f"to see {hint}")

@@ -171,6 +171,8 @@ class Router:
                     # Each worker has the job's folder at another path.
                     portable_call = PickledCall(paths.relocatable(call.data))
                 function = self._wrapper_for(scan, call, ask_pool)
+                # With `may_raise`, a failure to send the call is raised here instead of being set
+                # on its future, so that the call can still run locally.
                 return self.executor._start(function, (portable_call,), {}, on_done, may_raise=True)
             except (LostStateError, InterruptedError):
                 raise
@@ -182,6 +184,7 @@ class Router:
 
     def terminate(self) -> None:
         """Cancel the calls on the grid, and say so, since a local process would leave its files."""
+        # `_abort` returns the number of calls that it has cancelled.
         if self.executor._abort(wait=False):
             _tell_once(
                 "a pool was terminated with unfinished calls. The grid keeps no file that those "
@@ -224,8 +227,9 @@ class Router:
             return wrapper
         known_code = known_code | scan.code
         definitions = [*known_code.values()]
-        # 2. Ask the pool's own processes for the random generators' states and the variables that
-        # the call would have found there. A checksum's key is (module name, variable name).
+        # 2. Ask the pool's own processes for the random generators' states. `describe` then returns
+        # the checksums of the variables that the call would have found there, by (module name,
+        # variable name).
         if self._generator_states is None:
             self._generator_states = self._initial_states(call, ask_pool)
         pool_checksums = (

@@ -208,6 +208,7 @@ class Watch:
                 self._on_outside_event(watch_id, mask, name)
             elif watch_id in self._folders:
                 self._on_folder_event(watch_id, mask, name, masks)
+        # The batch of events is complete, so add the listings that it shows to `listings.found`.
         self.listings.conclude()
         self.elsewhere |= self._unwatchable
         if has_missed_events:
@@ -230,7 +231,10 @@ class Watch:
             self.elsewhere[path] = self.elsewhere.get(path) or is_moved_folder
 
     def _on_folder_event(self, watch_id: int, mask: int, name: str, masks: dict[str, int]) -> None:
-        """Record an event below the root. `name` is "" if it concerns the watched folder itself."""
+        """Record an event below the root, in `masks` or in one of the sets.
+
+        Here `name` is inotify's: an entry of the watched folder, or "" for that folder itself.
+        """
         if mask & WATCH_ENDED:
             del self._folders[watch_id]
             return

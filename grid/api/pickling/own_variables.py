@@ -53,7 +53,9 @@ _checksums: dict[Variable, Checksum] = {}
 
 
 _COPIED: Final = (int, float, complex, str, bytes, tuple, frozenset, type(None))
+"""Immutable types. A copy of such a value is as good as the module's own object."""
 _BY_NAME: Final = (type, types.ModuleType, types.FunctionType, types.BuiltinFunctionType)
+"""Types whose values pickle already writes as imports, if they belong to an importable module."""
 
 
 class _Thread(threading.local):
@@ -143,6 +145,7 @@ def _owning_module(module: Any, name: str, value: Any) -> str:
         and vars(other).get(name) is value
         and owner not in excluded_modules
     ]
+    # Several modules may have the same object. The shortest name makes the choice repeatable.
     return min(owners, key=lambda owner: (len(owner), owner), default="")
 
 
@@ -171,6 +174,8 @@ def checksum(value: Any, depth: int = DEPTH_MAX) -> Checksum:
     """
     out = _CrcFile()
     try:
+        # Pickle the value into the checksum. `ANY_OBJECT` writes classes and functions as their
+        # addresses, and the second `write` gets the large buffers.
         dump(value, ANY_OBJECT, out.write, out.write)
         return Checksum(out.value, out.size)
     # A user's pickling methods may raise anything.

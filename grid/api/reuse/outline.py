@@ -55,7 +55,11 @@ class Outline:
         buffers: Sequence[Buffer] = (),
         classes: Mapping[bytes, Outline] | None = None,
     ) -> None:
-        """`classes` has the outlines of a segment's classes, by the keys that its items use."""
+        """Outline the pickle `data`, whose out-of-band buffers are `buffers`.
+
+        A batch of arguments (a *segment*) pickles the script's classes once, in a table, and its
+        items refer to them by key. `classes` has the outlines of those classes, by the same keys.
+        """
         self.globals: dict[tuple[str, str], None] = {}
         """The module and name of each global that the pickle refers to. A whole module has the name
         "", and a method has the module "".

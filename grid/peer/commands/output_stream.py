@@ -80,6 +80,8 @@ class OutputStream:
         self._call = call
         self._queries = queries
         self._job = job
+        # A `Transcript` has the position reached in one stream (`at`), and the hashes of what was
+        # shown (`spans`). 1 and 2 are the streams' descriptors.
         self._output = {"stdout": Transcript(1, stdout), "stderr": Transcript(2, stderr)}
         self._next_print = prints
         """The position of the next print to ask for, or -1 if the command wants no prints."""
@@ -139,6 +141,7 @@ class OutputStream:
                 await self._call.event("print", details, body[body_offset : body_offset + length])
                 body_offset += length
             self._next_print = answer.print_next
+            # `final` means that the job has ended, and that this answer has the last of its output.
             if answer.final:
                 await self._progress(answer)
                 return ending
@@ -169,7 +172,10 @@ class OutputStream:
         return bool(old_leadership)
 
     async def _poll(self, seen: int, wait_s: float) -> tuple[Poll, bytes]:
-        """Ask for the output after the positions reached, and for progress after version `seen`."""
+        """Ask for the output after the positions reached, and for progress after version `seen`.
+
+        The answering peer waits up to `wait_s` for news.
+        """
         shown_spans = [
             *self._shown_before,
             *(span for transcript in self._output.values() for span in transcript.spans()),
@@ -189,6 +195,7 @@ class OutputStream:
         """
         if answer.history is not UNSET:
             self._history = answer.history
+        # `answer.held` is the reason why output is withheld. Show it only when withholding begins.
         if bool(answer.held) != self._held:
             self._held = not self._held
             if answer.held:

@@ -96,6 +96,8 @@ class Gossip:
 
     def send(self, peer: PeerId, announcement: Announcement) -> None:
         """Send an announcement to a peer, unless that peer's release would misread it."""
+        # A `LoneFailure` announces that a job has failed without the majority of its replicas. An
+        # older peer would let it end the job's healthy branches too.
         knows_minority_failures = self.mesh.supports(peer, features.MINORITY_FAILURES)
         if knows_minority_failures or not isinstance(announcement, LoneFailure):
             self.outgoing.post(peer, announcement)
@@ -128,9 +130,12 @@ class Gossip:
             check_announcement(
                 announcement,
                 spec,
+                # These are the job's replicas, as earlier announcements have listed them.
                 entry.voters if entry else (),
                 entry.announcement if entry else None,
             )
+            # This calls `_accept` once the leader is confirmed, which may be at once, later or
+            # never.
             self.witnesses.check(job, spec, announcement, by, partial(self._accept, job, spec, by))
         else:
             self._accept(job, spec, by, announcement)
@@ -160,11 +165,12 @@ class Gossip:
                 if peer != by and peer != announcement.leader:
                     self.send(peer, announcement)
         if old_ending is not None and old_ending.branch.name != entry.announcement.branch.name:
-            # This peer knew the ending `end`, and another branch's ending has replaced it. Peers on
-            # the other side of the split may never have heard of `end`, so send it to all
-            # neighbours.
+            # This peer knew `old_ending`, and another branch's ending has replaced it. Peers on
+            # the other side of the split may never have heard of it, so send it to all neighbours.
             for peer in self.mesh.neighbours():
                 self.send(peer, old_ending)
+        # The sender is outdated if the board's announcement outranks the one that it sent.
+        # `standing` is the rank, made of the branch, epoch, version and whether the job has ended.
         if by is not None and wins(standing(entry.announcement), standing(announcement)):
             self._correct(by, job, entry, announcement)
 

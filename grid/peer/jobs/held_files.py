@@ -161,6 +161,7 @@ class HeldFiles:
 
         Raises ControlError or CodecError.
         """
+        # `queries.holders` lists all peers that may have the job's data, with its replicas first.
         # The last peer is asked outside of `suppress`, so that its error reaches the caller.
         *others, last = [*first, *self.queries.holders(job)[:HOLDERS_ASKED]] or [self.jobs.me]
         for peer in others:
@@ -211,8 +212,10 @@ class HeldFiles:
         pins = self.copy_holder.store.pins
         entry = self.jobs.archived.entries[job]
         is_pinned = pins.has(pins_of(job), BlobId(blob))
+        # `ended.shown` is the job's final description.
         if not is_pinned or (features.OUTPUTS in ended.shown.needs and not entry.is_spread):
             files = await self.listed(job, ended.outcome, pins_of(job))
+            # Several files may share a blob. `whole` is the size of that blob.
             self._record(job, {bytes.fromhex(file.blob): file.whole for file in files})
         return pins.has(pins_of(job), BlobId(blob))
 

@@ -74,6 +74,8 @@ class MemberCommands:
 
     async def revoke_invite(self, call: Call) -> RevokedInvite:
         """Withdraw an invite, so that no further machine can join with it."""
+        # The invite's public key and the hash of its terms are empty unless the user has given the
+        # invite's whole text.
         key, terms = (bytes.fromhex(call.params.get(name, "")) for name in ("key", "terms"))
         grant = await self.admission.find(str(call.params["id"]), key, terms)
         await self.sync.catch_up()
@@ -117,6 +119,9 @@ class MemberCommands:
             [own_membership.identity.public, *spared],
             bool(params.get("with_invited")),
         )
+        # `plan.going` has the keys of the machines that are revoked with the target, and
+        # `plan.staying` those that joined through it but remain. `plan.kept`, by contrast, has
+        # certificates, which the revocation must list so that they stay valid.
         revoked, kept = (
             [Member(peer_id(key).hex(), machines[key].name, machines[key].is_admin) for key in keys]
             for keys in ([target, *plan.going], plan.staying)
@@ -146,12 +151,15 @@ class MemberCommands:
 
         A revoked machine could otherwise use such an invite again, and rejoin with a new key.
         """
+        # An `Admitted` records one admission. `claim.key` is the new machine's key, `grant` has the
+        # invite's terms (None for a renewal), and `sponsor` is the inviter's certificate chain.
         for admitted in self.sync.roster.all(Admitted):
             if (
                 admitted.grant is not None
                 and admitted.claim.key in keys
                 and not self.membership.amendments.is_revoked(admitted.sponsor)
             ):
+                # The roster stores a grant without its chain, which would repeat `sponsor`.
                 grant = replace(admitted.grant, chain=admitted.sponsor)
                 if self.admission.is_open(grant):
                     self.admission.withdraw(grant)

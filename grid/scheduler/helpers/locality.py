@@ -193,6 +193,7 @@ class Locality:
         local_ranges = (
             part for tasks in stage.best_on.get(peer, ()) for part in queued.intersect(*tasks)
         )
+        # `gaps` yields the queued tasks that are not in `unplaced`, and so prefer no peer.
         anywhere_ranges = (part for tasks in queued for part in stage.unplaced.gaps(*tasks))
         chosen_range = (
             next(local_ranges, None)

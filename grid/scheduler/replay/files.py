@@ -117,6 +117,8 @@ class RecordedFiles:
 
     async def _answer(self, body: bytes) -> str:
         """Return the recorded answer to a request, or else carry it out and record the answer."""
+        # `execute` carries out an encoded request on grid://. `exchange` is the folder in which the
+        # script has left the contents that it wants written, as *staged* files.
         execute = self._data.files
         exchange = self._data.exchange
         request = file_requests.decoder.decode(body)
@@ -142,12 +144,13 @@ class RecordedFiles:
         if self._unused_answers.get(key) and self._diverged_paths.isdisjoint(paths):
             event = self._unused_answers[key].popleft()
             # The script may read back what it has written, although grid:// may have freed those
-            # bytes since the first run. So the job keeps its own copy.
+            # bytes since the first run. So `take` stores the staged files as blobs of the job.
             for staged_file in staged_files:
                 await self._data.take(staged_file)
             return zlib.decompressobj().decompress(event.answer, frames.HEADER_BYTES_MAX).decode()
         if is_change := not isinstance(request, file_requests.List):
             self._diverged_paths |= self._recorded_paths.intersection(paths)
+            # `flushed` waits until all events so far are committed to the job's log.
             await self._recorder.flushed()
         answer = await execute(body)
         if self._recorded_bytes < (CHANGES_BYTES_MAX if is_change else LISTINGS_BYTES_MAX):

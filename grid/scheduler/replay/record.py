@@ -93,6 +93,7 @@ class JobRecord:
             self._read_key(stage.opened)
             kind = stage.function, stage.ordered, stage.parent
             self._stages_by_kind.setdefault(kind, []).append(index)
+            # Single calls are matched only in unordered stages. `pieces` lists a stage's segments.
             self.arguments += stored_arguments(pieces(stage) if not stage.ordered else ())
         self._free = {kind: [*stages] for kind, stages in self._stages_by_kind.items()}
 
@@ -160,7 +161,7 @@ class JobRecord:
         return kept_count(stage.results.all()) + len(stage.failures)
 
     def spend(self, stage: int) -> None:
-        """Note that none of the results of a stage that is not in `live` may be used any more."""
+        """Mark a stage that exists only in volumes as used up, so that it supplies no results."""
 
     def is_spent(self, stage: int) -> bool:
         """Return True if `spend` was called for this recorded stage."""
@@ -180,5 +181,6 @@ class JobRecord:
         """
         for stage in self.live.values():
             counts = tuple(piece.count for piece in stage.segments.all())
+            # `submitted` means that the stage consists of single calls, and not of a map.
             if stage.parent is None and counts and not stage.opened.submitted:
                 yield StageCuts(stage.name, stage.ordered, counts)

@@ -203,7 +203,8 @@ def decide(
         is_contradicted = tally.opposition >= quorum and any(not why for _, why in dissent)
         return Decision(Basis.CONTRADICTED if is_contradicted else Basis.VARIES, [best], dissent)
 
-    # 5. As a last resort, use the best result unverified. It may come from a liar, who could claim
+    # 5. As a last resort, use the best result unverified: if it is a failure, if the task varies,
+    # or if all other results differ from it innocently. It may come from a liar, who could claim
     # that the task varies, so that claim counts only if a quorum makes it.
     varying = (probe for probe in probes if probe.reads or probe not in tally.steady)
     quorum_saw_variation = count_owners(varying) >= quorum

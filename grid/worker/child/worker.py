@@ -95,6 +95,8 @@ class Worker:
         previous_stack_size = threading.stack_size(256 << 10)
         threading.Thread(target=self._clock, name="grid-clock", daemon=True).start()
         threading.stack_size(previous_stack_size)
+        # Large input files are normally downloaded when a task opens them. If this worker can't
+        # intercept opens, `fetch_first` downloads them all now.
         if folder.current is not None:
             folder.current.fetch_first()
         # `reading.pump(condition, deadline)` handles incoming messages until the condition holds.
@@ -129,7 +131,8 @@ class Worker:
         self._tasks.run(run, body)
         self._running = None
         self._expected_s = 0.0
-        # The arguments were in shared memory, which may be reused once this process has let go.
+        # The arguments were in shared memory, which the peer may reuse once this process has let
+        # go. `unmap` returns False if a task or a forked child may still be using it.
         if run.shared:
             self._channel.send(wire.Unmapped(number, loader.unmap()))
 
@@ -154,7 +157,10 @@ class Worker:
         """Run the clock thread, which does the periodic work that a long task would otherwise
         delay.
         """
+        # Block all signals in this thread, so that it gets none that the main thread has delayed.
         signals.refuse()
+        # `slot` stands for the core that the running task holds. `session.nested`, below, is true
+        # if that task has started subtasks.
         slot = self._session.slot
         reporter = self._tasks.reporter
         reading = self._session.reading

@@ -60,6 +60,7 @@ class ChildChannel:
         self._drained = False
         """True if the last read emptied the socket."""
         self._ended = False
+        """True once no more can be read. The frames in `_frames` are still delivered."""
         self._stderr_closed = trio.Event()
         """An event that is set when the stderr pipe has ended, or at once if there is none."""
         if cell is None:
@@ -160,6 +161,7 @@ class ChildChannel:
                 self._receive()
         message, body = self._frames.popleft()
         # Forget the stage of a bundle that has ended, or that the worker has handed back whole.
+        # `lo` is the first task that is handed back, or -1 for the whole bundle.
         if type(message) in _ENDS and message.final:
             self._finished = message.bundle, self._stages.pop(message.bundle, -1)
         elif type(message) is wire.Returned and message.lo < 0:
@@ -191,6 +193,7 @@ class ChildChannel:
             async with trio.lowlevel.FdStream(pipe) as stream:
                 with contextlib.suppress(OSError, trio.BrokenResourceError):
                     while data := await stream.receive_some(16 << 10):
+                        # The output is attributed to the current or last task. 2 means stderr.
                         self.printed(wire.Print(*self.running(), 2), bytes(data))
         finally:
             self._stderr_closed.set()
@@ -208,6 +211,7 @@ class ChildChannel:
         """Return the (stage, index) of the current or last task, or (-1, -1) before the first."""
         if self._cell is None:
             return -1, -1
+        # `index` is -1 between tasks, and `last` then names the task that ran last.
         index, _, bundle, last = wire.PROGRESS.unpack_from(self._cell)
         finished_bundle, finished_stage = self._finished
         stage = finished_stage if bundle == finished_bundle else self._stages.get(bundle, -1)
@@ -220,9 +224,9 @@ class ChildChannel:
         return bundle, index
 
     def recall(self, kept: int, last: int) -> None:
-        """Forbid a worker to begin tasks of the bundles up to `last`. See `wire.RECALL`.
+        """Forbid a worker to begin tasks of the bundles from `kept` to `last` (see `wire.RECALL`).
 
-        The first task of bundle `kept` runs all the same.
+        The first task of bundle `kept` runs all the same, so that the worker makes progress.
         """
         assert self._cell is not None, "a driver runs no bundles"
         # `pack_into` would clear the memory first, and so lift an earlier recall for a moment.

@@ -140,6 +140,8 @@ class Memory:
         - `file_bytes`: the job's part of the shared memory, in /dev/shm and in unnamed files.
         - `buffers`: the job's part of the kernel memory, mainly in pipes and sockets.
         """
+        # `living` yields each live process with one of its live threads. The main thread may have
+        # exited, and /proc then shows the memory only under the others.
         proc_folders = [f"/proc/{thread}" for _, thread in living(threads)]
         process_kib = sum(
             total(f"{folder}/status", b"RssAnon", b"VmSwap", b"VmPTE") for folder in proc_folders
@@ -161,6 +163,8 @@ class Memory:
         unnamed_bytes = min(shared, handles.file_bytes + handles.mapped_bytes)
         file_bytes = _dev_shm_bytes(proc_folders) + unnamed_bytes
         buffers = handles.buffer_bytes
+        # `overdue` means that the scan of handles ran out of time. `missed`, below, means that some
+        # descriptors were not inspected, for that reason or another.
         if network and not handles.overdue:
             # All sockets in the job's own network namespace are the job's. Each one that the scan
             # didn't find is assumed to be full, up to the machine's total of kernel memory. Sockets
@@ -176,8 +180,8 @@ class Memory:
             self._others_kernel = kernel - buffers
         file_bytes = max(file_bytes, shared - self._others_shared)
         buffers = max(buffers, kernel - self._others_kernel)
-        # `mapped` is the shared memory that the processes have mapped. It overlaps with
-        # `file_bytes`, so only the larger of the two counts.
+        # The exact figure replaces the quick `process_bytes`. `mapped` is the shared memory that
+        # the processes have mapped. It overlaps with `file_bytes`, so only the larger one counts.
         process_bytes, mapped = proportional_bytes(threads)
         return Used(process_bytes + max(mapped, file_bytes) + buffers, handles.exact)
 

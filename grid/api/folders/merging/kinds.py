@@ -72,7 +72,9 @@ def classify(
         basis, size = _header(path, state, old)
         if basis is not Basis.NONE:
             return change._replace(kind=APPENDED, basis=basis, header_bytes=size)
-    # The task found the file missing, so what it wrote may depend on that, as after a read.
+    # `opens.missing` has the paths that the job's own code has tested and found missing. What the
+    # task then wrote may depend on that, as after a read. `_has_looked` is wider: it also counts a
+    # failed read and an open with the mode "x".
     if old is None and path in opens.missing:
         return change._replace(kind=EDIT)
     kind = _kind_from_open_flags(path, state, old, is_read)
@@ -193,6 +195,8 @@ def _is_unsure(path: str, is_moved: bool) -> bool:
     """
     if path in opens.opened:
         first_flags, _ = opens.opened[path]
+        # `WAS_EMPTY` is set if an append found the file absent or empty. The file is new, so the
+        # flag just means that the first open was an append.
         return bool(first_flags & opens.WAS_EMPTY)
     return _was_created_by_touch(path) or not (opens.sees_programs or is_moved)
 

@@ -162,6 +162,7 @@ def frame_of(
     options = SQLOptions().with_allow_ddl(allow=False).with_allow_dml(allow=False)
     options = options.with_allow_statements(allow=False)
     plan = functools.partial(session.sql, options=options)
+    # A hidden table is one that only views use.
     visible_tables = [name for name, table in tables.items() if not table.hidden]
     translated = translate(query, visible_tables, plan, huge, check, is_view)
     if frugal and _breaks_merge_join(plan, translated):
@@ -207,6 +208,8 @@ def register_views(
     One table name can refer to different data in the query and in each view. Each view is therefore
     planned while only its own tables are registered.
     """
+    # A view is a pair: its query, and its scope, which maps the table names in that query to keys
+    # of `tables`.
     views = {name: table.view for name, table in tables.items() if table.view}
     if not views:
         return
@@ -228,11 +231,14 @@ def register_views(
                 frames[name] = frame_of(
                     session,
                     query,
+                    # `frame_of` needs only the names, so empty tables will do.
                     dict.fromkeys(scope, Table(())),
                     huge,
                     check and functools.partial(check, view=name, scope=scope),
                     is_view=True,
                 )
         except SqlError as error:
+            # A view that only other views use has the key "view NAME".
             raise SqlError(f"in the view {name.removeprefix('view ')}: {error}") from None
+    # Finally, register the tables and views that the user's own query may see.
     show({name: name for name, table in tables.items() if not table.hidden})

@@ -38,6 +38,7 @@ from grid.data.sql.language.tree import (
 )
 
 _KEY = "coalesce('=' || CAST($1 AS TEXT), '')"
+"""The text form of a value. The "=" tells an empty string from null."""
 
 
 @rule(exp.Subquery)
@@ -45,7 +46,8 @@ def _value(node: exp.Expr, context: Context) -> Replacement:
     """Rewrite a scalar subquery. The operands of IN, ANY and ALL are left to `subqueries.py`."""
     query = node.this
     is_tested = isinstance(node.parent, exp.Any | exp.All) or node.arg_key == "query"
-    # `names.py` gives a "field" only to subqueries within expressions, not to those in FROM.
+    # The name resolver (`names.py`) notes in `meta["field"]` which column a node stands for. A
+    # subquery has that note only within an expression, and not in FROM.
     if "field" not in node.meta or is_tested:
         return None
     # A total is an aggregate without GROUP BY. It has one row, unless a later clause drops it.
@@ -78,6 +80,7 @@ def _look_up(node: exp.Expr, query: exp.Expr) -> Replacement:
     limit = query.args.get("limit")
     has_limit_one = limit is not None and limit.expression == exp.Literal.number(1)
     clauses = ["order", "limit"] if has_limit_one else ["order"]
+    # A plain SELECT returns one row for each that passes WHERE, apart from the effect of `clauses`.
     if not is_plain(query, *clauses) or len(query.expressions) != 1:
         return None
     assert isinstance(query, exp.Select)
@@ -87,6 +90,8 @@ def _look_up(node: exp.Expr, query: exp.Expr) -> Replacement:
     query.set("limit", None)
     argument = value.copy()
     if order and has_limit_one:
+        # The SELECT's item is about to be replaced, so a key can't refer to it by name or position.
+        # `with_items` puts the item's expression there.
         for key in order.expressions:
             key.set("this", with_items(key.this, query))
         # DataFusion panics if two of these keys are equal.

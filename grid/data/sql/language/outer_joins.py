@@ -58,6 +58,9 @@ def rename_namesakes(tree: exp.Expr) -> None:
         if not select.meta.get("fields"):
             continue
         scope = select.meta["scope"]
+        # `scope.qualified` has the columns of all tables in FROM, and `chain()[1:]` the scopes of
+        # the enclosing queries. A field `is_padded` if an outer join can fill it with nulls. Its
+        # `table` is the table's name, and its `relation` is the table's node in FROM.
         name_counts = Counter(each.name for each in scope.qualified)
         outer_tables = {each.table for outer in scope.chain()[1:] for each in outer.qualified}
         for _, group in itertools.groupby(scope.qualified, lambda each: each.table):
@@ -111,6 +114,8 @@ def _rolled_up_keys(node: exp.Expr, context: Context) -> None:
         return
     values = [item.this for item in node.expressions if isinstance(item, exp.Alias)]
     for each in (each for part in after_where(node) for each in own_nodes(part)):
+        # `outer_columns(x)` has the columns whose tables lie outside `x`. For a sort key, these are
+        # the columns of tables, as opposed to the names and positions of selected items.
         if isinstance(each, exp.Ordered) and outer_columns(each) and not in_aggregate(each):
             values.append(each.this)
         elif isinstance(each, exp.Window):
@@ -211,6 +216,7 @@ def _add_opaque_copy(field: Field) -> None:
     table = field.relation
     assert table is not None, f"the column {field.name} of {field.table} has no relation"
     select = table.find_ancestor(exp.Select)
+    # `is_known` is False if the columns of some table in FROM are unknown.
     if not select or not select.meta["scope"].is_known or isinstance(table, exp.Lateral):
         return
     # Wrap the table in the subquery that is shown at the top, under the table's own name.

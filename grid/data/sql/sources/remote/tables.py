@@ -72,6 +72,8 @@ def open_table(name: str, given: list[Place], query: str, reader: Reader) -> Tab
     with tagged(objects.tags(*given)):
         for place in given:
             objects.check_machine(place)
+            # `place.kind` is the kind of server, "s3" or "web". `table_kind` is what lies there:
+            # plain "files", or a lake table ("delta" or "iceberg").
             table_kind, files = _list_bucket(place) if place.kind == "s3" else _probe_server(place)
             if table_kind != "files" and len(given) > 1:
                 raise SqlError(f"{place.path} can't be combined with other files. Use UNION ALL")
@@ -79,6 +81,7 @@ def open_table(name: str, given: list[Place], query: str, reader: Reader) -> Tab
                 access.check_package(table_kind, name)
                 return _snapshot(table_kind, place, files, reader.takes_parts)
             if place.kind == "web":
+                # A web URL names one file, so no folders lie between the table and the file.
                 data_files += [listing.Found(file, files.url, ()) for file in files.values()]
             elif time_travel := [key for key in urls.TRAVEL if key in place.options]:
                 raise SqlError(
@@ -91,7 +94,10 @@ def open_table(name: str, given: list[Place], query: str, reader: Reader) -> Tab
 
 
 def _snapshot(kind: str, place: Place, files: Folder, takes_parts: bool) -> Table:
-    """Return the version of a Delta or Iceberg table that `place` names."""
+    """Return the version of a Delta or Iceberg table that `place` names.
+
+    `takes_parts` is False for a script of an earlier release, which doesn't know `Table.parts`.
+    """
     # An S3 place has `?version=3` in its options. A web place still has it in its path, because it
     # could have been a parameter for the server.
     url, _, query = place.path.partition("?")
