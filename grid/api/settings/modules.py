@@ -64,8 +64,6 @@ HISTORY: Final = "module history"
 """The key of the entry in the process state that `module_history.py` describes."""
 _Missing = MISSING
 """Pickles refer to that class by this name, and other releases must be able to load them."""
-_load_origins: Final = functools.lru_cache(2)(pickle.loads)
-"""The origins may be many, and usually stay the same while the script changes values."""
 
 
 class Modules:
@@ -110,6 +108,8 @@ class Modules:
         """The modules' objects whose classes define `__new__`, by id. Unpickling may return such an
         object itself and overwrite it, so each comes with its contents from before that.
         """
+        self._load_origins = functools.lru_cache(2)(pickle.loads)
+        """The origins may be many, and usually stay the same while the script changes values."""
         self._entered: object = None
         """The pair (state, `SOURCES.sent`) that `_applied` came from. `SOURCES.sent` is the source
         code of modules that the current caller has sent apart from the state.
@@ -497,7 +497,7 @@ class Modules:
         record = History({}, {}, {}, {}, {})
         if history is not None:
             origins, imports, before_imports = pickle.loads(history[0])
-            record = History(_load_origins(origins), imports, before_imports, *history[1:])
+            record = History(self._load_origins(origins), imports, before_imports, *history[1:])
         # Unpickling the changes may import modules, which must find the values that they found in
         # the caller. `record.early` has the changes that the script made before an import (it is
         # unrelated to `_early`). They apply while we unpickle, and then give way to all changes.
