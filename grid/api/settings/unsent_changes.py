@@ -194,6 +194,9 @@ def _variables_of_function(function: types.FunctionType) -> _Variables:
     defaults = dict(zip(parameters, reversed(function.__defaults__ or ()), strict=False))
     yield from _mutable(defaults | (function.__kwdefaults__ or {}))
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        # The compiler adds cells such as `__classdict__`, which holds a class's attributes.
+        if name[:2] == "__":
+            continue
         # A constant in a closure can change only through `nonlocal`. Each instruction has two
         # bytes, of which the first is the operation.
         if _is_mutable(_cell_value(cell)) or _STORE_DEREF in code.co_code[::2]:
