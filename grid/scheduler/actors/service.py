@@ -445,9 +445,9 @@ class Actors:
 
     def _count_calls(self, identity: bytes, peer: bytes, stage_index: int, end: int) -> None:
         """Note that the caller's run on `peer` in this stage has made the calls below `end`."""
-        if (caller := self.table.callers.get(identity)) is not None:
+        if (caller_record := self.table.callers.get(identity)) is not None:
             # `reached` maps (peer, stage) to the number of calls of that run. It is None if empty.
-            call_counts = caller.reached = caller.reached or {}
+            call_counts = caller_record.reached = caller_record.reached or {}
             call_counts[peer, stage_index] = max(end, call_counts.get((peer, stage_index), 0))
 
     def _visit_callers(
@@ -475,8 +475,10 @@ class Actors:
             itertools.starmap(range, stage.settled.gaps(lo, hi))
         ):
             task_suffix = task.to_bytes(TASK_BYTES)
-            if (caller := self.table.callers.get(stage_prefix.identity + task_suffix)) is not None:
-                visit(task, caller)
+            if (
+                caller_record := self.table.callers.get(stage_prefix.identity + task_suffix)
+            ) is not None:
+                visit(task, caller_record)
             elif volume_store.may_have((stage_prefix.path + task_suffix, HEADER)):
                 origin = origin_of(ledger, self.hosts.stages, (stage_index, task, -1))
                 volume_store.later(partial(visit_compacted, task, origin))
@@ -514,8 +516,12 @@ class Actors:
 
     def check_script(self) -> str:
         """Return the job's error if the script has ended without repeating its calls, or ""."""
-        caller = self.table.callers.get(SCRIPT.identity)
-        return self._missing_calls_error(caller, self._scheduler.me, (-1, -1, -1)) if caller else ""
+        caller_record = self.table.callers.get(SCRIPT.identity)
+        return (
+            self._missing_calls_error(caller_record, self._scheduler.me, (-1, -1, -1))
+            if caller_record
+            else ""
+        )
 
     def _missing_calls_error(self, caller: Caller, peer: bytes, who: wire.Caller) -> str:
         """Return the job's error if the caller's run made fewer calls than are recorded, or ""."""
