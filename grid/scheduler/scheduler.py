@@ -13,11 +13,17 @@ job's replicated log. This class adds four things:
 - It ties in the job's actors and any *replay*. In a replay, a new leader runs the script again, and
   the `Replayer` answers its calls from the log.
 - It removes finished stages, so that a job's memory and the cost of a call don't grow with the
-  number of earlier calls. The latest ones are kept for display, but without their functions.
+  number of earlier calls.
 
-When the script saves a checkpoint, no later replay needs the stages that led to it. They are then
-*retired*: they leave `ledger.opened`, and are removed as soon as they are unused. Of all removed
-stages, only `ledger.dropped` remains, which is (first removed index or -1, tasks done, failed).
+A stage's *opener* is the script or the task that created it. The stage goes through three states:
+
+1. *Live* (`ledger.live`): it has unsettled tasks, or may get more.
+2. *Finished* (`ledger.finished`): all tasks are settled. The latest such stages stay for display.
+3. *Removed*, also called *dropped*: only its task counts remain, as part of `ledger.dropped`.
+
+`ledger.opened` has the indices of the stages that this run has opened, in any of these states. A
+checkpoint of the script *retires* the stages that no later replay needs, by taking them out of that
+set. A retired stage is not kept for display, but removed as soon as it is finished and unused.
 """
 
 from __future__ import annotations
@@ -120,6 +126,8 @@ class Scheduler(Dispatcher):
         # the log's notes which ones had begun. `tallies` has each peer's number of finished tasks.
         self.granted.leaders = leaders
         self.reruns.inherit(job_state.notes)
+        # `ledger.dropped` sums up the removed stages for the job's summary. It is (index of the
+        # first removed stage or -1 if there is none, tasks done, tasks failed).
         dropped = job_state.dropped
         self.ledger.dropped = dropped.first, dropped.done, dropped.failed
         self.ledger.has_retired = job_state.has_retired
@@ -131,13 +139,13 @@ class Scheduler(Dispatcher):
         """
         self.replayer = self.actors.replayer = replayer
         self._replay_holds = replayer.held
-        # A long job moves old tasks from its log into blobs, which is called compaction. The totals
-        # that `record_to` has restored include those tasks. The replay counts them again when it
-        # reaches them, so subtract them here.
+        # A long job moves old tasks from its log into blobs, which is called compaction.
+        # `record_to` has counted those tasks in `ledger.dropped` and `tallies`. The replay counts
+        # them again when it reaches them, so subtract them from both.
         compacted = replayer.record.compacted_counts
         (first_removed, done, failed) = self.ledger.dropped
-        # The replay opens all stages again except retired ones. Without those, no stage counts as
-        # removed (-1).
+        # The replay opens all stages again except retired ones. So if none was retired, there is no
+        # first removed stage, which -1 stands for.
         first_removed = first_removed if self.ledger.has_retired else -1
         self.ledger.dropped = first_removed, done - compacted.done, failed - compacted.failed
         for peer, count in compacted.tallies:
@@ -239,8 +247,9 @@ class Scheduler(Dispatcher):
     def is_dropped(self, stage: int) -> bool:
         """Return True if the stage is gone, and a replay will not open it again either."""
         recorded = self.replayer is not None and self.replayer.knows(stage)
-        # A stage of the earlier run is absent from the ledger until the replay opens it again. It
-        # has only been removed if this run has opened it already.
+        # The base class takes any used index that is absent from the ledger for a removed stage.
+        # But a `recorded` stage is also absent if the replay has yet to reach it. `ledger.opened`
+        # tells the two apart, because a stage stays in that set when it is removed.
         return super().is_dropped(stage) and (stage in self.ledger.opened or not recorded)
 
     def _remove_finished(self) -> None:
@@ -268,14 +277,17 @@ class Scheduler(Dispatcher):
             *succeeded[-limits.FINISHED_STAGES_KEPT :],
             *failed[-limits.FINISHED_STAGES_KEPT :],
         }
-        # A stage must also stay until its opener (in `_owners`) has been sent all of its results.
+        # `_owners` maps each stage to the object that sends its outcomes to its opener, such as a
+        # `Producer`. The stage must stay while that object `owes` the opener any of them.
         removable = [
             stage.index
             for stage in unused_stages
             if stage.index not in kept_for_display
             and not self._owners[stage.index].owes(stage.index)
         ]
-        # The runner skips the stages that its workers still have, and returns the removed ones.
+        # The runner removes those of `removable` that have no tasks on this machine, and returns
+        # them. `finished` also lists the stages that stay, such as those kept for display. They get
+        # no more tasks, so the runner may free their pickled functions.
         for index in self.runner.remove(
             removable, finished=[stage.index for stage in unused_stages]
         ):
@@ -315,7 +327,9 @@ class Scheduler(Dispatcher):
 
         Arguments travel in batches called segments, and `name` identifies the one from which the
         task was run, possibly under an earlier leader. `check_segment` demands that very segment.
-        But timing decides which calls share one, so this also accepts an equal call in another.
+        But timing decides how calls are batched, so a replay may put the same call into a segment
+        with another name. This method therefore also accepts the recorded segment `name` if the
+        task's call in it equals the present one.
         """
         try:
             self.check_segment(stage, task, name)
@@ -344,8 +358,10 @@ class Scheduler(Dispatcher):
     def print_from(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
         """Take the output that task `index` of `stage` wrote on `peer`."""
         # The values of `fd` in this range are no real file descriptors. They mark a machine's
-        # notices about its limits. If the job has a log (`keeps`), `tell` prints each notice to
-        # the script's stderr only once, by its key.
+        # notices that it is short of memory or has too many waiting tasks. `recorder.keeps` is True
+        # if the job has a log. `tell` then adds the text to the script's stderr, once per job for
+        # each key. The key is never shown, and begins with "memory" for all of these notices. Its
+        # `fd` and `peer` let each machine give each kind of notice once.
         if wire.FEWER_TASKS_FD <= fd <= wire.WAITING_TASKS_FD and self.recorder.keeps:
             text = data[: limits.TEXT_MAX].decode(errors="replace").removeprefix("grid: ")
             self.recorder.tell(f"memory {fd} {peer.hex()}", "".join(filter(str.isprintable, text)))

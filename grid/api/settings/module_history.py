@@ -47,13 +47,29 @@ After `config.DB = config.OPTIONS["db"]`, for example, the address `(("config", 
 `((("config", "OPTIONS"), ("db",)), False)`.
 """
 Imports: TypeAlias = dict[str, Changes]
-"""For each module, the changes that had been made to the other modules when it was imported."""
+"""For each module, the changes that had been made to the other modules when it was imported.
+
+`Changes` maps a `Target`, which is (module or class, attribute name), to the attribute's new value,
+as in `{("config", "RATE"): 3}`. While a worker imports a module, it temporarily undoes the changes
+that are not in that module's entry, so that the import sees what it saw in the caller.
+"""
 LATEST: Final = ...
-"""A value in `Imports` that stands for the name's value at the time of the call."""
+"""A value in `Imports` that tells the worker to use the name's value at the time of the call.
+
+It replaces the value at the time of the import in four cases:
+
+- The value was changed in place, or may have been, and we have no copy of its contents.
+- The value is not `_is_plain`, so it is too large or unsafe to send.
+- An import made the change, and we don't know at which point (see `ImportLog`).
+- A copy of the value would be the wrong object in the worker (see `ImportLog.imports`).
+"""
 UNOBSERVED: Final = NotImplemented
 """A value in `Imports` for an object that the script may have changed before `import grid`.
 
-It counts as `LATEST` only if the worker's import gives the object other contents than it had then.
+`modules.py` passes it to `ImportLog.imports` for mutable values of modules that were imported
+before grid. The worker compares the CRC of its own freshly imported object with the first one that
+the caller took (`History.crcs`). If they match, the script had not changed the object yet, and the
+worker removes the name from the entry. Otherwise it treats the name as `LATEST`.
 """
 
 READ_BYTES_MAX: Final = 16 << 20
@@ -82,10 +98,11 @@ class History(NamedTuple):
 
 
 SentHistory: TypeAlias = tuple[bytes, dict[Target, int], Changes]
-"""A pickle of the first three fields of a `History`, and the other two. Those may depend on the
-job's folder or the time, so they are kept apart from the pickle, which enters the keys of
-`--reuse`. Within that pickle, the origins are a pickle of their own, so that a worker can cache
-them.
+"""A `History` as it is sent: (pickle of `origins`, `imports` and `early`; `crcs`; `numbers`).
+
+The pickle enters the keys of `--reuse`. `crcs` and `numbers` stay outside it, because they may
+depend on the job's folder or the time. Within the pickle, `origins` is a pickle of its own, so that
+a worker can cache it.
 """
 
 
@@ -105,7 +122,9 @@ class ImportLog:
         `_is_plain`, and otherwise `LATEST`.
         """
         self._entry: Changes = {}
-        """The same, but with `LATEST` for the changes that imports have made."""
+        """The entry in `Imports` for the modules that are being imported. It has the names and
+        values of `_last_found`, except that a name which an import has changed is `LATEST`.
+        """
         self._by_script: set[Target] = set()
         """The names that the script itself has changed before some import."""
         self.by_imports: dict[Target, str] = {}
@@ -117,7 +136,10 @@ class ImportLog:
         self._by_script.update(self._compare(snapshots, is_by_script=True))
 
     def end(self, modules: list[str], snapshots: dict[str, Snapshot]) -> None:
-        """Record the `modules` that an outermost import has loaded."""
+        """Record the `modules` that an outermost import has loaded.
+
+        They are in the order in which their imports ended, so the outermost module is the last.
+        """
         self.by_imports |= dict.fromkeys(self._compare(snapshots, is_by_script=False), modules[-1])
         self._imports |= dict.fromkeys(modules, self._entry)
 
@@ -166,10 +188,12 @@ class ImportLog:
         for entry in {id(each): each for each in imports.values()}.values():
             sent = sent_by_id[id(entry)] = {}
             for target, value in (undated | entry).items():
-                # A container that is still in use must remain one object in the worker.
+                # A mutable value that the name still holds must remain one object in the worker.
                 is_in_use = not is_constant(value) and changes.get(target) is value
-                # Send the value that the name had at the import, if we can. Otherwise send a marker
-                # that refers the worker to the name's present value in `changes`.
+                # Send the value that the name had at the import, unless it is not plain (no marker
+                # is), a copy would split that one object, or the worker has its own from
+                # `grid.setup`. In those cases, a marker refers the worker to the present value.
+                # `LATEST` is the default of `own.get` only because no plain value is identical.
                 if _is_plain(value) and not is_in_use and own.get(target, LATEST) is not value:
                     sent[target] = value
                 elif target in changes:
@@ -218,8 +242,9 @@ def origins_of(changes: Changes, snapshots: dict[str, Snapshot], spared_ids: set
     # An object that several modules hold belongs to the first one, which the others have imported.
     addresses: dict[int, Address] = {}
     for owner, snapshot in snapshots.items() if mutable else ():
-        # `parts` has the objects within each name's value. Calling the first of the `references`
-        # returns the object that was at that path after the import.
+        # `parts` has the objects within each name's value. They are held by weak reference where
+        # possible, so as not to keep them alive, and a reference is called to get its object. The
+        # first of the `references` is to the object that was at that path after the import.
         for (name, path), references in snapshot.parts.items():
             addresses.setdefault(id(references[0]()), ((owner, name), path))
     skipped_ids = spared_ids | _held_by_libraries(frozenset(addresses))

@@ -9,13 +9,14 @@ Anything else fails the job. For example, a task calls `counter.add(1)`, gets 5,
 machine. Its retry makes the same call and gets 5 again, without reaching the actor. A retry that
 called `counter.add(2)`, or that ended without any call, would fail the job.
 
-A caller is the script, a task, or one call of an actor's method. Four types describe it:
+A caller is the script, a task, or one call of an actor's method. Each execution of a caller is an
+*attempt*. Four types describe a caller:
 
 - `wire.Caller` names it in messages, as the tuple (stage, task, call). `call` is the number of the
   call that an actor is running, and -1 for an ordinary task. The script is (-1, -1, -1).
-- `Origin` names it in the record. Stage numbers may differ between runs, but an origin's `identity`
-  and `path` do not (see `callers.py`).
-- `Caller` is its record: its calls by *position*, which is a call's index among the caller's calls.
+- `Origin` names it in all attempts, whose stage numbers may differ. Its `path` (the steps from the
+  script or an actor to the caller) is the key in volumes. In memory, the key is its `identity`.
+- `Caller`, without `wire.`, is its record: its calls by *position*, their index among its calls.
 - `Link` is the connection to the process in which it is running.
 
 Recent records are in memory, in the `ActorTable`. Old ones are *compacted*, which means moved into
@@ -31,8 +32,8 @@ A call takes this path:
 3. `publish` stores the actor's answer in `link.wanted`.
 4. `_release` decides when the caller may have the answer, and `_send` sends and removes it.
 
-`_count_calls` counts the calls of each run. When the run ends, `may_complete` or `check_script`
-compares that count with the record.
+`_count_calls` counts the calls of each attempt. When the attempt ends, `may_complete` or
+`check_script` compares that count with the record.
 
 Every change is an event. It is applied to the table and passed to the log before control returns to
 the event loop. Whatever a process does with an answer therefore enters the log after that answer.
@@ -99,7 +100,7 @@ class Actors:
         self.exist = False
         """True if the job has actors, or may have had some under an earlier leader."""
         self.fail_job: Callable[[str], None] = lambda why: None
-        """A function that ends the job. `ActorKeeping` assigns it if the job has a run."""
+        """A function that ends the job. `ActorKeeping` assigns it if the job has a `JobRun`."""
         self.unsent: Callable[[bytes], int] = lambda peer: 0
         """A function that returns the number of messages that are queued for a peer.
 
@@ -173,8 +174,11 @@ class Actors:
 
         A stage's random seed normally comes from its index, but a task that runs again opens its
         stages under new indices. Their tasks must still make the same calls, so the seed is a hash
-        (`step`) of the parent's identity instead. `place` is a pair: the `call` of the parent's
-        `wire.Caller`, and the number of stages that the parent has opened before.
+        (`step`) of the parent's identity instead.
+
+        `place` tells the parent's stages apart, and is the same in every attempt. `place[0]` is the
+        number of the method call if the parent runs an actor, and otherwise -1. `place[1]` is the
+        number of stages that this task or method call has opened before.
         """
         opener = origin_of(self._scheduler.ledger, self.hosts.stages, (*parent, place[0]))
         # The high bit keeps the seed from being 0, which means "use the stage's index".
@@ -242,7 +246,7 @@ class Actors:
             if caller_record is None and self.table.was_trimmed(origin.identity):
                 self._fail_dropped_answer(message)
                 return
-            # 2. The caller may have finished in an earlier run, and moved to a volume. `may_have`
+            # 2. The caller may have finished an earlier attempt, and moved to a volume. `may_have`
             # returns the volumes that may hold a (path, position). `HEADER` is the pseudo-position
             # under which a volume lists such a caller.
             if caller_record is None and self.record.volume_store.may_have((origin.path, HEADER)):
@@ -271,9 +275,10 @@ class Actors:
                     "an actor of another job was called: make it in this job, with grid.actor"
                 )
                 return
-            # 5. Handle the calls. `spare` has the positions whose answers the record may drop if it
-            # must. `adopt` makes the record responsible for the blobs that hold large arguments,
-            # instead of the calling task.
+            # 5. Handle the calls. `spare` is the range of positions whose answers the caller has
+            # read. A job without a log never reruns its script, so the record may drop the script's
+            # answers in that range. `adopt` makes the record responsible for the blobs that hold
+            # large arguments, instead of the calling task.
             link.spare = message.spare
             self.record.adopt(message.caller[:2], (arguments for _, arguments in message.calls))
             (self._answer_from_record if repeated else self._record_new_calls)(link, message)
@@ -305,8 +310,9 @@ class Actors:
                     message.caller, position, self.table.actors[message.actor].created.name
                 )
                 return
-            # A replayed script omits the arguments of a call whose answer it got in advance from
-            # `script_replay`. `ANSWERED_AHEAD` keeps `_send` from sending that answer again.
+            # `script_replay` sends a replayed script its answers before it asks. The script still
+            # reports each such call, but with empty arguments. That call needs no second answer, so
+            # it gets the placeholder `ANSWERED_AHEAD`, which `_send` removes without sending it.
             link.wanted[position] = recorded_call.answer if arguments.data else wire.ANSWERED_AHEAD
             if recorded_call.answer is not None:
                 answered.append(position)
@@ -343,9 +349,12 @@ class Actors:
                 origin.path
             ):
                 end = max(end, stored_caller.end)
-        # An event without calls only registers the caller, so it may name any actor.
+        # An `ActorCalled` with no calls, `()`, only enters the caller into the table, as having
+        # made `end` calls. No actor receives anything, so the event may name any actor.
         self.publish(ActorCalled(next(iter(self.table.actors)), origin, end, ()), ())
-        # The table drops a method's call at once if its actor has a later snapshot.
+        # The caller may be missing even now. An actor is rebuilt from its *snapshot* (its pickled
+        # state) by repeating the method calls since. A method call from before the snapshot is
+        # never repeated, so the table drops its record at once. An empty record stands in for it.
         return self.table.callers.get(origin.identity) or Caller(origin, {})
 
     async def _load_page(self, link: Link, message: wire.ActorCalls) -> None:
@@ -379,18 +388,20 @@ class Actors:
     def _admit(self, link: Link, caller: wire.Caller, position: int) -> bool:
         """Return whether to listen to this attempt of a caller. If not, its worker is ended.
 
-        An attempt is refused if its task already has an outcome, if it is an actor's worker that
-        has been replaced, or if a later attempt has taken over. Admitting a new attempt supersedes
-        the others of the same task.
+        `position` is that of the attempt's next call. Admitting a new attempt supersedes the others
+        of the same task.
         """
         ledger = self._scheduler.ledger
         stage, task, _ = caller
         if (link is self.script) != (stage < 0):
             raise RefusedError("an actor was called outside the script and its tasks")
-        # These are the three refusals, in the order above. `link.serves` is the actor that the
-        # process runs, and `hosts.stages` has the actor that its stage should run. Both give b""
-        # for an ordinary task. A call at position 0 begins a new attempt, so it is admitted even
-        # from a superseded process.
+        # A task's attempt is refused in three cases, one for each line of the condition:
+        # 1. The task already has an outcome.
+        # 2. The process is an actor's worker that has been replaced. `link.serves` is the actor
+        #    that the process runs, and `hosts.stages` has the actor that its stage should run. Both
+        #    give b"" for an ordinary task.
+        # 3. A later attempt has taken over, and this process continues the old one. A call at
+        #    position 0 would instead begin a new attempt, which is admitted.
         if link is not self.script and (
             task in ledger.stage(stage).settled
             or link.serves != self.hosts.stages.get(stage, b"")
@@ -444,16 +455,16 @@ class Actors:
         )
 
     def _count_calls(self, identity: bytes, peer: bytes, stage_index: int, end: int) -> None:
-        """Note that the caller's run on `peer` in this stage has made the calls below `end`."""
+        """Note that the caller's attempt on `peer` in this stage has made `end` calls so far."""
         if (caller_record := self.table.callers.get(identity)) is not None:
-            # `reached` maps (peer, stage) to the number of calls of that run. It is None if empty.
+            # `reached` maps (peer, stage) to that attempt's number of calls. It is None if empty.
             call_counts = caller_record.reached = caller_record.reached or {}
             call_counts[peer, stage_index] = max(end, call_counts.get((peer, stage_index), 0))
 
     def _visit_callers(
         self, stage_index: int, lo: int, hi: int, visit: Callable[[int, Caller], object]
     ) -> None:
-        """Call `visit` with each unsettled task of [lo, hi) that has made calls in any run.
+        """Call `visit` with each unsettled task of [lo, hi) that has ever called an actor.
 
         A task that has to be looked up in a volume is visited later.
         """
@@ -492,7 +503,7 @@ class Actors:
         self._visit_callers(stage_index, task, task + 1, reach_end)
 
     def failed(self, peer: bytes, stage_index: int, task: int) -> None:
-        """Note that a task's run on `peer` has failed, so that the next must repeat its calls."""
+        """Note that a task's attempt on `peer` has failed. The next must repeat its calls."""
         self._visit_callers(
             stage_index,
             task,
@@ -501,7 +512,7 @@ class Actors:
         )
 
     def may_complete(self, peer: bytes, stage_index: int, lo: int, hi: int) -> bool:
-        """Check that the runs of tasks [lo, hi) on `peer` have made all their recorded calls.
+        """Check that the attempts at tasks [lo, hi) on `peer` have made all their recorded calls.
 
         If not, fail the job. Return False if the job has failed. A task whose record is still in a
         volume is checked in the background, so it may fail the job after this has returned True.
@@ -524,7 +535,7 @@ class Actors:
         )
 
     def _missing_calls_error(self, caller: Caller, peer: bytes, who: wire.Caller) -> str:
-        """Return the job's error if the caller's run made fewer calls than are recorded, or ""."""
+        """Return the job's error if an attempt made fewer calls than are recorded, or ""."""
         if (call_count := _pop_call_count(caller, peer, who[0])) >= caller.end:
             return ""
         return (
@@ -563,8 +574,7 @@ class Actors:
     def _release(self, link: Link, positions: list[int]) -> None:
         """Send answers. A replayed script gets them in their recorded order among its results."""
         replayer = self.replayer
-        # While an actor can't get a slot, hold a task's answers back until the next `sweep`.
-        # `ActorStalled` asks the task to give up its slot meanwhile.
+        # While an actor can't get a slot, make the task wait and give up its own (see `sweep`).
         if self._is_starved and link is not self.script:
             link.held += positions
             link.post(wire.ActorStalled(), b"")
@@ -611,8 +621,13 @@ class Actors:
     def sweep(self) -> None:
         """Free slots for the actors if they need any. Call this periodically.
 
-        Tasks that poll an actor hardly ever wait, so they could keep another actor from starting
-        forever. While that seems to be so, their answers are held back until the next sweep.
+        An actor needs a slot to start, and so do the tasks that it submits. Callers may hold all
+        the slots, and `stall` frees only those of callers that are waiting for an answer. A task
+        that polls a running actor is answered at once, so it could keep its slot forever.
+
+        We assume that this is happening if the actors have queued tasks, and their numbers haven't
+        changed since the last sweep. `_release` then holds the answers to tasks back until the next
+        sweep. Those tasks now have to wait, so `ActorStalled` makes them give up their slots.
         """
         previously_queued = self._queued_at_last_sweep
         self._queued_at_last_sweep = self.hosts.queued()
@@ -663,7 +678,7 @@ class Actors:
 
 
 def _pop_call_count(caller: Caller, peer: bytes, stage_index: int) -> int:
-    """Return the number of calls that the caller's run on `peer` has made, and forget that run."""
+    """Return the number of calls of the caller's attempt on `peer`, and forget that attempt."""
     call_count = caller.reached.pop((peer, stage_index), 0) if caller.reached else 0
     caller.reached = caller.reached or None
     return call_count
