@@ -21,6 +21,7 @@ def no_earlier_modules(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("grid.api.settings.modules.MODULES._imported", {})
     monkeypatch.setattr("grid.api.settings.modules.MODULES._last", (None, []))
     monkeypatch.setattr("grid.api.settings.modules.MODULES.tracked", {})
+    monkeypatch.setattr("grid.api.settings.modules.MODULES.changes_in_place", False)
     monkeypatch.setattr("grid.api.settings.modules.MODULES.unsent", UnsentChanges())
     monkeypatch.setattr("grid.api.settings.modules.MODULES._log", ImportLog())
     monkeypatch.setattr("grid.api.settings.sources.SOURCES.versions", {})
