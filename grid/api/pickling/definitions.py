@@ -81,18 +81,18 @@ class _Snapshot:
             if isinstance(value, type)
         ]
         """Each class with its current attribute values, to detect later assignments to them."""
-        reusable_snapshot = (
+        matching_snapshot = (
             previous if previous is not None and previous.same_definitions(self) else None
         )
         self._mentioned_names: set[str]
         """The names that the code of the definitions mentions."""
-        if reusable_snapshot is None:
+        if matching_snapshot is None:
             codes = (
                 code_hash for value in self.definitions.values() for code_hash in _codes(value, 0)
             )
             self._mentioned_names = mentioned(codes)
         else:
-            self._mentioned_names = reusable_snapshot._mentioned_names
+            self._mentioned_names = matching_snapshot._mentioned_names
         # 2. Divide the other globals into imports and data. Data that no code can reach is dropped.
         mentioned_names = self._mentioned_names
         # Code that uses `eval`, `globals` or the like (`LOOKUPS`) or `__subclasses__` may reach
@@ -147,8 +147,8 @@ class _Snapshot:
         """The last result of `_fingerprint` for which the data matched `_data_pickles`."""
         # 5. Pickle the definitions. `code_hash` is a hash of their code objects.
         self._pickled_definitions: tuple[bytes, Missing, bytes] = (
-            reusable_snapshot._pickled_definitions
-            if reusable_snapshot
+            matching_snapshot._pickled_definitions
+            if matching_snapshot
             else _dump_definitions(self.definitions)
         )
         definitions_pickle, omitted_definitions, code_hash = self._pickled_definitions

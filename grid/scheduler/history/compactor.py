@@ -101,16 +101,17 @@ class Compactor(Extension):
         """
         recorder = self._recorder
         state = self._replica.job_state
-        checkpoints_seen = -1  # This makes the first round act as after a checkpoint.
+        # `recorder.retirements` counts checkpoints. With -1, the first round acts as after one.
+        retirements_seen = -1
         progress_at_compaction = inline_bytes_at_compaction = 0
         with contextlib.suppress(NotLeadingError):
             while True:
                 await next_tick(POLL_S)
-                if recorder.retirements != checkpoints_seen:
+                if recorder.retirements != retirements_seen:
                     # What a checkpoint or an earlier leader has left in the state counts as new.
                     # A stage's `rows` is about the number of events that built its record, so the
                     # baseline is moved back by that many.
-                    checkpoints_seen = recorder.retirements
+                    retirements_seen = recorder.retirements
                     inline_bytes_at_compaction = 0
                     await recorder.flushed()
                     rows = sum(stage.rows for stage in state.stages.values())
@@ -141,7 +142,7 @@ class Compactor(Extension):
         # the incomplete stages, so an opened stage without an entry here is settled in full.
         settled_tasks = {stage.index: stage.settled.copy() for stage in ledger.live}
         opened_stages = ledger.opened.copy()
-        checkpoints_before = recorder.retirements
+        retirements_before = recorder.retirements
         await recorder.flushed()
         if minority.may_repeat_failures(self._replica):
             self._leave_failures_out(opened_stages, settled_tasks)
@@ -153,10 +154,10 @@ class Compactor(Extension):
         volume = await store.disk.run(fragments.encode, draft.fragments, volumes_to_merge.values())
         blob = bytes(await store.put(volume, durable=True, owner=recorder.owner))
         # Step 2. `keep` copies the blob to the replicas. It is None until `ActorKeeping` sets it.
-        if recorder.retirements == checkpoints_before and recorder.keep is not None:
+        if recorder.retirements == retirements_before and recorder.keep is not None:
             await recorder.keep({blob: len(volume)})
         # A checkpoint deletes the blobs that the state doesn't name, which includes the new one.
-        if recorder.retirements != checkpoints_before:
+        if recorder.retirements != retirements_before:
             return False
         # Step 3. The event names the ranges of tasks (`parts`) and the whole stages (`finished`)
         # that leave the state. `shorten` logs it, and waits until it is committed.

@@ -86,10 +86,10 @@ def rename_namesakes(tree: exp.Expr) -> None:
 def _padded_keys(node: exp.Expr, context: Context) -> None:
     """Trace the keys of a SELECT back to the columns that outer joins pad, and copy those."""
     assert isinstance(node, exp.Select)
-    fields_to_trace = [field for key in _keys(node) for field in _fields(key)]
+    fields_to_follow = [field for key in _keys(node) for field in _fields(key)]
     seen = set()
-    while fields_to_trace:
-        if (field := fields_to_trace.pop()) in seen:
+    while fields_to_follow:
+        if (field := fields_to_follow.pop()) in seen:
             continue
         seen.add(field)
         if field.is_padded and field.table:
@@ -97,9 +97,9 @@ def _padded_keys(node: exp.Expr, context: Context) -> None:
         else:
             # The outer join may be in a subquery. Go on to the fields that this one passes on
             # (`inputs`), and to those read by the expression that computes it (`item`).
-            fields_to_trace += field.inputs
+            fields_to_follow += field.inputs
             if field.item:
-                fields_to_trace += _fields(field.item)
+                fields_to_follow += _fields(field.item)
 
 
 @rule(exp.Select)
