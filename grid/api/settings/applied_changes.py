@@ -37,6 +37,7 @@ from typing import Any, Final, NamedTuple
 
 from grid.api.cache_names import is_cache_name
 from grid.api.call_types import SCALARS
+from grid.api.pickling.lazy_imports import LazyImport
 from grid.api.settings import contents, script_aliases
 from grid.api.settings.module_history import LATEST, UNOBSERVED, Address, History, ImportLog
 from grid.api.settings.module_snapshot import (
@@ -379,6 +380,10 @@ class AppliedChanges:
             source, path = self._in_use[id(new)].origin
             if not path and source in self.names:
                 old = snapshot.values[name] = self.names[source].old
+        # After `lazy from a import b`, a task may get the copy of `b` before `a` is imported. It is
+        # then too late to put the original in the copy's place.
+        if type(old) is LazyImport:
+            self._pinned_ids.add(id(new))
         self.names[target] = _Edit(target, name, snapshot, old)
         snapshot.write(name, new)
 
