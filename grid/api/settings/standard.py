@@ -469,11 +469,15 @@ def _apply_dialects(value: dict[str, dict[str, Any]]) -> None:
 
 # ---- the table ----
 
+_ENVIRONMENT_SETTERS = tuple(
+    f"os.{name}" for name in ("putenv", "unsetenv", "_clearenv") if hasattr(os, name)
+)
+"""From Python 3.15 on, `os.environ.clear()` calls `_clearenv` instead of `unsetenv`."""
 SYSTEM_SETTINGS: dict[str, Setting] = {
     "environment": Setting(
         _read_environment,
         _apply_environment,
-        ("os.putenv", "os.unsetenv"),
+        _ENVIRONMENT_SETTERS,
         pack=_pack_environment,
         unpack=_unpack_environment,
     ),
