@@ -179,9 +179,14 @@ def prepare(arguments: list[str]) -> int:
     site.setquit()
     site.setcopyright()
     site.sethelper()
-    known_paths = set(sys.path)
     for folder in values_by_key.get("site", ()):
-        site.addsitedir(folder, known_paths)
+        # Python 3.15 skips the .pth files of a folder that it knows to be on the path. So we pass
+        # the folder as unknown, and remove the second entry that this may append.
+        entries = sys.path.count(folder)
+        site.addsitedir(folder, set(sys.path) - {folder})
+        if 0 < entries < sys.path.count(folder):
+            places_from_end = sys.path[::-1].index(folder)
+            del sys.path[-1 - places_from_end]
     return int(values_by_key["control"][0])
 
 
