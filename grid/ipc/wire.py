@@ -206,7 +206,9 @@ class Parcel(Message, frozen=True, omit_defaults=True):
     blobs: tuple[tuple[bytes, int], ...] = ()
     """The hash and the size of each blob that the value needs."""
     error: tuple[str, ...] = ()
-    """For an exception, the `kind`, `type_name`, `message` and `traceback`, as in `Failure`."""
+    """If the outcome is an exception, this holds its `kind`, `type_name`, `message` and
+    `traceback`, as in `Failure`.
+    """
     printed: bytes = b""
     """In an answer, the method's text on stdout, or `STORED_PARCEL` if the last blob has it."""
 

@@ -181,7 +181,7 @@ class ReplicaManager:
         """Tasks that park here are woken whenever a replica is added or removed."""
         self._store = ReplicaStore(folder, environment.disk, environment.at)
         self._former = FormerReplicas(folder.with_name(f"{folder.name}.former"))
-        """How far the logs of deleted replicas had come, for jobs that may still be running."""
+        """The last log positions of deleted replicas, for jobs that may still be running."""
         self._identity = identity
         self._client = ReplicaClient(
             identity, links, environment.clock, environment.wall, admission.has_left, admission.runs
@@ -192,7 +192,8 @@ class ReplicaManager:
         self._hooks = hooks
         """The callbacks through which the rest of the peer observes the replicas."""
         self._knowledge = knowledge
-        """What this peer knows of jobs from other sources, such as their leaders' announcements."""
+        """This peer's knowledge of jobs from other sources, such as their leaders' announcements.
+        """
         self._clock = environment.clock
         self._held: dict[JobId, dict[bytes, Replica]] = {}
         """The open replicas, by job and then by the name of their branch."""
@@ -209,7 +210,7 @@ class ReplicaManager:
         self.name = name
         """A function that returns a machine's name for a message to the user."""
         self._recoveries: dict[Replica, QuorumRecovery] = {}
-        """For each running replica, the watcher that opens a branch if the majority is lost."""
+        """Maps each running replica to the watcher that opens a branch if the majority is lost."""
         self._job_locks = WeakValueDictionary[JobId, trio.Lock]()
         # Each item is the job, the branch and this peer's incarnation in an abandoned group.
         self._abandoned_groups: deque[tuple[bytes, bytes, int]] = deque(maxlen=GIVEN_UP_MAX)

@@ -54,8 +54,8 @@ class StageState:
     parent: Task | None = None
     """The stage and number of the task that opened this stage, or None if the script opened it."""
     place: tuple[int, int] = (-1, -1)
-    """For a stage that a task has opened, its position among that task's stages. Unlike `index`, it
-    is the same in every attempt at the task. See `wire.Stage.place`.
+    """If a task has opened this stage, this is the stage's position among that task's stages.
+    Unlike `index`, it is the same in every attempt at the task. See `wire.Stage.place`.
     """
     declared: int = 0
     """The number of tasks that have been declared or reserved so far."""

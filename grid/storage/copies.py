@@ -395,7 +395,7 @@ class CopyManager:
         self._plan = core.CopyPlan(me, submitter, may_run)
         self._began_s = trio.current_time()
         self._silent_until_s: dict[PeerId, float] = {}
-        """For each peer that failed to answer, the time until which searches ask it last."""
+        """Maps each peer that failed to answer to the time until which searches ask it last."""
         self._plan_changed = trio.lowlevel.ParkingLot()
         """`run` waits here until there may be new copies to request."""
         self._holders_changed = trio.lowlevel.ParkingLot()

@@ -118,8 +118,8 @@ class AppliedChanges:
         self._holders: dict[int, Any] = {}
         """The objects in `changes`, by id. Each may refer to a copy."""
         self._unchanged: dict[int, tuple[Address, bool]] = {}
-        """For each original that the caller has not changed, by id, its origin and whether it is
-        empty in the caller.
+        """Maps the id of each original that the caller has not changed to its origin, and to
+        whether it is empty in the caller.
         """
         self._agreed: set[Target] = set()
         """The names for which `_imports_agree`."""

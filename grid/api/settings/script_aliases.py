@@ -26,7 +26,7 @@ from grid.api.settings.module_snapshot import MISSING, Snapshot, Target, is_cons
 Variable: TypeAlias = tuple[str, int | str | None]
 """The name of a global, and None. For a default, its position or keyword takes the None's place."""
 Aliases: TypeAlias = dict[Variable, Target]
-"""For each of the script's variables that is an alias, the module and name that hold its object."""
+"""Maps each alias among the script's variables to the module and name that hold its object."""
 
 
 def _functions() -> dict[types.FunctionType, str]:

@@ -63,8 +63,8 @@ class Machine(Named):
     `incompatible` (it has another version of the protocol).
     """
     link: str | None = None
-    """How this machine reaches it: `direct`, `relayed`, or `unreachable` (it is running, but no
-    connection can be made). It is null for this machine, and for one that is gone or needs no
+    """The path from this machine to it: `direct`, `relayed`, or `unreachable` (it is running, but
+    no connection can be made). It is null for this machine, and for one that is gone or needs no
     connection. An unreachable machine is `alive` if it answers by UDP, and otherwise `silent`.
     """
     relay: str = ""

@@ -292,7 +292,8 @@ class Volume(msgspec.Struct, array_like=True, gc=False):
     roots: Range | None = None
     """A range that contains the script's stages from which the calling tasks descend."""
     owners: dict[bytes, int] = {}
-    """For each actor whose rebuild needs the volume, the number of the last call that needs it."""
+    """Maps each actor whose rebuild needs the volume to the number of the last call that needs it.
+    """
     arguments: tuple[bytes, ...] = ()
     """The blobs that hold large arguments of its `Received` calls. Nothing else refers to them."""
 

@@ -61,7 +61,9 @@ class Reservation:
     lease: Lease | None = None
     """The GPUs that are kept for the job, if any."""
     overtakes: int = 0
-    """How often another job went first that has another owner, or ranks behind this one."""
+    """The number of times that this job was overtaken by a job of another owner, or by one that
+    ranks behind it.
+    """
     granted_s: float = 0.0
     """The time at which the reservation was granted."""
 

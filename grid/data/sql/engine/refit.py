@@ -44,7 +44,7 @@ class Order(NamedTuple):
     rows: int | None
     """The number of rows that suffice for the query, or None if it needs all."""
     differences: dict[str, str]
-    """For each column whose types differ, a sentence that names two files and their types."""
+    """Maps each column whose types differ to a sentence that names two files and their types."""
 
 
 class Needed(GridError):
