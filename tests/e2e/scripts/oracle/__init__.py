@@ -1,0 +1,27 @@
+"""Compares what random scripts with modules of their own print on a grid and in a serial run.
+
+The rule: A task sees the script's modules as a plain call at that point of the script would. Where
+the grid can't provide that, it names the variable. A task never fails for a value that it doesn't
+use, and the grid loads nothing that the program would have left unloaded.
+
+`generator.py` draws a program from the kinds of table in `tables.py`. No result depends on another
+task's side effects. The program runs serially, as `python job.py`, and as a job whose calls
+alternate between two peers (`runs.py`). Each run on a grid gets a verdict (`comparison.py`):
+
+| Verdict   | Meaning                                                                         |
+| --------- | ------------------------------------------------------------------------------- |
+| right     | The program printed the same as in the serial run, and the grid said nothing.   |
+| warned    | It printed the same, but the grid said something. At most 2 % may be so.        |
+| told      | For each result that differs, a message or an error names a variable behind it. |
+| regressed | It was told, but an earlier release (`--earlier`) gets it right.                |
+| wrong     | Anything else.                                                                  |
+
+Several programs share one job, and only the suspicious ones run again alone (`search.py`).
+
+    uv run python -m tests.e2e.scripts.oracle --seeds 1..2000 --earlier OLD/.venv/bin
+    uv run python -m tests.e2e.scripts.oracle --seeds 1..200 --mode python --bin OLD/.venv/bin
+    uv run python -m tests.e2e.scripts.oracle --seeds 17 --shrink --save wrong
+    uv run python -m tests.e2e.scripts.oracle --show 17
+
+A seed gives the same program each time.
+"""

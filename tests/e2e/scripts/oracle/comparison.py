@@ -1,0 +1,104 @@
+"""Judges a program's run on a grid by its serial run. `__init__.py` explains the verdicts."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+
+from tests.e2e.scripts.oracle.programs import Program, Step
+from tests.e2e.scripts.oracle.runs import Run
+
+VERDICTS = "right", "warned", "told", "regressed", "wrong"
+"""From the best to the worst."""
+PYTHONS_OWN_ERROR = re.compile(
+    r"failed (KeyError|NameError|AttributeError|ImportError|\w*[pP]icklingError): "
+    r"('|name '|module '|type object '|cannot import name|Can't (get|pickle))"
+)
+"""Matches errors that may contain a variable's name, but don't say that it is in doubt."""
+REPEATED_ERROR = "failed, and the script went on"
+"""Marks the message by which the grid repeats an error that the script has caught."""
+
+
+@dataclass(frozen=True)
+class Difference:
+    """One thing in which a run differs from the serial run."""
+
+    symptom: str
+    kind: str
+    """The kind of table or of call that shows the symptom."""
+    text: str
+    is_told: bool = False
+
+    def __str__(self) -> str:
+        return f"{'told' if self.is_told else 'untold'} {self.symptom} ({self.kind}): {self.text}"
+
+
+@dataclass(frozen=True)
+class Judgement:
+    """How a run differs from the serial run, and what the grid has said about the program."""
+
+    differences: tuple[Difference, ...]
+    messages: tuple[str, ...]
+
+    @property
+    def verdict(self) -> str:
+        if self.differences:
+            return "told" if all(each.is_told for each in self.differences) else "wrong"
+        return "warned" if self.messages else "right"
+
+    @property
+    def worst(self) -> Difference:
+        """The first untold difference, or else the first one."""
+        return min(self.differences, key=lambda each: each.is_told)
+
+
+def judge(program: Program, serial: Run, run: Run) -> Judgement:
+    """Compare one program's part of two runs, which may contain other programs too."""
+    messages = tuple(
+        text for text in run.messages if _may_concern(text, program) and REPEATED_ERROR not in text
+    )
+    expected, found = serial.results, run.results
+    differences = [
+        difference
+        for step in program.steps
+        if step.columns
+        for difference in _compare(step, expected, found, messages)
+    ]
+    if needless := sorted(run.loads(program) - serial.loads(program)):
+        text = f"{len(needless)} loads that the program never asks for, such as {needless[0]}"
+        differences.append(Difference("needless load", needless[0].split()[1], text))
+    if run.status and not differences:
+        text = f"status {run.status}: {run.err[-500:]}"
+        differences.append(Difference("failed job", "any", text))
+    return Judgement(tuple(differences), messages)
+
+
+def _compare(
+    step: Step, expected: dict[str, str], found: dict[str, str], messages: tuple[str, ...]
+) -> Iterator[Difference]:
+    if f"{step.label}.0" not in found:
+        error = found.get(step.label, "has no result")
+        texts = messages if PYTHONS_OWN_ERROR.match(error) else (*messages, error)
+        is_told = any(_names(texts, column.variables) for column in step.columns)
+        symptom = "failure" if step.columns[0].variables else "failure of an unrelated task"
+        kind = error.removeprefix("failed ").partition(":")[0]
+        yield Difference(symptom, kind, f"{step.label} {error[:400]}", is_told)
+        return
+    for number, column in enumerate(step.columns):
+        key = f"{step.label}.{number}"
+        if found.get(key) != expected[key]:
+            kind = column.kind if step.kind in ("read", "direct", "task import") else step.kind
+            text = f"{key} is {found.get(key)}, and serially {expected[key]}"
+            yield Difference("result", kind, text, _names(messages, column.variables))
+
+
+def _names(texts: Iterable[str], variables: frozenset[str]) -> bool:
+    """Return True if one of the texts names one of the variables, which are patterns."""
+    return any(re.search(rf"\b{name}\b", text) for text in texts for name in variables)
+
+
+def _may_concern(message: str, program: Program) -> bool:
+    """Return False if a message mentions only other programs of the same job."""
+    seeds = re.findall(r"\bp(\d+)_|\b(?:OWN|task)\d+_(\d+)", message)
+    return not seeds or any(str(program.seed) in pair for pair in seeds)
