@@ -18,6 +18,10 @@ PYTHONS_OWN_ERROR = re.compile(
 """Matches errors that may contain a variable's name, but don't say that it is in doubt."""
 REPEATED_ERROR = "failed, and the script went on"
 """Marks the message by which the grid repeats an error that the script has caught."""
+OTHER_TOPIC = re.compile(r"the script would not see the change|is read at (every|each) call")
+"""Matches messages about a task's own changes, or about the cost of a check. They name a variable,
+but don't say that tasks may see a wrong value in it.
+"""
 
 
 @dataclass(frozen=True)
@@ -94,8 +98,9 @@ def _compare(
 
 
 def _names(texts: Iterable[str], variables: frozenset[str]) -> bool:
-    """Return True if one of the texts names one of the variables, which are patterns."""
-    return any(re.search(rf"\b{name}\b", text) for text in texts for name in variables)
+    """Return True if one of the texts puts one of the variables in doubt. Those are patterns."""
+    doubts = [text for text in texts if not OTHER_TOPIC.search(text)]
+    return any(re.search(rf"\b{name}\b", text) for text in doubts for name in variables)
 
 
 def _may_concern(message: str, program: Program) -> bool:

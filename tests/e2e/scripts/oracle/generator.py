@@ -287,7 +287,7 @@ class _Generator:
 
     def call(self, label: str) -> None:
         """Add a step that runs a task for each of the `probes`, and prints the results."""
-        weights = {"read": 12, "direct": 3, "task import": 3, "unrelated": 2}
+        weights: dict[str, float] = {"read": 12, "direct": 3, "task import": 3, "unrelated": 2}
         # An argument or a result that pickle can't copy is an error in any process pool.
         is_long_ring = self.links == "ring" and self.count > PARTS // 2
         if not is_long_ring and (self.links, self.node_class) != ("tree", "value"):

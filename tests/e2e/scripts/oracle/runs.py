@@ -58,12 +58,12 @@ class Run:
         return set(re.findall(rf"{LOADED} (p{program.seed}_.*)", self.err))
 
 
-def run_serially(programs: Sequence[Program]) -> Run:
-    """Run programs with a plain call in place of each task."""
+def run_serially(programs: Sequence[Program], forks: bool = False) -> Run:
+    """Run programs with a plain call in place of each task. `forks` discards its side effects."""
     with tempfile.TemporaryDirectory(prefix="oracle-") as name:
         write(programs, Path(name))
         shutil.copy(Path(__file__).with_name("serial_grid.py"), Path(name, "grid.py"))
-        return _run([sys.executable, "-BSE", "job.py"], Path(name), {})
+        return _run([sys.executable, "-BSE", "job.py"], Path(name), {"FORKS": "1"} if forks else {})
 
 
 class Installation:

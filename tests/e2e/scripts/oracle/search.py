@@ -70,12 +70,12 @@ class Search:
         jobs += [[program] for program in programs if program.is_large]
         with ThreadPoolExecutor(parallel) as pool:
             for results in pool.map(self._check_job, jobs):
-                yield from map(self._with_earlier, results)
+                yield from results
 
     def _check_job(self, programs: Sequence[Program]) -> list[Result]:
         together = self._run(programs)
         if len(programs) == 1:
-            return together
+            return [self._with_earlier(together[0])]
         alone = [
             each if each.verdict == "right" else self._run([each.program])[0] for each in together
         ]
@@ -86,7 +86,7 @@ class Search:
             for each in together if len(company) == len(programs) else self._run(company):
                 if each.judgement.differences:
                     results[each.program.seed] = replace(each, company=company)
-        return list(results.values())
+        return [self._with_earlier(each) for each in results.values()]
 
     def _run(self, programs: Sequence[Program]) -> list[Result]:
         serial = run_serially(programs)
