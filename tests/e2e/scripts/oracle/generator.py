@@ -30,6 +30,10 @@ UNCHANGED_CALLS = 20
 """After this many calls, a large value that has stayed the same may no longer be checked."""
 LARGE_SHARE = 0.015
 """The share of programs with megabytes of data, each of which costs as much as twenty others."""
+READ_ONLY_EVERY = 5
+"""Each fifth script changes its tables only through `tables.LOOK_UPS`, and has more nodes. A grid
+that sent nothing would get such a script right, so it shows the harm that sending can do.
+"""
 
 VIEWS = {
     "attribute": "def <f>(i):\n    return <read>(<T>, i)",
@@ -100,13 +104,16 @@ class _Generator:
         self.readers: list[tuple[Table, Reader]] = []
         self.changed: list[Table] = []
 
-        self.is_large = self.chance(LARGE_SHARE)
+        self.is_read_only = seed % READ_ONLY_EVERY == 0
+        self.is_large = self.chance(3 * LARGE_SHARE if self.is_read_only else LARGE_SHARE)
         self.count = self.draw_count()
         last = self.count - 1
         self.probes = sorted({0, self.random.randrange(self.count), last})
         """The numbers of the nodes that the script changes and that tasks look at."""
         self.node_class = self.random.choice(["identity"] * 3 + ["value"] * 2 + ["slots"])
         self.links = self.random.choice(["none"] * 3 + ["pairs", "ring", "tree", "tree"])
+        if self.is_read_only and self.chance(0.5 if self.is_large else 0.1):
+            self.node_class, self.links = "value", "tree"
 
     def chance(self, probability: float) -> bool:
         return self.random.random() < probability
@@ -115,7 +122,8 @@ class _Generator:
         around_parts = self.random.randint(PARTS - 4, PARTS + 6)
         around_searched = self.random.randint(SEARCHED_ITEMS - 5, SEARCHED_ITEMS + 100)
         counts = [self.random.randint(3, 12), PARTS // 2, around_parts, 300, around_searched]
-        return self.random.choices(counts, [55, 10, 22, 9, 4])[0]
+        weights = [15, 10, 35, 32, 8] if self.is_read_only else [55, 10, 22, 9, 4]
+        return self.random.choices(counts, weights)[0]
 
     def draw_text_bytes(self) -> int:
         """Return the size of each node's text, which puts `NODES` near one of the limits."""
@@ -234,6 +242,8 @@ class _Generator:
         """Define the modules with tables, and return them in the order of their imports."""
         choices = [*tables.KINDS, tables.MODULE_GETATTR]
         drawn = self.random.choices(choices, [kind.weight for kind in choices], k=4)
+        if self.is_read_only:
+            drawn[0] = self.random.choice([k for k in choices if k.variable in tables.LOOK_UPS])
         kinds = list(dict.fromkeys(drawn[: self.random.randint(1, 4)]))
         split = self.random.randrange(len(kinds)) if self.chance(0.4) else len(kinds)
         first = self.data_module() + [self.add_table(kind, self.data) for kind in kinds[:split]]
@@ -255,6 +265,12 @@ class _Generator:
 
     def change(self) -> tuple[str, str]:
         """Return the kind and the code of a statement that changes a table."""
+        if self.is_read_only:
+            table = self.random.choice(
+                [table for table in self.tables if table.kind.variable in tables.LOOK_UPS]
+            )
+            self.changed.append(table)
+            return "look-up", self.fill(tables.LOOK_UPS[table.kind.variable], table)
         table = self.random.choice(self.tables)
         self.changed.append(table)
         kind = table.kind

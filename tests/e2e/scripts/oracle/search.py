@@ -8,7 +8,7 @@ their sum is a correct program too.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
@@ -16,7 +16,7 @@ from tests.e2e.scripts.oracle.comparison import Judgement, judge
 from tests.e2e.scripts.oracle.programs import IMPORT_GRID, Program
 from tests.e2e.scripts.oracle.runs import Installation, run_serially
 
-PROGRAMS_PER_JOB = 8
+PROGRAMS_PER_JOB = 12
 """Each call sends the changes of all earlier programs, so larger jobs gain little."""
 WARNED_SHARE_MAX = 0.02
 """The share of the right programs that may get a warning."""
@@ -63,14 +63,17 @@ class Search:
 
     def check(
         self, programs: Sequence[Program], per_job: int = PROGRAMS_PER_JOB, parallel: int = 1
-    ) -> Iterator[Result]:
+    ) -> Generator[Result, None, None]:
         """Yield a result for each program. Raises `InvalidProgram` if the generator has a bug."""
         small = [program for program in programs if not program.is_large]
         jobs = [small[start : start + per_job] for start in range(0, len(small), per_job)]
         jobs += [[program] for program in programs if program.is_large]
-        with ThreadPoolExecutor(parallel) as pool:
+        pool = ThreadPoolExecutor(parallel)
+        try:
             for results in pool.map(self._check_job, jobs):
                 yield from results
+        finally:
+            pool.shutdown(cancel_futures=True)
 
     def _check_job(self, programs: Sequence[Program]) -> list[Result]:
         together = self._run(programs)

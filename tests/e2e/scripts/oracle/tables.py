@@ -508,6 +508,14 @@ class Shards(dict):
     ),
 )
 
+LOOK_UPS = {
+    "NODES": "<T>[<i>].depth",
+    "TOLL": "<T>[<m>node(<i>), <m>node(<i>)]",
+    "GROUPS": "<T>['missing']",
+    "INDEX": "<T>.positions",
+}
+"""For some tables, a statement that only reads, and yet adds a key or fills a cache."""
+
 MODULE_GETATTR = Kind(
     "module __getattr__",
     "LATE",
