@@ -12,6 +12,7 @@ from textual.binding import Binding
 from textual.containers import VerticalScroll
 from textual.content import Content
 from textual.message import Message
+from textual.style import Style
 from textual.widget import Widget
 from textual.widgets import Static
 
@@ -38,13 +39,16 @@ class Footer(Widget):
     def on_mount(self) -> None:
         self.screen.bindings_updated_signal.subscribe(self, lambda _: self.refresh())
 
-    def render(self) -> Text:
-        line = Text()
+    def render(self) -> Content:
+        # The click actions must be in Textual's own styles. Textual before 6.3 fails to decode
+        # those that a recent Rich has stored in a `Text`.
+        line = Content("")
         for _, binding, *_ in self.screen.active_bindings.values():
             if binding.show:
-                key = Text.assemble((binding.key_display or binding.key, "bold blue"))
-                key.append(f" {binding.description} ")
-                line += key.on(click=f"app.simulate_key({binding.key!r})")
+                key = binding.key_display or binding.key
+                entry = Content.assemble((key, "bold ansi_blue"), f" {binding.description} ")
+                click = Style.from_meta({"@click": f"app.simulate_key({binding.key!r})"})
+                line += entry.stylize(click)
         return line
 
 

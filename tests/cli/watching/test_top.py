@@ -23,6 +23,7 @@ def view():
         assert window.quit() == 0
 
 
+@pytest.mark.smoke
 def test_urgent_jobs_and_all_machines_fit_a_small_screen(view):
     view.see(
         r"failed.*\n.*stuck +ada +no machine has a GPU\n.*1m 30s left.*\n.*#1.*\n.*#2.*\n.*seed 29"
@@ -48,6 +49,7 @@ def test_keys_sort_filter_and_open(view):
     view.press(f"{LEFT}{ENTER}{ENTER}{LEFT}j{TAB}j", r"jobs 2/30(.*\n)+.*machines 2/8")
 
 
+@pytest.mark.smoke
 def test_mouse_sorts_selects_and_scrolls(view):
     view.click("memory", r"sorted by 'memory'.*\n.*\n ws1")
     view.click("queued #2", "jobs 5/30")
