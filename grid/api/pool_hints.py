@@ -11,6 +11,7 @@ import contextlib
 import os
 import sys
 import traceback
+from collections.abc import Callable
 from typing import Final
 
 from grid.api import patches
@@ -35,9 +36,9 @@ def process_starts() -> None:
             pool_is_local()
 
 
-def watch_joblib() -> None:
-    """Notice joblib's pools, whose processes start without Python's hooks for a fork."""
-    patches.notify("joblib._parallel_backends.get_memmapping_executor", pool_is_local)
+def watch_joblib(listener: Callable[[], object]) -> None:
+    """Call `listener` at each of joblib's pools, which start without Python's hooks for a fork."""
+    patches.notify("joblib._parallel_backends.get_memmapping_executor", listener)
 
 
 def pool_is_local() -> None:

@@ -24,12 +24,20 @@ from concurrent.futures import Future
 from typing import Any
 
 import joblib
-from joblib.parallel import TASK_ERROR
 
 import grid
 from grid.api.extension import CloudPickler, calls_wait, current
 from grid.api.extension import overridden as threads_overridden
 from grid.data.sharing import Sharing, load
+
+try:
+    from joblib._parallel_backends import ParallelBackendBase
+    from joblib.parallel import TASK_ERROR
+except ImportError as error:
+    raise ImportError(
+        f"the grid can't run the calls of joblib {getattr(joblib, '__version__', 'as installed')}: "
+        "use joblib 1.3 or later"
+    ) from error
 
 AHEAD_CALLS = 1024
 """The minimum for joblib's `pre_dispatch`, if `n_jobs` is -1 and `pre_dispatch` has its default.
@@ -87,7 +95,7 @@ def _caller(initializer: Any = None, initargs: tuple[Any, ...] = (), **options: 
     )
 
 
-class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
+class GridBackend(ParallelBackendBase):  # type: ignore[misc]
     """A joblib backend that runs calls on the grid.
 
     At most `n_jobs` calls run at a time. If `n_jobs` is -1 or not given, the whole grid is used.
@@ -154,6 +162,10 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
         parallel._backend = backend = _Configured(self.nesting_level, thread_count, **options)
         backend._slots, backend.limit = self._slots, None if n_jobs == -1 else job_count
         return job_count
+
+    def apply_async(self, func: Any, callback: Callback = None) -> Any:
+        """Call `submit`, which has this name before joblib 1.5."""
+        return self.submit(func, callback)
 
 
 class _RunOwner:
@@ -293,5 +305,9 @@ class _Run:
                 except Exception as error:
                     outcome = {"status": TASK_ERROR, "result": future.exception() or error}
                     callback._register_outcome(outcome)
+                    # joblib looks for the error in `_jobs`. If results are unordered, joblib 1.4
+                    # adds a batch to that queue only in the part of the callback that has failed.
+                    if callback.status == TASK_ERROR and callback not in callback.parallel._jobs:
+                        callback.parallel._jobs.append(callback)
             # Don't keep the result alive while waiting for the next batch.
             del future, callback

@@ -36,8 +36,22 @@ def adapt(module: ModuleType) -> None:
     """Divert the pools of a module that has just been imported, if the job asks for that."""
     is_joblib = module.__name__ == "joblib"
     if is_active() and is_joblib:
-        importlib.import_module("grid.data.joblib_as_is").install()
+        _adapt_joblib(module)
     elif is_active():
         importlib.import_module("grid.api.as_is.pools").patch(module)
     elif is_joblib and pool_hints.script_pid:
-        pool_hints.watch_joblib()
+        pool_hints.watch_joblib(pool_hints.pool_is_local)
+
+
+def _adapt_joblib(joblib: ModuleType) -> None:
+    """Divert joblib's default backend, or leave it local if this joblib lacks what ours needs."""
+    try:
+        importlib.import_module("grid.data.joblib_as_is").install()
+    # We use joblib's private names, and any error here would fail the script's `import joblib`.
+    except Exception:
+        from grid.api.as_is.router import say_local
+
+        version = getattr(joblib, "__version__", "of an unknown version")
+        reason = f"the grid can't work with joblib {version} (it supports 1.3 and later)"
+        # Many libraries import joblib without using it, so the line waits for the first pool.
+        pool_hints.watch_joblib(lambda: say_local(reason))

@@ -243,6 +243,7 @@ print(pool.apply(times, (1,)))
     assert (done.status, done.out) == (0, plain), done.err
 
 
+@pytest.mark.smoke
 def test_joblib_uses_the_grid_unless_it_shares_memory(three):
     plain, done = both(
         three[0],
@@ -265,6 +266,66 @@ print(Parallel(2)(delayed(times)(n) for n in range(3)))
     )
     assert (done.status, done.out) == (0, plain), done.err
     assert "place grid\n" in done.err
+
+
+OLD_JOBLIB = """
+import dataclasses, multiprocessing, joblib
+from joblib import Parallel, delayed
+
+@dataclasses.dataclass(frozen=True)
+class Frozen(Exception):
+    pass
+def fail():
+    raise Frozen
+def place():
+    return "grid" if multiprocessing.process._parent_process is None else "local"
+def run():
+    print(Parallel(2)(delayed(abs)(-n) for n in range(3)), *Parallel(2)([delayed(place)()]))
+    try:
+        Parallel(2)(delayed(divmod)(1, n) for n in range(3))
+    except ZeroDivisionError:
+        print("raised")
+
+run()
+try:
+    with joblib.parallel_backend("grid"):
+        run()
+except ImportError as error:
+    print(error)
+if joblib.__version__ >= "1.4":
+    try:
+        list(Parallel(2, return_as="generator_unordered")([delayed(fail)()]))
+    except Exception:
+        print("raised")
+"""
+USES_GRID = "[0, 1, 2] grid\nraised\n" * 2
+STAYS_LOCAL = """[0, 1, 2] local
+raised
+the grid can't run the calls of joblib 1.2.0: use joblib 1.3 or later
+"""
+
+
+@pytest.mark.parametrize(
+    ("version", "expected"),
+    [("1.2.0", STAYS_LOCAL), ("1.3.2", USES_GRID), ("1.4.2", USES_GRID + "raised\n")],
+    ids=["1.2", "1.3", "1.4"],
+)
+def test_old_joblib_uses_the_grid_or_says_that_it_stays_local(three, version, expected):
+    if version < "1.4" and sys.version_info >= (3, 14):
+        pytest.skip(f"joblib {version} doesn't run on this Python")
+    done = three[0].job(OLD_JOBLIB, "--as-is", "--with", f"joblib=={version}")
+    assert (done.status, done.out) == (0, expected), done.err
+    line = f"stays local, on one machine, because the grid can't work with joblib {version}"
+    assert done.err.count(line) == (1 if expected == STAYS_LOCAL else 0), done.err
+
+
+@pytest.mark.parametrize("options", [(), ("--as-is",)], ids=["plain", "as-is"])
+def test_own_module_named_joblib_is_left_alone(three, options):
+    (three[0].folder / "own").mkdir(exist_ok=True)
+    three[0].script("ANSWER = 42", "own/joblib.py")
+    name = three[0].script("import joblib; print(joblib.ANSWER)", "own/main.py")
+    done = three[0]("submit", *options, name)
+    assert (done.status, done.out) == (0, "42\n"), done.err
 
 
 def test_call_that_needs_what_earlier_calls_have_assigned_is_refused(three):
