@@ -25,6 +25,9 @@ test_oldest() {
     PATH=$PWD/.uv/oldest/bin:$PATH pytest "${options[@]}" -m smoke --users-clocks
     # No smoke test mistypes a command, and that is where the versions of typer differ.
     .uv/oldest/bin/pytest "${options[@]}" tests/cli/test_commands.py -k wrong_use
+    # Textual and Rich share data structures, and an old Textual allows the newest Rich.
+    "$uv" pip install --quiet --python .uv/oldest --upgrade rich
+    .uv/oldest/bin/pytest "${options[@]}" -m smoke tests/cli/watching/test_top.py
 }
 
 # Run the tests that need PyTorch, which takes gigabytes and so is in no group of the lock file.
