@@ -13,8 +13,9 @@ the date or the Python version:
 - A release with volumes writes one after `SEAL_EVENTS` events, which keeps its home small.
 - The running job is submitted once for each of PYTHONS, and the peer treats each of these versions
   as its own. Until the peer stops, the job only calls a built-in function, so its log holds no
-  bytecode. PYTHONS has the versions that these releases supported.
-  The step that waits for the running job is also submitted once for each version.
+  bytecode. PYTHONS has the versions that all these releases supported, and 0.12.0 adds 3.15.
+  The step that waits for the running job, and each queued script, are also submitted once for each
+  version.
 """
 
 from __future__ import annotations
@@ -37,8 +38,8 @@ from grid.protocol.features import HISTORY
 from tests import PATIENCE_S
 from tests.program import until
 from tests.upgrade.jobs.machines import sealed_tasks
-from tests.upgrade.old_homes import ARCHIVES, LARGE_FILES, SET_ASIDE, STORED_FILES
-from tests.upgrade.releases import FIFTH, FIRST, FOURTH, SECOND, python_of
+from tests.upgrade.old_homes import ARCHIVES, LARGE_FILES, QUEUED_SCRIPTS, SET_ASIDE, STORED_FILES
+from tests.upgrade.releases import FIFTH, FIRST, FOURTH, SECOND, SEVENTH, python_of
 
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")
 WORK = Path("/tmp/peergrid-old-homes")
@@ -102,6 +103,15 @@ SCRIPTS_OF_FIFTH = SCRIPTS | {
 import pathlib
 for path in sorted(pathlib.Path("output").iterdir()):
     print(path.name, path.read_text().split())
+""",
+}
+SCRIPTS_OF_SEVENTH = SCRIPTS | {
+    # A script holds its slot for as long as it makes no call.
+    "blocking.py": "import signal\nsignal.pause()\n",
+    "settings.py": "FACTOR = 10\n",
+    "queued.py": """\
+import os, sys, grid, settings
+print(os.environ["WORD"], grid.submit(lambda: int(sys.argv[1]) * settings.FACTOR).result())
 """,
 }
 
@@ -168,7 +178,7 @@ class Release:
         upgrade.
         """
         words = ["join", "--json", "--listen", "127.0.0.1:0", "--slots", "1", "--name", "old"]
-        words += ["--keep", "10950d"] if self.commit in (FOURTH, FIFTH) else []
+        words += ["--keep", "10950d"] if self.commit in (FOURTH, FIFTH, SEVENTH) else []
         with subprocess.Popen(
             [*self._program, *words], cwd=WORK, env=self._environment, stdout=subprocess.PIPE
         ) as peer:
@@ -194,11 +204,25 @@ def has_volume(grid: Release, job: str) -> bool:
     return HISTORY in needs and sealed_tasks(grid.home) > 0
 
 
+def fill_queue(grid: Release, pythons: Sequence[str]) -> dict[str, list[str]]:
+    """Queue scripts until the last ones are dormant, and return their ids for each Python."""
+    queued: dict[str, list[str]] = {python: [] for python in pythons}
+    for number in range(QUEUED_SCRIPTS):
+        for python in pythons:
+            words = "submit", "-d", "--env", "WORD=queued", "queued.py", str(number)
+            queued[python].append(grid(*words, AS_PYTHON=python))
+    for first, *_, last in queued.values():
+        until((grid.home / "jobs" / last / "dormant").exists, "the last script is dormant")
+        assert json.loads(grid("show", "--json", first))["phase"] == "queued"
+    return queued
+
+
 def fill(grid: Release) -> dict[str, Any]:
     """Found a grid and run the jobs. Return the ids that `old_homes.OldHome` holds."""
     is_fourth = grid.commit == FOURTH
-    scripts = {FOURTH: SCRIPTS_OF_FOURTH, FIFTH: SCRIPTS_OF_FIFTH}.get(grid.commit, SCRIPTS)
-    for name, text in scripts.items():
+    scripts = {FOURTH: SCRIPTS_OF_FOURTH, FIFTH: SCRIPTS_OF_FIFTH, SEVENTH: SCRIPTS_OF_SEVENTH}
+    pythons = (*PYTHONS, "3.15") if grid.commit == SEVENTH else PYTHONS
+    for name, text in scripts.get(grid.commit, SCRIPTS).items():
         (WORK / "project" / name).write_text(text)
     inputs = write_large_inputs() if is_fourth else ()
     with grid.serving() as ready:
@@ -215,7 +239,7 @@ def fill(grid: Release) -> dict[str, Any]:
             for url, content in STORED_FILES.items():
                 (WORK / "upload").write_bytes(content)
                 grid("put", str(WORK / "upload"), url)
-        for python in PYTHONS:
+        for python in pythons:
             job = ids["running"][python] = submit(*inputs, "running.py", AS_PYTHON=python)
             until(lambda job=job: "before" in grid("logs", job), "the running job's first line")
             if is_fourth:
@@ -224,6 +248,9 @@ def fill(grid: Release) -> dict[str, Any]:
                 after = "--after", ids["finished"], "--after", job
                 step = submit(*after, "waiting.py", AS_PYTHON=python)
                 ids.setdefault("waiting", {})[python] = step
+        if grid.commit == SEVENTH:
+            ids["blocking"] = submit("blocking.py")
+            ids["queued"] = fill_queue(grid, pythons)
     return ids
 
 
@@ -275,4 +302,4 @@ def main(commits: Sequence[str]) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:] or (FIRST, SECOND, FOURTH, FIFTH))
+    main(sys.argv[1:] or (FIRST, SECOND, FOURTH, FIFTH, SEVENTH))

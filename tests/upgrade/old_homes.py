@@ -10,6 +10,9 @@ inputs, a checkpoint that names a task's large file, and volumes. It fails if on
 The home of 46965b84 has a fourth job, which waits for the finished and the running one, and then
 prints their files.
 
+The home of 7ff97226 also has `QUEUED_SCRIPTS` detached scripts that have never started, the last of
+which is dormant. They wait for a script that holds a slot until it is cancelled.
+
     old = unpack(SECOND, peer.home)
     peer.start()
     assert peer("wait", old.running).status == 0
@@ -21,6 +24,7 @@ import json
 import shutil
 import sys
 import tarfile
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -28,12 +32,12 @@ import pytest
 
 from grid.platform.host import machine_id
 from tests.e2e.grids import Peer, runs
-from tests.upgrade.releases import FIFTH, FIRST, FOURTH, SECOND
+from tests.upgrade.releases import FIFTH, FIRST, FOURTH, SECOND, SEVENTH
 
 ARCHIVES = Path(__file__).with_name("homes")
 SET_ASIDE = f"{FIRST}-then-{SECOND}"
 """A home that the first release created. The second release then moved its jobs to aside/."""
-HOMES = (FIRST, SECOND, SET_ASIDE, FOURTH, FIFTH)
+HOMES = (FIRST, SECOND, SET_ASIDE, FOURTH, FIFTH, SEVENTH)
 
 FINISHED_OUT = "[1, 1, 2, 6, 24]\n"
 FINISHED_FILE = ("output/table.txt", "1\n1\n2\n6\n24\n")
@@ -41,6 +45,7 @@ FAILED_OUT = "about to fail\n"
 FAILED_ERROR = "ValueError: the failed job's error"
 RUNNING_OUT = "before: 409114\nafter: 328350\n"
 WAITING_OUT = "late.txt ['late']\ntable.txt ['1', '1', '2', '6', '24']\n"
+QUEUED_SCRIPTS = 4
 STORED_FILES = {
     "grid://notes/small.txt": b"a small file\n",
     "grid://large.bin": bytes(range(256)) * 1024,
@@ -61,6 +66,8 @@ class OldHome:
     failed: str
     running: str
     waiting: str | None = None
+    blocking: str | None = None
+    queued: Sequence[str] = ()
 
 
 def unpack(name: str, path: Path) -> OldHome:
@@ -82,12 +89,13 @@ def unpack(name: str, path: Path) -> OldHome:
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
     if python not in ids["running"]:
         pytest.skip(f"the release {name} did not run on Python {python}")
-    for kind in ids.keys() & {"running", "waiting"}:
+    for kind in ids.keys() & {"running", "waiting", "queued"}:
         others = ids[kind]
         ids[kind] = others.pop(python)
-        for job in others.values():
-            for folder in path.glob(f"*/{job}"):
-                shutil.rmtree(folder)
+        for jobs in others.values():
+            for job in jobs if kind == "queued" else [jobs]:
+                for folder in path.glob(f"*/{job}"):
+                    shutil.rmtree(folder)
     return OldHome(path, **ids)
 
 
@@ -98,9 +106,15 @@ def check_whole(peer: Peer, old: OldHome) -> None:
     """
     assert (peer.id, peer.ready["grid"]) == (old.peer, old.grid)
 
+    expected = {old.finished: "finished", old.failed: "failed", old.running: "finished"}
+    if old.blocking:
+        assert peer("cancel", old.blocking).status == 0
+        expected[old.blocking] = "cancelled"
     assert peer("wait", old.running).status == 0, peer("logs", old.running).err
     runs(peer("logs", old.running), RUNNING_OUT)
-    expected = {old.finished: "finished", old.failed: "failed", old.running: "finished"}
+    for number, job in enumerate(old.queued):
+        runs(peer("result", job), f"queued {10 * number}\n")
+        expected[job] = "finished"
     if old.waiting:
         runs(peer("result", old.waiting), WAITING_OUT)
         expected[old.waiting] = "finished"

@@ -31,6 +31,8 @@ FIFTH = "46965b84"
 """The release 0.10.0, which has steps that wait for other jobs, jobs in place and pools."""
 SIXTH = "5e7b858f"
 """The release 0.11.0, which has a queue with dormant jobs, and `grid retry`."""
+SEVENTH = "7ff97226"
+"""The release 0.12.0, which has queued scripts and `--as-is`."""
 ENV = shutil.which("env") or "env"
 """The full path of `env`, because a test may give a command another PATH."""
 
