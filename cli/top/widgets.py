@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
+from rich.style import Style as RichStyle
 from rich.text import Text
 from textual import events
 from textual.app import ComposeResult
@@ -35,6 +36,11 @@ class Footer(Widget):
     """The keys that apply now. Textual's footer takes 50 ms to rebuild at each change of focus."""
 
     auto_links = False
+
+    @property
+    def link_style(self) -> RichStyle:
+        """No style. An older Textual ignores `auto_links`, and would paint the keys light grey."""
+        return RichStyle()
 
     def on_mount(self) -> None:
         self.screen.bindings_updated_signal.subscribe(self, lambda _: self.refresh())

@@ -30,6 +30,7 @@ def test_urgent_jobs_and_all_machines_fit_a_small_screen(view):
     )
     view.see(r"ws0 \(this\) +4/8 +50% +25% +12% +▆+ +runs fit.py\n ws1 +4/8 {14,}50%")
     view.see("enter open .* q quit")
+    assert {cell.fg for cell in view.screen.buffer[23].values()} == {"blue", "default"}
     view.resize(160, 50)
     view.see(r"seed 9 (.*\n)+.*64.0 GiB +2.0 KiB(.*\n)+.*processor load")
     view.resize(12, 3)
