@@ -1,8 +1,17 @@
 """A pytest plugin that divides the slow tests among the runs of CI.
 
-`--share` selects the files of `FIXED`, the test files that have changed, and other files until the
-run's time is used up. The commit's hash chooses those, so each file runs sooner or later, and one
-commit selects the same files on every machine. `--part K/N` divides all files among N machines.
+`--share` selects the files of `FIXED`, then those that the change calls for, and then a rotation of
+the others. The commit's hash orders the rotation, so each file runs sooner or later, and one commit
+selects the same files on every machine. `--part K/N` divides all files among N machines.
+
+A fresh clone doesn't know which of its commits are new. *The change* is therefore all that was
+committed in the hours before the newest commit, and all that is uncommitted or unpushed. It may
+touch every package, and its tests may take several times the budget. They are taken in this order:
+
+1. The first pattern that `packages.toml` lists for each changed package. These always fit.
+2. The changed test files, the latest first, up to half of the remaining time.
+3. The packages' other tests. The package that has had the least time takes the next file.
+4. The remaining changed test files.
 
 `durations.json` has the seconds that each file's slow tests take in one of three processes on two
 cores. It is used only for dividing work, so a missing or stale entry does no harm.
@@ -12,10 +21,13 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 import subprocess
+import tomllib
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from pathlib import Path
+from collections.abc import Iterable, Mapping, Sequence
+from fnmatch import fnmatchcase
+from pathlib import Path, PurePosixPath
 
 import pytest
 
@@ -25,34 +37,80 @@ FIXED = (
     "tests/simulations/",
     "tests/e2e/machines/test_many_slots.py",
     "tests/platform/test_open_monitor.py",
+    "tests/upgrade/test_home_of_7ff97226.py",
     "tests/upgrade/test_interface.py",
     "tests/upgrade/test_pickles.py",
-    "tests/upgrade/jobs/test_upgrade_from_5e7b858f.py",
+    "tests/upgrade/jobs/test_upgrade_from_7ff97226.py",
 )
 """Every run of CI has the files whose paths begin with one of these."""
-SHARE_S = 2650
-"""Further files join a share until it has this duration."""
-SHARE_S_MAX = 2800
-"""Changed files may lengthen a share to this duration, beyond which CI would exceed 25 minutes."""
+CHANGE_S = 3450
+"""The tests of the change join the fixed files until the share has this duration."""
+ROTATION_S = 300
+"""The rotation adds this much, however large the change is.
+
+With both used up, `.ci/run` should take about 30 minutes on two shared cores, of 40 allowed.
+"""
 UNMEASURED_S = 10
-RECENT_COMMITS = 20
+RECENT_S = 4 * 3600
+"""Commits that land together are made, or rebased, within this time before the newest one."""
+RECENT_COMMITS_MIN = 20
 DURATIONS = Path(__file__).with_name("durations.json")
+PACKAGES: dict[str, list[str]] = tomllib.loads(
+    Path(__file__).with_name("packages.toml").read_text()
+)
 SELECTED = pytest.StashKey[set[str]]()
+
+
+def package_of(path: str) -> str | None:
+    """Return the innermost key of `PACKAGES` that holds a file, or None if it isn't source."""
+    return next((str(each) for each in PurePosixPath(path).parents if str(each) in PACKAGES), None)
+
+
+def matching(files: Iterable[str], patterns: Sequence[str]) -> list[str]:
+    """Return the files that match one of these patterns of `PACKAGES`, in their given order."""
+    return [file for file in files if any(fnmatchcase(file, f"tests/{each}") for each in patterns)]
+
+
+class _Share:
+    """The files that have been chosen so far."""
+
+    def __init__(self, durations: Mapping[str, float]) -> None:
+        self._durations = durations
+        self.files: set[str] = set()
+        self.used_s = 0.0
+
+    def add(self, files: Iterable[str], limit_s: float = math.inf) -> float:
+        """Add each file that keeps the share within `limit_s`, and return the time added."""
+        before_s = self.used_s
+        for file in files:
+            if file not in self.files and self.used_s + self._durations[file] <= limit_s:
+                self.files.add(file)
+                self.used_s += self._durations[file]
+        return self.used_s - before_s
 
 
 def share(durations: Mapping[str, float], commit: str, changed: Sequence[str]) -> set[str]:
     """Return the test files that CI runs for a commit. The latest of `changed` comes first."""
-    chosen = {file for file in durations if file.startswith(FIXED)}
-    used_s = sum(durations[file] for file in chosen)
     rotation = sorted(
         durations, key=lambda file: hashlib.sha256(f"{commit} {file}".encode()).digest()
     )
-    for candidates, limit_s in (changed, SHARE_S_MAX), (rotation, SHARE_S):
-        for file in candidates:
-            if file not in chosen and used_s + durations[file] <= limit_s:
-                chosen.add(file)
-                used_s += durations[file]
-    return chosen
+    changed_tests = [path for path in changed if path in durations]
+    packages = dict.fromkeys(filter(None, map(package_of, changed)))
+
+    chosen = _Share(durations)
+    chosen.add(file for file in durations if file.startswith(FIXED))
+    spent_s = {
+        package: chosen.add(matching(rotation, PACKAGES[package][:1]), CHANGE_S)
+        for package in packages
+    }
+    chosen.add(changed_tests, (chosen.used_s + CHANGE_S) / 2)
+    waiting = {package: matching(rotation, PACKAGES[package]) for package in packages}
+    while takers := [package for package in packages if waiting[package]]:
+        package = min(takers, key=spent_s.__getitem__)
+        spent_s[package] += chosen.add([waiting[package].pop(0)], CHANGE_S)
+    chosen.add(changed_tests, CHANGE_S)
+    chosen.add(rotation, chosen.used_s + ROTATION_S)
+    return chosen.files
 
 
 def divide(durations: Mapping[str, float], count: int) -> list[set[str]]:
@@ -76,9 +134,17 @@ def _git(root: Path, *words: str) -> list[str]:
 def changed_files(root: Path) -> list[str]:
     """Return the paths that are uncommitted, unpushed or in a recent commit, the latest first."""
     paths = _git(root, "ls-files", "--others", "--exclude-standard")
-    paths += _git(root, "diff", "--name-only", "HEAD")
-    for commits in f"-{RECENT_COMMITS}", "origin/main..HEAD":
-        paths += _git(root, "log", "--format=", "--name-only", commits)
+    # With `--no-renames`, a file that has moved changes both its old and its new package.
+    names = "--name-only", "--no-renames"
+    paths += _git(root, "diff", *names, "HEAD")
+    newest_s = int("".join(_git(root, "log", "-1", "--format=%ct")) or 0)
+    for commits in (
+        f"--max-age={newest_s - RECENT_S}",
+        f"-{RECENT_COMMITS_MIN}",
+        "origin/main..HEAD",
+    ):
+        # A merge brings all changes of its branch, however old those are.
+        paths += _git(root, "log", "--format=", "--diff-merges=first-parent", *names, commits)
     return list(dict.fromkeys(paths))
 
 
@@ -104,10 +170,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     root = config.rootpath
     if config.option.share:
-        durations = durations_in(root)
-        changed = [file for file in changed_files(root) if file in durations]
         commit = "".join(_git(root, "rev-parse", "HEAD"))
-        config.stash[SELECTED] = share(durations, commit, changed)
+        config.stash[SELECTED] = share(durations_in(root), commit, changed_files(root))
     elif config.option.part:
         part, _, count = config.option.part.partition("/")
         if not (part.isdecimal() and count.isdecimal() and 1 <= int(part) <= int(count)):
@@ -152,12 +216,18 @@ def _record_durations(reporter: pytest.TerminalReporter, root: Path) -> None:
 
 
 def _omissions(reporter: pytest.TerminalReporter, config: pytest.Config) -> list[str]:
-    """Return a line for each changed file that had no room, and for each skipped test."""
+    """Return a line for each part of the change that lacked time, and each skipped test."""
     lines = []
     if config.option.share:
         others = durations_in(config.rootpath).keys() - config.stash[SELECTED]
-        changed = others.intersection(changed_files(config.rootpath))
-        lines += [f"{file}: it has changed, but no time was left for it" for file in changed]
+        changed = changed_files(config.rootpath)
+        files = sorted(others.intersection(changed))
+        lines += [f"{file}: it has changed, but no time was left for it" for file in files]
+        lines += [
+            f"{package}: no time was left for {count} of the files that test it"
+            for package in sorted({*filter(None, map(package_of, changed))})
+            if (count := len(matching(others, PACKAGES[package])))
+        ]
     for report in reporter.getreports("skipped"):
         _, _, reason = report.longrepr
         test = report.nodeid.partition("[")[0]
