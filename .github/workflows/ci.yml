@@ -1,5 +1,6 @@
 # All checks for Linux are in .ci/run, so that they are the same here and on a contributor's machine.
 # Together these jobs run every test but those on guests, which need root on Debian.
+# They therefore need not choose tests by the change, as a plain .ci/run does.
 # Shared runners are too noisy for the benchmarks.
 name: CI
 
