@@ -16,7 +16,7 @@ from tests.e2e.scripts.oracle.comparison import Judgement, judge
 from tests.e2e.scripts.oracle.programs import IMPORT_GRID, Program
 from tests.e2e.scripts.oracle.runs import Installation, run_serially
 
-PROGRAMS_PER_JOB = 12
+PROGRAMS_PER_JOB = 8
 """Each call sends the changes of all earlier programs, so larger jobs gain little."""
 WARNED_SHARE_MAX = 0.02
 """The share of the right programs that may get a warning."""
