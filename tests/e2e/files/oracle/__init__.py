@@ -17,6 +17,10 @@ program then has one of three verdicts (`comparison.py`):
 In four of the fourteen styles of job, some steps run while signals arrive (`signals.py`). A signal
 must never change what a program sees or leaves. The seeds 1..160 have those styles.
 
+The jobs' folders are large enough for workers to get overlays. A third of the programs also test a
+file's identity, by hard links, open folders and mapped files. Only their tasks may have to run
+again in a plain copy.
+
 Many programs share one job, each in its own folder (`runs.py`, `search.py`). The peers run in one
 of seven set-ups (`setups.py`), from a copy of the product with low size limits (`thresholds.py`).
 

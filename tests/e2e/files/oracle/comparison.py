@@ -29,6 +29,7 @@ SCRATCH = re.compile(r"several tasks (wrote|found \S+ missing and appended)")
 STAYS = re.compile(r"^.*not sent: .*", re.M)
 """Matches the line with which `grid submit` names the files that are not uploaded."""
 REPEATED = re.compile(r"a signal interrupted a call that the grid had paused")
+NEEDS_COPY = re.compile(r"needs a plain copy")
 MAY_HAVE_READ = re.compile(r"may have read files")
 """Matches the warning of a machine without inotify, which can't tell what a program has read."""
 KEPT_VERSIONS = re.compile(r"(?:x\d+/)?grid-(?:versions|[0-9a-f]{8,})(?:/|$)")
@@ -104,6 +105,7 @@ def judge_whole_job(programs: Sequence[Program], serial: Run, job: Run) -> list[
         if not seeds_in(message)
         and not (REMOVED.search(message) and serial.before.keys() - serial.after.keys())
         and not (REPEATED.search(message) and programs[0].style.has_signals)
+        and not (NEEDS_COPY.search(message) and programs[0].tests_identity)
     ]
     for path in sorted(job.before.keys() | job.after.keys()):
         old, new = job.before.get(path), job.after.get(path)

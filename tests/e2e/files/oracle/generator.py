@@ -41,6 +41,10 @@ STYLES = (
 may end the pauses for the whole job, and the pauses need testing too.
 """
 HAZARD_SHARE = 0.08
+IDENTITY_SEEDS = 3
+"""One in this many programs has operations that depend on a file's identity."""
+IDENTITY_SHARE = 0.5
+"""The share of such a program's steps that have those operations."""
 SHELL_SHARE = 0.4
 SIGNAL_SHARE = 0.4
 """The share of steps that run under signals, in a style that has them."""
@@ -70,7 +74,7 @@ class _Generator:
         self.setup = setup.rules_for(self.style)
         self.may_have_stubs = setup.fetches_on_demand and self.style.weight != "light"
         self.rng = random.Random(seed)
-        self.program = Program(seed, self.style)
+        self.program = Program(seed, self.style, tests_identity=seed % IDENTITY_SEEDS == 0)
         self.model = Model(f"p{seed}", self.setup, self.style.weight == "light")
         self.numbers = itertools.count(1)
         self.is_script = self.style.kind == "script"
@@ -123,8 +127,9 @@ class _Generator:
         self.model.actor = actor
         for number in range(count):
             self.model.is_first_step = number == 0
-            (templates, is_shell), paths = self._choose_templates(actor), None
+            paths = None
             while paths is None:
+                templates, is_shell = self._choose_templates(actor)
                 template = self.rng.choice(templates)
                 paths = self._choose_paths(_fields(template))
             code = template.format(**paths, **self._values())
@@ -135,6 +140,11 @@ class _Generator:
         """Return the templates for an actor's next step, and True if they are for sh."""
         is_shell = self._is_shell()
         if not self._is_under_signals():
+            if self.program.tests_identity and self.rng.random() < IDENTITY_SHARE:
+                return (
+                    operations.SHELL_IDENTITY if is_shell else operations.PYTHON_IDENTITY,
+                    is_shell,
+                )
             return operations.SHELL if is_shell else operations.PYTHON, is_shell
         if actor == SCRIPT and self.may_have_stubs:
             # A script with stubs is paused, and can't run again as a task can. The job therefore

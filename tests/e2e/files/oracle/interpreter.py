@@ -11,6 +11,7 @@ each step, it prints a line with "@@" and the step's key, and then what the step
 import collections
 import contextlib
 import ctypes
+import io
 import json
 import mmap
 import os
@@ -92,6 +93,31 @@ def link_to_cwd():
         yield link
 
 
+@contextlib.contextmanager
+def temporary():
+    """Yield an unused path in a new temporary folder."""
+    with tempfile.TemporaryDirectory() as folder:
+        yield os.path.join(folder, "entry")
+
+
+@contextlib.contextmanager
+def descriptor(path):
+    """Yield a descriptor by which a file or a folder is open for reading."""
+    number = os.open(path, os.O_RDONLY)
+    try:
+        yield number
+    finally:
+        os.close(number)
+
+
+def mapping(path):
+    """Map a file for reading. An empty one can't be mapped, so an empty stream stands for it."""
+    with open(path, "rb") as file:
+        if os.fstat(file.fileno()).st_size:
+            return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+    return io.BytesIO()
+
+
 def first_bytes(path):
     with open(path, "rb") as file:
         return file.read(24)
@@ -155,10 +181,11 @@ def functions(observed):
         observed.append(summary(file.read()))
 
     def show_mapped(path):
-        with open(path, "rb") as file:
-            if os.fstat(file.fileno()).st_size:
-                with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as mapped:
-                    show_rest(mapped)
+        with mapping(path) as mapped:
+            show_rest(mapped)
+
+    def show_same(first, second):
+        observed.append(f"same file: {os.path.samefile(first, second)}")
 
     def show_status(path):
         status = os.lstat(path)
@@ -173,11 +200,11 @@ def functions(observed):
             if stat.S_ISDIR(os.lstat(inner).st_mode):
                 show_folder(inner)
 
-    shows = show, show_rest, show_mapped, show_status, show_folder
-    writes = write, append, add_row, patch, patch_keeping_time, patch_mapped, link_to_cwd
-    names = {
-        each.__name__: each for each in (*shows, *writes, under_timer, first_bytes, os, shutil)
-    }
+    shows = show, show_rest, show_mapped, show_same, show_status, show_folder
+    writes = write, append, add_row, patch, patch_keeping_time, patch_mapped
+    contexts = link_to_cwd, temporary, descriptor, mapping
+    others = under_timer, first_bytes, os, shutil
+    names = {each.__name__: each for each in (*shows, *writes, *contexts, *others)}
     return names | c_functions() | {"print": lambda value: observed.append(str(value))}
 
 

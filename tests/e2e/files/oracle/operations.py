@@ -23,6 +23,10 @@ the folder, so a new operation needs only a line here.
 | `new_dir`  | A folder that doesn't exist yet.                                              |
 
 The other fields are values: a unique `word`, a `size`, a `mode` and a `time` in seconds.
+
+The operations in `PYTHON_IDENTITY` and `SHELL_IDENTITY` depend on a file's identity. They give it a
+second name, or keep it open or mapped while it is changed or renamed. A task may need a plain copy
+of the job's folder for those. An overlay must be enough for all others.
 """
 
 PYTHON = (
@@ -44,15 +48,14 @@ PYTHON = (
     "write('{temp}', '{word}', {size}); os.replace('{temp}', '{over}')",
     "os.remove('{gone}')",
     "os.remove('{over}'); write('{over}', '{word}', {size})",
-    "os.link('{opened}', '{temp}'); append('{opened}', '{word}'); show('{temp}'); "
+    "with temporary() as path: write(path, '{word}', {size}); os.replace(path, '{over}')",
+    "with temporary() as path: os.rename('{gone}', path); os.rename(path, '{new}')",
+    "write('{temp}', '{word}', {size}); os.link('{temp}', '{new}'); show_same('{temp}', '{new}'); "
     "os.remove('{temp}')",
-    "os.link('{opened}', '{temp}'); append('{temp}', '{word}'); os.remove('{temp}')",
-    "os.link('{gone}', '{new}'); append('{new}', '{word}'); show('{gone}'); os.remove('{gone}')",
     "os.symlink('{target}', '{link}')",
     "os.remove('{old_link}')",
     "os.mkdir('{new_dir}')",
     "os.makedirs('{new_dir}/deep/er')",
-    "os.rename('{gone_dir}', '{new_dir}')",
     "shutil.rmtree('{gone_dir}')",
     "shutil.copytree('{dir}', '{new_dir}', symlinks=True)",
     "shutil.copyfile('{src}', '{new}')",
@@ -73,6 +76,35 @@ PYTHON = (
     "print(sorted(os.listdir('{dir}')))",
     "with link_to_cwd() as here: show(here + '/{seen}')",
     "with link_to_cwd() as here: append(here + '/{opened}', '{word}')",
+    "with descriptor('{dir}') as folder: print(sorted(os.listdir(folder)))",
+)
+
+PYTHON_IDENTITY = (
+    "os.link('{opened}', '{temp}'); append('{opened}', '{word}'); show('{temp}'); "
+    "os.remove('{temp}')",
+    "os.link('{opened}', '{temp}'); append('{temp}', '{word}'); os.remove('{temp}')",
+    "os.link('{gone}', '{new}'); append('{new}', '{word}'); show('{gone}'); os.remove('{gone}')",
+    "os.link('{src}', '{temp}'); show_same('{src}', '{temp}'); os.remove('{temp}')",
+    "append('{opened}', '{word}'); os.link('{opened}', '{temp}'); show_same('{opened}', '{temp}'); "
+    "os.remove('{temp}')",
+    "with temporary() as path: os.link('{src}', path); show_same('{src}', path); show(path)",
+    "with temporary() as path: write(path, '{word}', {size}); os.link(path, '{new}'); "
+    "show_same(path, '{new}')",
+    "with temporary() as path: write('{new}', '{word}', {size}); os.link('{new}', '{temp}'); "
+    "os.rename('{temp}', path); show_same(path, '{new}')",
+    "with temporary() as path, open(path, 'wb') as file: os.rename(path, '{new}'); "
+    "show_same(file.fileno(), '{new}')",
+    "os.rename('{gone_dir}', '{new_dir}')",
+    "with descriptor('{gone_dir}') as folder: os.rename('{gone_dir}', '{new_dir}'); "
+    "print(sorted(os.listdir(folder))); show_same(folder, '{new_dir}')",
+    "with temporary() as path, descriptor('{gone_dir}') as folder: os.rename('{gone_dir}', path); "
+    "show_same(folder, path); os.rename(path, '{new_dir}'); print(sorted(os.listdir(folder)))",
+    "with mapping('{held}') as mapped: patch('{held}', '{word}'); show_rest(mapped)",
+    "with mapping('{held}') as mapped: write('{held}', '{word}', os.path.getsize('{held}')); "
+    "show_rest(mapped)",
+    "with mapping('{held}') as mapped: os.rename('{held}', '{temp}'); patch('{temp}', '{word}'); "
+    "os.rename('{temp}', '{held}'); show_rest(mapped)",
+    "with descriptor('{held}') as file: patch('{held}', '{word}'); show_mapped(os.dup(file))",
     "with open('{held}', 'rb', 0) as file: append('{held}', '{word}'); show_rest(file)",
     "with open('{held}', 'rb', 0) as file: file.read(1); patch('{held}', '{word}'); "
     "show_rest(file)",
@@ -96,11 +128,9 @@ SHELL = (
     "mv {gone} {new}",
     "mv {gone} {over}",
     "rm {gone}",
-    "ln {edited} {temp}; echo {word} >> {edited}; cksum < {temp}; rm {temp}",
     "ln -s {target} {link}",
     "rm {old_link}",
     "mkdir {new_dir}",
-    "mv {gone_dir} {new_dir}",
     "rm -r {gone_dir}",
     "cp {src} {new}",
     "cp {src} {edited}",
@@ -124,5 +154,18 @@ SHELL = (
     r"find {dir} ! -type d -printf '%p %y %s %m\n' | sort",
     "ls -A {dir}",
     "t=$(mktemp -d); ln -s /proc/self/cwd $t/here; cksum < $t/here/{seen}; rm -r $t",
+    "t=$(mktemp -d); echo {word} > $t/file; mv $t/file {new}; rmdir $t",
+)
+
+SHELL_IDENTITY = (
+    "ln {edited} {temp}; echo {word} >> {edited}; cksum < {temp}; rm {temp}",
+    "ln {src} {temp}; [ {src} -ef {temp} ] && echo same; rm {temp}",
+    "cp -l {src} {temp}; find {temp} -samefile {src}; rm {temp}",
+    "t=$(mktemp -d); ln {src} $t/file; [ {src} -ef $t/file ] && echo same; rm -r $t",
+    "t=$(mktemp -d); cp -al {dir} $t/copy; "
+    "for name in $(ls {dir}); do [ {dir}/$name -ef $t/copy/$name ] && echo $name; done; rm -r $t",
+    "mv {gone_dir} {new_dir}",
+    "(exec 3< {gone_dir}; mv {gone_dir} {new_dir}; ls -A /proc/self/fd/3/)",
+    "(cd {gone_dir}; (cd $OLDPWD; mv {gone_dir} {new_dir}); ls -A)",
     "(exec 3< {held}; echo {word} >> {held}; cksum <&3)",
 )

@@ -81,6 +81,8 @@ class Program:
     scratch: list[str] = field(default_factory=list)
     """The files that several tasks overwrite, or that their programs may create by appending."""
     hazard: Hazard | None = None
+    tests_identity: bool = False
+    """True if the program may have operations that need a plain copy (see `operations.py`)."""
     step_count: int = 0
 
     def add(self, stage: int, task: int, code: str, is_shell: bool) -> str:

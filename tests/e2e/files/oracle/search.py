@@ -45,15 +45,18 @@ class Search:
     def check(self, seeds: Iterable[int]) -> Iterator[Result]:
         """Yield a result for each seed."""
         for _, block in itertools.groupby(seeds, lambda seed: (seed - 1) // BLOCK_SEEDS):
-            together = []
+            ordinary, identity = [], []
             for program in (generate(seed, self._setup) for seed in block):
                 if program.hazard and program.hazard.name == SHARED_FILE:
                     yield self._alone(program)
                 else:
-                    together.append(program)
-            size = self._setup.programs_per_job
-            for at in range(0, len(together), size):
-                yield from self._together(together[at : at + size])
+                    (identity if program.tests_identity else ordinary).append(program)
+            for programs, size in (
+                (ordinary, self._setup.programs_per_job),
+                (identity, self._setup.identity_programs_per_job),
+            ):
+                for at in range(0, len(programs), size):
+                    yield from self._together(programs[at : at + size])
 
     def report(self, result: Result, shrink: bool = False) -> str:
         """Run a wrong program alone, and return its seed, its steps and its differences."""

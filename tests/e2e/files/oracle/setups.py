@@ -38,6 +38,10 @@ class Setup:
     """A limit that each peer gets in a user namespace, in which it runs as an ordinary user."""
     programs_per_job: int = 40
     """Without inotify, a worker lists its folder after each task, so smaller jobs are cheaper."""
+    identity_programs_per_job: int = 20
+    """The limit for programs that test a file's identity. The first task that needs a plain copy
+    ends the overlays of its job, so only a program with a job of its own surely meets one.
+    """
 
     @property
     def wrapper(self) -> list[str]:
@@ -73,7 +77,7 @@ class Setup:
 SETUPS = {
     setup.name: setup
     for setup in (
-        Setup("sandbox", fetches_on_demand=True, has_filter=True),
+        Setup("sandbox", fetches_on_demand=True, has_filter=True, identity_programs_per_job=1),
         Setup(
             "no-sandbox",
             fetches_on_demand=False,
