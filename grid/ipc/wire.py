@@ -1038,7 +1038,8 @@ class Outdated(FromChild, tag=131, frozen=True):
     """Reports that a worker exits instead of running tasks that need fresh modules.
 
     Those are the tasks of a new process pool, and the tasks after a pool. They must not see what
-    earlier tasks may have changed in this worker's modules.
+    earlier tasks may have changed in this worker's modules. A worker whose folder is an overlay
+    also exits once the job needs plain copies.
     """
 
 
@@ -1055,8 +1056,8 @@ class Unmapped(FromChild, tag=37, frozen=True):
 class Tainted(FromChild, tag=49, frozen=True):
     """Reports that a worker is exiting because the results of its unreported tasks may be wrong.
 
-    Either a task has changed a shared object from `grid.put`, or a signal has interrupted a paused
-    call. The tasks must run again, without `Run.checks_late`.
+    Either a task has changed a shared object from `grid.put`, or a paused call was interrupted or
+    refused. The tasks must run again, without `Run.checks_late`.
     """
 
 

@@ -14,7 +14,8 @@ calls without which data would be wrong or lost, and never a mere lookup such as
   reads it (see `grid.platform.stubs`). The *wide* filter also matches every call that reaches a
   file's content by its path. A process gets it only with its first stub. The script's process has
   no other filter.
-- An overlay mount refuses some renames unless they are prepared (see `grid.platform.overlays`).
+- An overlay mount gets some renames and writes wrong (see `grid.platform.overlays`). In a worker
+  that has one, both filters also match every rename and every truncation.
 
 A signal can interrupt a paused call, which then fails with EINTR unless the signal's handler has
 SA_RESTART. No program expects that of `open`, and the kernel offers no way to prevent it. A process
@@ -57,7 +58,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from grid.platform import signals
 from grid.platform.features import HAS_PROC, KERNEL_VERSION, libc, read_kernel_file
-from grid.platform.paused_call import ABI, LINK, OPEN, RENAME, USE, Abi, Call
+from grid.platform.paused_call import ABI, EXECUTE, LINK, OPEN, RENAME, TRUNCATE, Abi, Call
 
 KERNEL_MIN: Final = (5, 9)
 """The oldest supported Linux version. Older kernels can't give a paused call a descriptor, or don't
@@ -88,7 +89,6 @@ _WORD: Final = 1 << 32
 WAITS_KILLABLY: Final = KERNEL_VERSION >= (5, 19)
 """True if signals can't interrupt a call any more once the fork server has received it."""
 _WRITING: Final = os.O_ACCMODE | os.O_CREAT
-_NOT_KEEPING: Final = os.O_TRUNC | os.O_EXCL | os.O_DIRECTORY
 
 _Program: TypeAlias = list[tuple[int, int, int, int]]
 """BPF instructions. Each holds a code, two jump distances and an operand. The first distance
@@ -200,14 +200,20 @@ def _begin(kind: str) -> bool:
 
 def pauses(flags: int) -> bool:
     """Return True if this process's filter would pause an `open` with these flags."""
-    keeps_content = flags & _WRITING and not flags & _NOT_KEEPING
-    return _is_wide or bool(signals.has_filter and keeps_content)
+    is_reported_write = flags & _WRITING and not flags & _exempt_flags()
+    return _is_wide or bool(signals.has_filter and is_reported_write)
+
+
+def _exempt_flags() -> int:
+    """Return the flags with which an `open` for writing passes the narrow filter."""
+    return os.O_EXCL | os.O_DIRECTORY | (0 if _watched.is_overlay else os.O_TRUNC)
 
 
 def was_interrupted() -> bool:
     """Return True if a signal has ever interrupted a paused call of this process or its programs.
 
-    The kernel doesn't tell whether the call has then failed, or was restarted without harm.
+    The kernel doesn't tell whether the call has then failed, or was restarted without harm. A call
+    that the fork server has refused because it needs a plain copy of the folder counts too.
     """
     global _was_interrupted
     if signals.has_filter:
@@ -316,12 +322,14 @@ def _rule(call: Call, is_wide: bool) -> _Program:
         if is_wide:
             # Pause every `open` without O_DIRECTORY.
             return [load_flags, (_ANY_BIT, 1, 0, os.O_DIRECTORY), _NOTIFY, _ALLOW]
-        # Pause an `open` that has a flag of `_WRITING`, and none of `_NOT_KEEPING`.
-        tests = (_ANY_BIT, 2, 0, _NOT_KEEPING), (_ANY_BIT, 0, 1, _WRITING)
+        # Pause an `open` that has a flag of `_WRITING`, and no exempt one.
+        tests = (_ANY_BIT, 2, 0, _exempt_flags()), (_ANY_BIT, 0, 1, _WRITING)
         return [load_flags, *tests, _NOTIFY, _ALLOW]
-    # These calls reach a file's content without a descriptor, as `execve` and `truncate` do.
-    if call.purpose == USE:
+    # These two kinds of call reach a file's content without `open`.
+    if call.purpose == EXECUTE:
         return [_NOTIFY if is_wide else _ALLOW]
+    if call.purpose == TRUNCATE:
+        return [_NOTIFY if is_wide or _watched.is_overlay else _ALLOW]
     # The remaining calls matter only for merging a task's changes, so the script isn't paused.
     if not _watched.is_worker:
         return [_ALLOW]

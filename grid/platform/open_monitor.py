@@ -27,8 +27,8 @@ Two features save disk space, and account for most of `_Process`:
   empty. If it then writes to such a file, its stub is filled and its descriptors are redirected.
 - Overlays. `watched.root` may be an overlay mount, whose *lower* layer is `overlays.snapshot`, the
   job's initial files. Before a lower file is written, we *adopt* it: we copy it up into the
-  process's own layer, and register the copy. Renames and links need help too (see
-  `grid.platform.overlays`).
+  process's own layer, and register the copy. Renames and links are examined too, and a call that
+  the overlay would get wrong is refused (see `grid.platform.overlays`).
 
 These rules hold:
 
@@ -48,13 +48,22 @@ import os
 import select
 import socket
 from collections.abc import Callable, Container, Iterator
-from typing import Final
+from typing import Final, NoReturn
 
-from grid.platform import open_filter, open_log, paused_call, processes, stubs
+from grid.platform import open_filter, open_log, overlays, paused_call, processes, stubs
 from grid.platform.features import O_PATH, read_kernel_file
 from grid.platform.open_filter import CHECK_FLAGS, WIDE, Watched
 from grid.platform.open_log import Entry
-from grid.platform.paused_call import LINK, OPEN, PATH_BYTES_MAX, REMOVE, RENAME, USE, PausedCall
+from grid.platform.paused_call import (
+    EXECUTE,
+    LINK,
+    OPEN,
+    PATH_BYTES_MAX,
+    REMOVE,
+    RENAME,
+    TRUNCATE,
+    PausedCall,
+)
 
 FILLS_PER_CALL_MAX: Final = 100
 """A call fails if its file is still a stub after this many answers from the peer. It
@@ -67,7 +76,7 @@ COPYING_PROGRAMS: Final = ("cp", "mv", "install")
 """These programs refuse a file if `stat` and `fstat` report different inodes, so they never get a
 shared file. They are about to make a copy of the same size anyway.
 """
-_RENAME_EXCHANGE: Final = 2
+_RENAME_NOREPLACE, _RENAME_EXCHANGE = 1, 2
 _WRITING: Final = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
 
 
@@ -238,8 +247,8 @@ class _Process:
         """The number that the next call will have unless one is interrupted."""
         self.was_interrupted = False
         """True if the task's result can't be trusted, so that it must run again. Either a signal
-        has withdrawn a call, or the overlay has cost the task its working folder or has left it
-        with an outdated memory map. The process hears of all three as an interruption.
+        has withdrawn a call, or `_refuse` has failed one. The process hears of both as an
+        interruption.
         """
 
     @contextlib.contextmanager
@@ -257,8 +266,7 @@ class _Process:
     def answer(self, call: PausedCall) -> str:
         """Answer a call and return "", or leave it paused and return the path of a stub to fill."""
         is_overlay_move = self.watched.is_overlay and call.purpose in (LINK, RENAME)
-        # `USE` is a call that reaches a file's content without `open`, such as execve or truncate.
-        needs_content = self._table is not None and call.purpose in (OPEN, USE)
+        needs_content = self._table is not None and call.purpose in (OPEN, EXECUTE, TRUNCATE)
         try:
             if is_overlay_move:
                 self._rename_or_link(call)
@@ -279,8 +287,10 @@ class _Process:
             # The call could not be examined. It is resumed only if that can do no harm. A call that
             # needs content might reach a stub and read zeros. If we have merely run out of
             # descriptors, an append would succeed unlogged, and later count as an overwrite.
+            # ECANCELED comes from `_refuse`.
             error_number = getattr(error, "errno", None) or errno.EFAULT
-            if needs_content or is_overlay_move or error_number in (errno.EMFILE, errno.ENFILE):
+            must_fail = error_number in (errno.EMFILE, errno.ENFILE, errno.ECANCELED)
+            if needs_content or is_overlay_move or must_fail:
                 call.fail(error_number)
                 return ""
         call.resume()
@@ -289,40 +299,57 @@ class _Process:
     def _rename_or_link(self, call: PausedCall) -> None:
         """Answer a rename or a link in a worker whose folder is an overlay mount.
 
-        A source in the lower layer is first copied up. The kernel refuses calls that cross the
-        mount's boundary. If the other path is also below `overlays.work`, the parent of all
-        processes' folders, we carry the call out for the caller (`cross`).
+        The kernel refuses calls that cross the mount's boundary. It would allow them in a plain
+        copy if the other path is below `overlays.work`, the parent of all processes' folders.
         """
         assert self._overlays is not None
         root = self.watched.root
-        is_link = call.purpose == LINK
         source, target = paths = [*call.both_paths()]
         overlay_paths = [path for path in paths if path.startswith(f"{root}/")]
-        # inotify reports a write under only one of a file's names, so after a link the worker must
-        # scan its whole folder for changes.
-        if is_link and source in overlay_paths:
-            open_log.ask_for_scan(root)
-        if source in overlay_paths and self._overlays.is_lower(source):
-            # `prepare` adopts a file. The kernel can't rename a lower folder, so `prepare` replaces
-            # that with a new one, and a process inside it loses its working folder. Reporting an
-            # interruption makes the task run again in a plain copy.
-            for pid in (call.pid, self.watched.pid):
-                folder = os.readlink(f"/proc/{pid}/cwd")
-                self.was_interrupted |= f"{folder}/".startswith(f"{source}/")
-            self._overlays.prepare(source)
-        # `options` has the flags of renameat2 or linkat. An exchange moves the target too.
-        if target in overlay_paths and call.options & _RENAME_EXCHANGE:
-            self._overlays.prepare(target)
-        crosses_mount = len(overlay_paths) == 1 and all(
-            path.startswith(self._overlays.work) for path in paths
-        )
-        # `cross` overwrites an existing target, which is right only for a rename without flags. In
-        # the other cases the call goes to the kernel, which refuses it.
-        if crosses_mount and not ((is_link or call.options) and os.path.lexists(target)):
-            self._overlays.cross(root, source, target, is_link)
-            call.fail(0)  # Error number 0 reports success.
-        else:
+        if not overlay_paths or not all(path.startswith(self._overlays.work) for path in paths):
             call.resume()
+            return
+        crosses_mount = len(overlay_paths) == 1
+        if call.purpose == LINK:
+            # A source that was opened with O_TMPFILE has no name yet, and no origin.
+            if crosses_mount or (os.path.lexists(source) and self._overlays.has_origin(source)):
+                self._refuse()
+            # inotify reports a write under only one of a file's names, so after a link the worker
+            # must scan its whole folder for changes.
+            open_log.ask_for_scan(root)
+            call.resume()
+            return
+        # `options` has the flags of renameat2. An exchange moves the target too.
+        is_exchange = call.options & _RENAME_EXCHANGE
+        if call.options & _RENAME_NOREPLACE and os.path.lexists(target):
+            raise OSError(errno.EEXIST, os.strerror(errno.EEXIST))
+        for path in overlay_paths:
+            if (path == source or is_exchange) and os.path.lexists(path):
+                self._adopt(path)
+        if not crosses_mount:
+            call.resume()
+        elif is_exchange or overlays.has_hard_links(source) or self._is_in_use(source):
+            self._refuse()
+        else:
+            self._overlays.cross(root, source, target)
+            call.fail(0)  # Error number 0 reports success.
+
+    def _adopt(self, path: str) -> None:
+        """Adopt an existing file that is about to be written or renamed, or refuse that call."""
+        if self._overlays and self._overlays.is_lower(path):
+            if os.path.isdir(path) or self._is_in_use(path):
+                self._refuse()
+            self._overlays.adopt(path)
+
+    def _refuse(self) -> NoReturn:
+        """Have the task run again in a plain copy of the folder, and raise OSError for its call.
+
+        The call must fail, because the task could do harm with a wrong view of its files before its
+        worker exits. Most tasks also end sooner that way.
+        """
+        self.was_interrupted = True
+        os.close(os.open(overlays.refused_path(self.watched.root), os.O_CREAT, 0o600))
+        raise OSError(errno.ECANCELED, os.strerror(errno.ECANCELED))
 
     def _log_call(self, call: PausedCall, file: int, path: str, missing_suffix: str) -> None:
         """Log how a call uses a file in the process's folder, and adopt a lower file for a write.
@@ -343,11 +370,9 @@ class _Process:
         # These entries say whether a write appends to the file or keeps its content.
         for kind in open_log.kinds_of_open(call.flags, size):
             self._log_once(Entry(kind, name, size))
-        is_write = call.flags & _WRITING and os.path.isfile(path)
-        if self._overlays and is_write and self._overlays.is_lower(path):
-            # A descriptor follows a file into an overlay's upper layer, but a memory map doesn't.
-            self.was_interrupted |= self._is_mapped(path, call.pid)
-            self._overlays.adopt(path)
+        is_write = call.flags & _WRITING or call.purpose == TRUNCATE
+        if is_write and os.path.isfile(path):
+            self._adopt(path)
 
     def _name(self, path: str) -> str:
         """Return a path relative to the process's copy of the job's folder."""
@@ -487,24 +512,44 @@ class _Process:
             with open(path, "rb", buffering=0) as file:
                 file.seek(int(offset))
                 call.replace(number, file.fileno(), int(flags, 8))
-        is_mapped = self._is_mapped(call.outdates, call.pid)
-        if is_mapped or _descriptors(self.watched.pid, call.outdates):
+        if self._is_in_use(call.outdates):
             self._log_once(Entry(open_log.STALE, self._name(path)))
 
-    def _is_mapped(self, path: str, caller: int) -> bool:
-        """Return True if the caller, or the process that this object watches, has mapped a file."""
-        tables = (read_kernel_file(f"/proc/{pid}/maps") for pid in (caller, self.watched.pid))
-        return os.fsencode(f"{path}\n") in b"".join(tables).replace(b" (deleted)", b"")
+    def _is_in_use(self, path: str) -> bool:
+        """Return True if the watched process or one of its programs holds anything at or below
+        `path`, as a descriptor, a memory map or its working folder.
+        """
+        mentions = [os.fsencode(path + end) for end in ("/", "\n", " (deleted)\n")]
+        for pid in filter(str.isdigit, os.listdir("/proc")):
+            # The watched process has marked itself and its descendants with its id.
+            if self.watched.pid in (int(pid), processes.mark_of(int(pid))):
+                links = "".join(f"{target}\n" for target in _open_paths(int(pid)).values())
+                # The kernel escapes a newline in a mapped file's name.
+                maps = read_kernel_file(f"/proc/{pid}/maps").replace(b"\\012", b"\n")
+                if any(each in os.fsencode(links) + maps for each in mentions):
+                    return True
+        return False
+
+
+def _open_paths(pid: int) -> dict[str, str]:
+    """Return the paths of a process's descriptors and working folder, under keys such as "fd/3"
+    and "cwd". A process that has ended has none.
+    """
+    paths = {}
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
+        for link in ("cwd", *(f"fd/{number}" for number in os.listdir(f"/proc/{pid}/fd"))):
+            with contextlib.suppress(OSError):
+                paths[link] = os.readlink(f"/proc/{pid}/{link}")
+    return paths
 
 
 def _descriptors(pid: int, path: str) -> list[int]:
-    """Return the descriptors by which a process has a file open."""
-    numbers = []
-    for number in os.listdir(f"/proc/{pid}/fd"):
-        with contextlib.suppress(OSError):
-            if os.readlink(f"/proc/{pid}/fd/{number}").removesuffix(" (deleted)") == path:
-                numbers.append(int(number))
-    return numbers
+    """Return the descriptors by which a process has a regular file open."""
+    return [
+        int(link.removeprefix("fd/"))
+        for link, target in _open_paths(pid).items()
+        if target.removesuffix(" (deleted)") == path
+    ]
 
 
 def _only_reads(call: PausedCall) -> bool:

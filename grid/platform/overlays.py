@@ -9,28 +9,30 @@ before its first change. The file a.csv of the worker with the folder W thus has
     WORKSPACE/code/a.csv      in the lower layer (`Overlays._lower`)
     /grid-work/W/a.csv        in the upper layer, once it is copied up (`Overlays.upper`)
 
-An overlay that an ordinary user has mounted differs from a plain folder in three ways:
+An overlay that an ordinary user has mounted differs from a plain folder. The worker's seccomp
+filter therefore pauses each rename, link and write, and passes it to the fork server (the process
+that starts the workers). That process makes up for two differences:
 
-- It refuses to rename a folder of the lower layer.
-- It is a mount of its own, so nothing can be renamed or linked between it and `TMPDIR`.
 - A copied-up file has a new file handle. `stubs.Table` recognizes stubs (sparse placeholders for
   files that were not downloaded yet) by their handles, so it would take the copy's zeros for
-  content.
-
-The worker's seccomp filter therefore pauses each rename and link, and passes it to the fork server
-(the process that starts the workers). That process makes up for the three differences in turn:
-
-- `prepare` rebuilds a lower folder in the upper layer, where it can be renamed.
-- `cross` carries out a rename or link between the two mounts.
-- `adopt` copies a file up and reports the copy, so that a stub is recognized by its new handle too.
+  content. `adopt` copies a file up and reports the copy, so that its new handle is known too.
+- The overlay is a mount of its own, so nothing can be renamed between it and `TMPDIR`. `cross`
+  carries out such a rename.
 
 The kernel also copies files up without a paused call, as for `chmod`. Such a copy is *unadopted*.
 It still has its original name, by which we find the lower file and treat the two as one. The copy
 must therefore be adopted before it gets another name.
 
-Two differences can't be hidden: a memory map keeps showing the lower file after a write, and a
-process loses its working folder if that is rebuilt. The fork server reports both as interruptions,
-so the task runs again in a plain copy (see `grid.api.session.interruptions`).
+The other differences are not hidden. The fork server refuses each call that would reveal one, and
+the task runs again in a plain copy (see `grid.api.session.interruptions`):
+
+- A folder of the lower layer can't be renamed.
+- A new hard link to a file from the lower layer reports another inode number than the file. `cp`
+  and `shutil.copyfile` would then copy the file onto itself, and so empty it.
+- A file reports another device outside the mount than inside. One that crosses the boundary would
+  not match its other names, nor the descriptors and locks that processes already have.
+- A memory map of a lower file misses all writes. So does a map that is made after the copy-up, from
+  a descriptor that was opened before it.
 
 The kernel caches names, so a name that a program may have looked up is changed only through the
 mount, and never in the upper layer directly.
@@ -81,6 +83,11 @@ class Overlays:
         upper = self.upper(path)
         return not os.path.lexists(upper) or is_unadopted(upper)
 
+    def has_origin(self, path: str) -> bool:
+        """Return True if an existing file comes from the lower layer, even under another name."""
+        upper = self.upper(path)
+        return not os.path.lexists(upper) or _ORIGIN in os.listxattr(upper, follow_symlinks=False)  # type: ignore[attr-defined, unused-ignore]
+
     def is_original(self, path: str) -> bool:
         """Return True if `path` is the lower file of that name or its copy, even an edited one.
 
@@ -114,31 +121,8 @@ class Overlays:
                 if os.path.lexists(path) and not os.path.lexists(self.upper(path)):
                     os.chown(path, -1, -1)
 
-    def prepare(self, path: str) -> None:
-        """Make it safe to rename or link the file or folder at `path`, if there is one.
-
-        A lower folder can't be renamed, so it is rebuilt in the upper layer under the same name.
-        """
-        if os.path.isfile(path):
-            self.adopt(path)
-        elif os.path.isdir(path) and self.is_lower(path):
-            self._move(path, rebuilt := _unused_name(os.path.dirname(path)))
-            os.rename(rebuilt, path)
-
-    def _move(self, source: str, target: str) -> None:
-        """Move a lower folder's entries into the new folder `target`, and remove the former."""
-        status = os.stat(source)
-        os.mkdir(target)
-        os.chmod(source, 0o700)
-        for name in os.listdir(source):
-            self.prepare(f"{source}/{name}")
-            os.rename(f"{source}/{name}", f"{target}/{name}")
-        os.rmdir(source)
-        os.chmod(target, status.st_mode)
-        os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns))
-
-    def cross(self, root: str, source: str, target: str, is_link: bool) -> None:
-        """Rename or link a file into or out of the overlay at `root`, and keep its inode.
+    def cross(self, root: str, source: str, target: str) -> None:
+        """Rename a file or a folder into or out of the overlay at `root`, and keep its inode.
 
         The kernel refuses to do that across mounts. The file therefore passes through a temporary
         folder that has two paths: one in the overlay, and one below `UPPER`. It arrives by the
@@ -147,7 +131,7 @@ class Overlays:
         The end outside the overlay must lie in `work` too. `upper` then gives a second path of that
         same file, on the mount of `UPPER`.
         """
-        os.mkdir(folder := _unused_name(root))
+        os.mkdir(folder := f"{root}/.grid-{os.urandom(8).hex()}")
         arrival = departure = f"{folder}/entry"
         if source.startswith(f"{root}/"):
             # The file leaves the overlay. The second step takes place below `UPPER`.
@@ -158,14 +142,11 @@ class Overlays:
             source = self.upper(source)
             arrival = self.upper(arrival)
         try:
-            (os.link if is_link else os.rename)(source, arrival)
+            os.rename(source, arrival)
             os.rename(departure, target)
         except OSError:
             with contextlib.suppress(FileNotFoundError):
-                # Undo the first step. After a link, both names are the same file, so this rename
-                # does nothing, and the unlink removes the extra name.
                 os.rename(arrival, source)
-                os.unlink(arrival)
             raise
         finally:
             os.rmdir(folder)
@@ -177,5 +158,17 @@ def is_unadopted(upper: str) -> bool:
     return _ORIGIN in names and _ADOPTED not in names
 
 
-def _unused_name(folder: str) -> str:
-    return f"{folder}/.grid-{os.urandom(8).hex()}"
+def has_hard_links(path: str) -> bool:
+    """Return True if a file at or below `path` has several names. Raises OSError."""
+    if os.path.islink(path) or not os.path.isdir(path):
+        return os.lstat(path).st_nlink > 1
+    files = (f"{folder}/{name}" for folder, _, names in os.walk(path) for name in names)
+    return any(map(has_hard_links, files))
+
+
+def refused_path(root: str) -> str:
+    """Return the path of the file that says that a task of the job has needed a plain copy.
+
+    `root` is any worker's folder. While the file exists, this machine starts no task in an overlay.
+    """
+    return f"{os.path.dirname(root)}/.overlay-refused"

@@ -29,10 +29,9 @@ from grid.platform.features import O_PATH
 PATH_BYTES_MAX: Final = 4096
 LINKS_MAX: Final = 40
 """The number of symbolic links that the kernel follows in one path."""
-OPEN, USE, REMOVE, LINK, RENAME = "open", "use", "remove", "link", "rename"
-"""The purposes of calls: to open a file, to reach its content without a descriptor (execve,
-truncate, creat), to remove it, to give it a second name, and to rename it.
-"""
+OPEN, EXECUTE, TRUNCATE = "open", "execute", "truncate"
+REMOVE, LINK, RENAME = "remove", "link", "rename"
+"""The purposes of calls. `TRUNCATE` stands for both truncate(2) and creat(2)."""
 
 
 class Call(NamedTuple):
@@ -65,12 +64,12 @@ ABI: Final = {
         2: Call(OPEN), 257: Call(OPEN, 1), 87: Call(REMOVE), 263: Call(REMOVE, 1),
         86: Call(LINK), 265: Call(LINK, 1, has_options=True),
         82: Call(RENAME), 264: Call(RENAME, 1), 316: Call(RENAME, 1, has_options=True),
-        59: Call(USE), 76: Call(USE), 85: Call(USE), 322: Call(USE, 1),
+        59: Call(EXECUTE), 76: Call(TRUNCATE), 85: Call(TRUNCATE), 322: Call(EXECUTE, 1),
     }),
     "aarch64": Abi(0xC00000B7, 277, {
         56: Call(OPEN, 1), 35: Call(REMOVE, 1), 37: Call(LINK, 1, has_options=True),
         38: Call(RENAME, 1), 276: Call(RENAME, 1, has_options=True),
-        221: Call(USE), 45: Call(USE), 281: Call(USE, 1),
+        221: Call(EXECUTE), 45: Call(TRUNCATE), 281: Call(EXECUTE, 1),
     }),
 }.get(os.uname().machine)
 # fmt: on

@@ -151,7 +151,9 @@ def _publish(
         given = call.argument(0, "path", "." if action is Action.LIST else None)
     path = "" if action is Action.START else _absolute(call, given)
     event = Event(call, given, path, flags if isinstance(flags, int) else 0)
-    may_pause = action in _PAUSABLE_ACTIONS and open_filter.pauses(event.flags)
+    # A truncation is paused wherever an open with the mode "w" is.
+    paused_flags = _MODE_FLAGS["w"] if action is Action.TRUNCATE else event.flags
+    may_pause = action in _PAUSABLE_ACTIONS and open_filter.pauses(paused_flags)
     if may_pause and not _is_pipe(event.path):
         call.context = signals.delayed()
     for handler in before:

@@ -49,7 +49,7 @@ _USED: Final = object()
 
 
 class OutdatedWorkerError(Exception):
-    """A function needs the job's own modules in a state that this process can't restore."""
+    """A function needs the job's own modules or folder in a state that this process can't give."""
 
 
 class LoadedFunction:

@@ -46,7 +46,7 @@ from grid.api.folders import folder, opens, outside_writes, touches
 from grid.api.folders.effects import TaskEffects
 from grid.api.pickling import main_module
 from grid.api.ref_cache import cache
-from grid.api.session import current, initializers, refusals, task_output
+from grid.api.session import current, initializers, interruptions, refusals, task_output
 from grid.api.session.seeds import stage_seed, task_seed
 from grid.api.session.session import Session
 from grid.api.session.setups import SETUPS
@@ -229,9 +229,12 @@ class TaskLoop:
         cache.checks_late = run.checks_late
         # 1. Load the function.
         try:
+            # A task that was refused in one overlay would otherwise try each of the others in turn.
+            if interruptions.needs_plain_copy(self.session):
+                raise OutdatedWorkerError
             loaded = self._load(run)
         except OutdatedWorkerError:
-            # The function needs the job's modules in a state that only a new worker can give it.
+            # Only a new worker can give the function the job's modules or folder as it needs them.
             self.session.channel.send(wire.Outdated())
             self._flush_and_exit()
         except BaseException as error:

@@ -26,9 +26,9 @@ SCRIPT: Final = Path(__file__).with_name("mount_overlay.py")
 
 async def mount(bwrap: int, setup: wire.Setup) -> None:
     """Try to mount the folder of a worker that is about to start below the process `bwrap`."""
-    # An overlay acts like a plain folder only if the fork server intercepts the worker's renames
-    # and links. That needs support for stubs (`placeholders`), and is switched off once a signal
-    # has interrupted such a call.
+    # An overlay acts like a plain folder only if the fork server intercepts the worker's renames,
+    # links and writes. That needs support for stubs (`placeholders`), and is switched off once a
+    # signal has interrupted such a call.
     if not setup.placeholders or os.access(open_log.interrupted_path(setup.code), os.F_OK):
         return
     with suppress(OSError, trees.TooDeepError):

@@ -17,7 +17,7 @@ pytestmark = [
     pytest.mark.skipif(KERNEL_VERSION < (5, 11), reason="only root can mount an overlay"),
 ]
 PRELUDE = """
-import mmap, os, resource, sys, tempfile, grid
+import ctypes, fcntl, mmap, os, resource, shutil, subprocess, sys, tempfile, grid
 
 def read(path):
     with open(path) as file:
@@ -62,37 +62,44 @@ DIFFERENCES = """
 def check_sharing():
     if "serially" not in sys.argv:
         assert os.stat(".").st_dev != os.stat(tempfile.gettempdir()).st_dev
-    return os.stat("data/a").st_nlink
+    return os.stat("data/h").st_nlink
 
 def archive():
     return os.system("tar cf a.tar data/deep && rm -r data/deep")
 
-def rename_folder():
-    os.rename("data/inner", "moved")
-    return read("moved/i")
+def rename_own_folder():
+    os.mkdir("own")
+    os.rename("data/inner/i", "own/i")
+    os.rmdir("data/inner")
+    folder = os.open("own", os.O_RDONLY)
+    os.rename("own", "moved")
+    return read("moved/i"), os.listdir(folder)
+
+def link_own_file():
+    with open("first", "w"):
+        os.link("first", "second")
+    is_same = os.path.samefile("first", "second")
+    os.remove("second")
+    return is_same
 
 def use_temporary_folder():
-    with tempfile.TemporaryDirectory() as folder, open(f"{folder}/new", "w") as file:
+    with tempfile.TemporaryDirectory() as folder:
+        with open(f"{folder}/new", "w") as file:
+            file.write("written before the rename")
         os.replace(file.name, "data/a")
-        file.write("written after the rename")
         os.rename("data/b", f"{folder}/b")
-        os.link("data/c", f"{folder}/c")
+        os.mkdir(f"{folder}/built")
+        os.rename("data/c", f"{folder}/built/c")
+        os.rename(f"{folder}/built", "built")
         try:
             os.rename(f"{folder}/b", "data")
         except IsADirectoryError:
-            return read(f"{folder}/b"), read(f"{folder}/c")
+            return read(f"{folder}/b"), read("built/c")
 
 def change_mode_first():
     os.chmod("data/d", 0o400)
     os.rename("data/d", "data/e")
     return read("data/e")
-
-def write_beside_reader():
-    with open("data/ballast", "rb", 0) as reader:
-        reader.seek(0, os.SEEK_END)
-        with open("data/ballast", "a") as file:
-            file.write("more")
-        return reader.read()
 
 def edit_keeping_time():
     before = os.stat("data/f")
@@ -104,8 +111,8 @@ def show():
     return [(name, read(f"data/{name}")[-30:]) for name in sorted(os.listdir("data"))]
 
 for task in (
-    check_sharing, archive, rename_folder, use_temporary_folder, change_mode_first,
-    write_beside_reader, edit_keeping_time, show,
+    check_sharing, archive, rename_own_folder, link_own_file, use_temporary_folder,
+    change_mode_first, edit_keeping_time, show, check_sharing,
 ):
     print(run(task))
 print(show(), os.listdir("moved"))
@@ -118,27 +125,146 @@ def test_renames_links_and_edits_work_as_in_a_plain_folder(peer):
     assert "runs again" not in acts_as_at_home(peer, DIFFERENCES).err
 
 
-MAPPED = """
+HELPERS = """
+libc = ctypes.CDLL(None)
+
+def sh(command):
+    done = subprocess.run(command, shell=True, capture_output=True, text=True)
+    return done.returncode, done.stdout
+
+def mapping(path):
+    "Map a file as C code does, which keeps no descriptor."
+    libc.mmap.restype = ctypes.c_void_p
+    with open(path) as file:
+        address = libc.mmap(None, 9, mmap.PROT_READ, mmap.MAP_SHARED, file.fileno(), None)
+    return (ctypes.c_char * 9).from_address(address)
+
+def write(path, mode):
+    with open(path, mode) as file:
+        file.write("other words")
+
 def task():
-    with open("data/a") as reader, open("data/b") as other:
-        mapped = mmap.mmap(reader.fileno(), 0, access=mmap.ACCESS_READ)
-        with open("data/a", "r+") as file:
-            file.write(other.read())
+    with tempfile.TemporaryDirectory() as temporary:
+"""
+MISLEADING = {
+    "link": """
+        os.link("data/a", "staged")
+        try:
+            shutil.copyfile("data/a", "staged")
+        except shutil.SameFileError:
+            return read("data/a"), os.remove("staged")
+    """,
+    "link after a rename": """
+        return sh("mv data/a moved; cp -l moved staged; cp moved staged; cat moved; rm staged")
+    """,
+    "link out": """
+        return sh(f"ln data/a {temporary}; [ data/a -ef {temporary}/a ]")
+    """,
+    "link of an unnamed file": """
+        file = os.open(temporary, os.O_TMPFILE | os.O_RDWR)
+        os.link(f"/proc/self/fd/{file}", "named", src_dir_fd=file)
+        return os.path.samefile(file, "named")
+    """,
+    "linked file moves in": """
+        sh(f"cd {temporary}; mkdir out; echo 1 > kept; ln kept out")
+        os.rename(f"{temporary}/out", "out")
+        return os.path.samefile("out/kept", f"{temporary}/kept")
+    """,
+    "locked file moves in": """
+        with open(f"{temporary}/lock", "w") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            os.rename(file.name, "lock")
+            return sh("flock -n lock true")
+    """,
+    "open folder": """
+        folder = os.open("data/deep/er", os.O_RDONLY)
+        os.rename("data/deep", "moved")
+        return os.listdir(folder)
+    """,
+    "working folder of a program": """
+        return sh("cd data/inner; (cd ../..; mv data/inner moved); cat i")
+    """,
+    "map and edit": """
+        mapped = mapping("data/a")
+        write("data/a", "r+")
         return mapped[:]
-print(run(task))
+    """,
+    "map and overwrite": """
+        mapped = mapping("data/a")
+        sh("echo other words > data/a")
+        return mapped[:]
+    """,
+    "map and truncation": """
+        mapped = mapping("data/a")
+        os.truncate("data/a", 3)
+        return mapped[:]
+    """,
+    "map and rename": """
+        mapped = mapping("data/a")
+        os.rename("data/a", "moved")
+        write("moved", "r+")
+        return mapped[:]
+    """,
+    "map after the write": """
+        with open("data/a") as file:
+            write("data/a", "r+")
+            return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)[:]
+    """,
+}
+
+
+@pytest.mark.parametrize("two", ["sandbox"], indirect=True)
+@pytest.mark.parametrize("name", MISLEADING)
+def test_a_task_that_an_overlay_would_mislead_gets_the_right_result(peer, name):
+    done = acts_as_at_home(peer, f"{HELPERS}{MISLEADING[name]}\nprint(run(task))")
+    assert "a signal" not in done.err
+    for path in (peer.folder / "data").glob("?"):
+        assert path.stat().st_size
+
+
+STAGING = """
+import time
+def has_overlay():
+    return os.stat(".").st_dev != os.stat(tempfile.gettempdir()).st_dev
+
+def wait_for_sibling(number):
+    os.mkdir(f"{tempfile.gettempdir()}/started-{number}")
+    while len(os.listdir(tempfile.gettempdir())) < 2:
+        time.sleep(0.05)
+    return has_overlay()
+
+def stage():
+    os.link("data/a", "staged")
+    os.remove("staged")
+    from grid.platform import open_filter
+    return has_overlay(), open_filter.pauses(os.O_WRONLY | os.O_APPEND)
+
+far = grid.options(tags=["far"])
+print(*far.map(wait_for_sibling, range(2)), *far.submit(stage).result())
 """
-STRANDED = """
+
+
+@pytest.mark.parametrize("two", ["sandbox"], indirect=True)
+def test_a_refused_task_runs_again_only_once_and_keeps_the_filter(peer):
+    runs(done := peer.job(PRELUDE + STAGING, "--file", "data"), "True True False True\n")
+    assert done.err.count("needs a plain copy") == 1, done.err
+
+
+CACHED = """
 def task():
-    os.chdir("data")
-    os.rename("../data", "../moved")
-    return read("a")
+    if not hasattr(os, "reader"):
+        os.reader = open("data/a")
+    return read("data/a")
+print(run(task))
+with open("data/a", "a") as file:
+    file.write(" and more")
 print(run(task))
 """
 
 
-@pytest.mark.parametrize("script", [MAPPED, STRANDED], ids=["map", "working folder"])
-def test_a_task_that_an_overlay_would_mislead_gets_the_right_result(peer, script):
-    acts_as_at_home(peer, script)
+@pytest.mark.parametrize("two", ["sandbox"], indirect=True)
+def test_a_file_that_an_earlier_task_has_left_open_gets_the_scripts_change(peer):
+    acts_as_at_home(peer, CACHED)
 
 
 EXHAUSTED = """
