@@ -278,9 +278,8 @@ class Guard:
         """Yield the checks of one task's arguments, with their present state as the baseline."""
         yield from self._hidden_state_checks(item)
         # A submitted call's item ends with a dictionary of its keyword arguments.
-        match item:
-            case tuple([*_, dict(keywords)]):
-                item = *item, *keywords.values()
+        if type(item) is tuple and item and issubclass(type(item[-1]), dict):
+            item = *item, *dict.values(item[-1])
         for part in flattened(item):
             if view := self._argument_views.get(sort_of(part)):
                 yield _Check(view.watch(lambda part=part: part), thing=part)  # type: ignore[misc]

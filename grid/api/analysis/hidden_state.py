@@ -32,6 +32,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from grid.api.analysis.kinds import ITEMS_MAX, is_from_library, parts_of
+from grid.api.analysis.stored import items_of
 from grid.api.analysis.ways import CALLED, LENGTH, METHOD, SENT, STORED
 from grid.api.call_types import Args
 
@@ -210,7 +211,7 @@ def _repeated_objects(source: Any) -> list[Any]:
     values = [*map(frame.f_globals.get, code.co_names), *map(frame.f_locals.get, code.co_freevars)]
     # Collections are left out: `(rngs[i] for i in ...)` gives each item another generator, whereas
     # `((rng, i) for i in ...)` gives them all the same.
-    return [value for value in values if not isinstance(value, list | tuple | dict)]
+    return [value for value in values if not issubclass(type(value), list | tuple | dict)]
 
 
 def _generators_in_several_items(argument_parts: list[Any], inputs: Args) -> set[int]:
@@ -224,7 +225,8 @@ def _generators_in_several_items(argument_parts: list[Any], inputs: Args) -> set
     )
     for source in (*inputs, *itertools.chain(*iterator_sources)):
         seen_ids.clear()
-        for item in source[:ITEMS_MAX] if isinstance(source, list | tuple) else ():
+        items = items_of(source) if issubclass(type(source), list | tuple) else ()
+        for item in itertools.islice(items, ITEMS_MAX):
             ids_in_item = _generator_ids(holders_in(item))
             shared_ids |= seen_ids & ids_in_item
             seen_ids |= ids_in_item

@@ -22,6 +22,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from types import MethodWrapperType, SimpleNamespace
 from typing import Any, Final
 
+from grid.api.analysis.stored import items_of
 from grid.api.analysis.uses import is_own
 from grid.api.cache_names import is_cache_name
 from grid.api.errors import type_name
@@ -81,10 +82,8 @@ def parts_of(value: Any, attributes: bool = True, libraries: bool = False) -> li
             if libraries and kind.__dictoffset__ and not is_service(kind):
                 limit = LIBRARY_SEARCHED_MAX
                 pending += vars(part).values() if len(pending) < limit else ()
-        elif issubclass(kind, dict):
-            children = dict.values(part)
-        elif issubclass(kind, tuple) or kind in (list, deque):
-            children = part
+        elif issubclass(kind, dict | tuple) or kind in (list, deque):
+            children = items_of(part)
         elif kind.__module__ in ("builtins", "itertools") and hasattr(kind, "__next__"):
             children = gc.get_referents(part)
         elif attributes and kind.__dictoffset__ and (kind is SimpleNamespace or is_own(kind)):
@@ -147,20 +146,20 @@ def is_service(kind: Any) -> bool:
 
 def is_cache(name: str, value: object) -> bool:
     """Return True for a mapping that is named as a cache. A counter of its hits is no cache."""
-    return is_cache_name(name) and isinstance(value, Mapping)
+    return is_cache_name(name) and issubclass(type(value), Mapping)
 
 
 def is_iterator(value: Any) -> bool:
     """Return True for a built-in iterator, or a method of one such as `count().__next__`."""
-    kind = type(value.__self__ if isinstance(value, MethodWrapperType) else value)
+    kind = type(value.__self__ if type(value) is MethodWrapperType else value)
     return kind.__module__ in ("builtins", "itertools") and hasattr(kind, "__next__")
 
 
 def flattened(value: Any) -> Iterator[Any]:
     """Yield a value and, if it is a tuple, all of its items recursively."""
     yield value
-    if isinstance(value, tuple):
-        for part in value:
+    if issubclass(type(value), tuple):
+        for part in items_of(value):
             yield from flattened(part)
 
 

@@ -158,7 +158,13 @@ class Later:
         for name, value in variables.items():
             if paths := reads.get(name):
                 self.roots.append((value, paths))
-            if type(value).__module__ != "builtins" and is_user_code(type(value).__module__):
+            # Asking an object with only slots for its `__dict__` would run its `__getattr__`.
+            kind = type(value)
+            if (
+                kind.__module__ != "builtins"
+                and is_user_code(kind.__module__)
+                and kind.__dictoffset__
+            ):
                 for attribute, part in list(getattr(value, "__dict__", {}).items()):
                     if ATTRIBUTE in self.names.get(attribute, ()):
                         self.roots.append((part, self.paths[f".{attribute}"]))

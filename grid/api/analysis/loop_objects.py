@@ -46,7 +46,8 @@ from cloudpickle import cloudpickle
 
 from grid.api.analysis import kinds
 from grid.api.analysis.budget import Budget
-from grid.api.analysis.snapshots import attributes_of, snapshot
+from grid.api.analysis.snapshots import snapshot
+from grid.api.analysis.stored import attributes_of
 from grid.api.analysis.uses import is_own
 from grid.api.analysis.visible_changes import Original, View
 from grid.api.pickling.definitions import SCALARS

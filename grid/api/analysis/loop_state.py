@@ -77,7 +77,7 @@ from grid.api.analysis.loop_objects import (
     shares,
 )
 from grid.api.analysis.loop_source import LoopSource, Path, Use, named, uses, words
-from grid.api.analysis.snapshots import attributes_of
+from grid.api.analysis.stored import attributes_of
 from grid.api.analysis.uses import is_own
 from grid.api.pickling.definitions import CODE_TYPES, SCALARS
 from grid.api.pickling.lazy_imports import LazyImport, peek

@@ -72,6 +72,7 @@ from grid.api.analysis.kinds import (
     sort_of,
 )
 from grid.api.analysis.snapshots import DEFINED, parts_at
+from grid.api.analysis.stored import container_base, is_computed, items_of
 from grid.api.analysis.unknown import warning_on_failure
 from grid.api.analysis.uses import ARGUMENT, Uses, plain, uses_of
 from grid.api.analysis.ways import (
@@ -199,7 +200,7 @@ def _plan_checks(
     values = {
         name: value
         for name, get in uses.values.items()
-        if not isinstance(value := get(), _CONSTANT)
+        if not issubclass(type(value := get()), _CONSTANT)
     }
     argument_parts = parts_of(given)
     # Most calls have only constants, and inputs that hold only scalars. `parts_of` omits scalars,
@@ -441,16 +442,19 @@ def _input_collections(given: Iterable[Any]) -> Iterator[Any]:
     """
     queue = list(given)
     for candidate in queue:
-        if isinstance(candidate, dict | list | tuple) or (
-            isinstance(candidate, Sized) and type(candidate).__module__ in COMPARED_MODULES
+        kind = type(candidate)
+        if issubclass(kind, dict | list | tuple) or (
+            issubclass(kind, Sized) and kind.__module__ in COMPARED_MODULES
         ):
             yield candidate
             # `zip` keeps its iterators in a tuple.
             if type(candidate) is tuple:
-                queue += [part for part in candidate[:SOURCES_MAX] if isinstance(part, Iterator)]
+                queue += [
+                    part for part in candidate[:SOURCES_MAX] if issubclass(type(part), Iterator)
+                ]
         elif (
-            isinstance(candidate, Iterable)
-            and not isinstance(candidate, DEFINED)
+            issubclass(kind, Iterable)
+            and not issubclass(kind, DEFINED)
             and len(queue) < SOURCES_MAX
         ):
             # The garbage collector lists the objects that a wrapper holds without running it.
@@ -461,7 +465,8 @@ def _first_item(collection: Any) -> Any:
     """Return the first item of a collection or the first value of a dictionary. Return None if it
     is empty.
     """
-    return next(iter(collection.values() if isinstance(collection, dict) else collection), None)
+    kind: Any = type(collection)
+    return next(iter(items_of(collection) if container_base(kind) else collection), None)
 
 
 def _is_mutable(value: Any) -> bool:
@@ -471,7 +476,7 @@ def _is_mutable(value: Any) -> bool:
     kind = type(value)
     # NumPy's scalars have the shape ().
     # The class is asked first, because a proxy's `__getattr__` may raise anything.
-    is_scalar = hasattr(kind, "shape") and getattr(value, "shape", None) == ()
-    if is_scalar or isinstance(value, _CONSTANT):
+    has_shape = hasattr(kind, "shape") and not is_computed(kind, "shape")
+    if (has_shape and getattr(value, "shape", None) == ()) or issubclass(kind, _CONSTANT):
         return False
     return is_from_pandas(kind) or is_compared_by_content(kind)

@@ -11,12 +11,15 @@ value, followed by the *way* in which the end is used. `len(x["rows"])` has `("[
 For example, if the script reads only `config["rate"]`, the view ignores a task's change of
 `config["tmp"]`. In this module, a *frame* is a pandas object, and a *record* is an object that
 consists of its attributes, such as an instance of the user's dataclass.
+
+Filling a `cached_property` is no change, because the script would compute the same value. One that
+was already filled at the baseline is an ordinary attribute: the script would have seen a task
+replace its value, or append to it. A view never loads what an object loads on demand (`stored.py`).
 """
 
 from __future__ import annotations
 
-import contextlib
-import copyreg
+import dis
 import functools
 import io
 import pickle
@@ -24,10 +27,19 @@ import sys
 import types
 import zlib
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Iterable, Sized
+from collections.abc import Callable, Collection, Iterable
 from typing import Any, Final, NamedTuple
 
 from grid.api.analysis.kinds import is_compared_by_content, is_from_pandas
+from grid.api.analysis.stored import (
+    attributes_of,
+    container_base,
+    fills_itself,
+    has_stored_length,
+    is_cached_property,
+    is_computed,
+    items_of,
+)
 from grid.api.analysis.uses import is_own
 from grid.api.analysis.ways import ANY, CALLS, ITEMS, LENGTH, SENT, TEXT, VALUE, WHOLE, Path
 from grid.api.pickling.fingerprint import Policy, by_address, dump
@@ -35,6 +47,13 @@ from grid.api.pickling.main_module import Namespace
 
 DEFINED: Final = (type, types.ModuleType, types.FunctionType, types.MethodType)
 """The types of definitions, which are compared by identity."""
+_EMPTY_BY_DEFAULT: Final = (dict, float, int, list, set)
+_RETURNS_CONSTANT: Final = (
+    ["LOAD_CONST", "RETURN_VALUE"],
+    ["RETURN_CONST"],
+    ["LOAD_SMALL_INT", "RETURN_VALUE"],
+)
+"""The instructions of `lambda: 1`, in the various versions of Python."""
 
 
 class Snapshot(NamedTuple):
@@ -61,7 +80,8 @@ def snapshot(
     """Return a snapshot of a value.
 
     Functions, classes, most library objects and the objects in `opaque` are recorded only by their
-    address. If `visible` is given, it takes a record and returns the attributes to include.
+    address. If `visible` is given, it takes a record or one of the user's containers, and returns
+    the attributes to include.
     """
     # The value is pickled in two passes. During the first, `reduce` sets aside here what belongs in
     # `Snapshot.frames`. The second pickles this list.
@@ -76,8 +96,7 @@ def snapshot(
         """
         kind: Any = type(obj)
         # Merely reading a missing key adds an empty entry, so only `Snapshot.frames` counts those.
-        empty_by_default = dict, float, int, list, set
-        if kind is defaultdict and (factory := obj.default_factory) in empty_by_default:
+        if kind is defaultdict and (factory := obj.default_factory) in _EMPTY_BY_DEFAULT:
             frame_contents.append(len(obj))
             filled_items = (
                 (key, entry) for key, entry in obj.items() if type(entry) is not factory or entry
@@ -85,8 +104,14 @@ def snapshot(
             return dict, (), None, None, filled_items
         if visible and is_record(kind):
             return dict, (), None, None, iter(visible(obj).items())
+        # Pickling the user's subclass of a container as usual would call its `items` or `__iter__`.
+        if visible and (base := container_base(kind)) and is_own(kind):
+            if fills_itself(kind):
+                return by_address(obj)
+            items = base.items(obj) if issubclass(base, dict) else items_of(obj)
+            return list, (), None, iter([visible(obj), *items])
         # Built-in containers and the user's own objects, among others, are pickled as usual.
-        if not isinstance(obj, DEFINED) and is_compared_by_content(kind):
+        if not issubclass(kind, DEFINED) and is_compared_by_content(kind):
             return NotImplemented
         if is_from_pandas(kind) and hasattr(obj, "to_numpy"):
             columns = obj.items() if obj.ndim == 2 else [("", obj)]
@@ -132,16 +157,6 @@ def is_record(kind: Any) -> bool:
     return kind.__name__.endswith("Namespace") or (is_own(kind) and not is_collection)
 
 
-def attributes_of(part: Any) -> Namespace:
-    """Return an object's stored attributes, without running any of its code."""
-    attributes: Namespace = {}
-    for name in ("__dict__", *copyreg._slotnames(type(part))):  # type: ignore[attr-defined]
-        with contextlib.suppress(AttributeError, TypeError):
-            value = object.__getattribute__(part, name)
-            attributes.update(value if name == "__dict__" else {name: value})
-    return attributes
-
-
 def parts_at(value: Any, step: Any) -> Collection[Any] | None:
     """Return the parts of `value` that one step of a path leads to, or None if that is unknown.
 
@@ -154,27 +169,69 @@ def parts_at(value: Any, step: Any) -> Collection[Any] | None:
     prefix, name = (step[0], step[1:]) if type(step) is str else ("", step)
     # An array's `x.shape`, or a named tuple's `x.field`.
     is_layout = hasattr(kind, "ndim") and name in ("dtype", "ndim", "shape", "size")
-    if prefix == "." and (is_layout or name in getattr(kind, "_fields", ())):
+    is_layout = is_layout and not is_computed(kind, name)
+    is_field = issubclass(kind, tuple) and name in getattr(kind, "_fields", ())
+    if prefix == "." and (is_layout or is_field):
         return [getattr(value, name)]
-    # `x["key"]`, or a frame's `x.column`.
-    is_keyed = issubclass(kind, dict) or is_from_pandas(kind)
-    if is_keyed and (prefix == "[" or (prefix == "." and name in getattr(value, "columns", ()))):
+    # A frame's `x["column"]` or `x.column`.
+    if is_from_pandas(kind) and (
+        prefix == "[" or (prefix == "." and name in getattr(value, "columns", ()))
+    ):
         return [value[name]] if name in value else []
-    # Iterating over a dictionary reads its keys, and any other subscript may read any value.
+    if fills_itself(kind):
+        return None
+    # Iterating over a dictionary reads its keys. Any subscript but a string key may read any value,
+    # and so may the user's own `__getitem__`.
     if issubclass(kind, dict):
+        if prefix == "[" and not is_computed(kind, "__getitem__"):
+            return [dict.get(value, name)] if dict.__contains__(value, name) else []
         if step in (".items", ".keys", ".values"):
             return [list(getattr(dict, name)(value))]
         if step == ITEMS:
-            return list(value)
-        return value.values() if prefix != "." else None
+            return list(container_base(kind).__iter__(value))
+        return items_of(value) if prefix != "." else None
     if issubclass(kind, list | tuple | deque) and prefix != ".":
         if not prefix:
             # The step is an integer. Slicing avoids an IndexError.
-            return [*value][step:][:1]
-        return value if step in (ITEMS, ANY) else None
+            return [*items_of(value)][step:][:1]
+        return items_of(value) if step in (ITEMS, ANY) else None
     if prefix == "." and is_record(kind) and name in (attributes := attributes_of(value)):
         return [attributes[name]]
     return None
+
+
+def _without_defaults(entries: Iterable[Any], factory: Any) -> list[Any]:
+    """Return the entries of a `defaultdict` that a lookup can tell from missing ones.
+
+    The factory may do anything, so its result is known only if it is one of `_EMPTY_BY_DEFAULT`, or
+    a function that just returns a constant, such as `lambda: 1`.
+    """
+    if factory in _EMPTY_BY_DEFAULT:
+        return [entry for entry in entries if type(entry) is not factory or entry]
+    if type(factory) is types.FunctionType:
+        steps = [step for step in dis.get_instructions(factory) if step.opname != "RESUME"]
+        if [step.opname for step in steps] in _RETURNS_CONSTANT:
+            default = steps[0].argval
+            return [each for each in entries if type(each) is not type(default) or each != default]
+    return list(entries)
+
+
+class _Caches:
+    """Remembers which instances had which `cached_property` filled when a baseline was taken."""
+
+    def __init__(self) -> None:
+        self.is_baseline = True
+        self._filled: dict[tuple[int, str], Any] = {}
+        """The instances, by id and attribute. Holding them keeps their ids from being reused."""
+
+    def ignores(self, owner: Any, name: str) -> bool:
+        """Return True if `name` is a `cached_property` of `owner` that the baseline lacks."""
+        kind: Any = type(owner)
+        if not is_cached_property(kind, name):
+            return False
+        if self.is_baseline and name in attributes_of(owner):
+            self._filled[id(owner), name] = owner
+        return (id(owner), name) not in self._filled
 
 
 class View:
@@ -195,18 +252,21 @@ class View:
         If `is_plain` is true, only `Snapshot.plain` counts.
         """
 
+        caches = _Caches()
+
         def take_snapshots() -> list[Any]:
             snapshots = [
-                snapshot(parts, visible=functools.partial(self._visible_attributes, way))
-                for way, parts in self._parts_by_way(get()).items()
+                snapshot(parts, visible=functools.partial(self._visible_attributes, way, caches))
+                for way, parts in self._parts_by_way(get(), caches).items()
                 if parts
             ]
             return [each.plain for each in snapshots] if is_plain else snapshots
 
         baseline = take_snapshots()
+        caches.is_baseline = False
         return lambda: take_snapshots() != baseline
 
-    def _parts_by_way(self, value: Any) -> dict[str, list[Any]]:
+    def _parts_by_way(self, value: Any, caches: _Caches) -> dict[str, list[Any]]:
         """Return the parts that the paths read, by the way in which they do."""
         # `WHOLE` reads all attributes, as `vars(x)` does, `TEXT` is a use like `print(x)`, and
         # `VALUE` is an ordinary read. `_visible_attributes` tells apart only these three ways, so
@@ -215,17 +275,21 @@ class View:
         for *steps, way in self._paths:
             parts: list[Any] = [value]
             for step in steps:
+                is_attribute = type(step) is str and step[0] == "."
                 parents = parts
                 parts = []
                 for part in parents:
-                    children = parts_at(part, step)
+                    is_unfilled = is_attribute and caches.ignores(part, step[1:])
+                    children = None if is_unfilled else parts_at(part, step)
                     if children is None:
                         # The path can't be followed further, so this part counts as read.
                         parts_by_way[VALUE].append(part)
+                    elif type(part) is defaultdict and step != ITEMS and not is_attribute:
+                        parts += _without_defaults(children, part.default_factory)
                     else:
                         parts += children
             if way == LENGTH:
-                parts = [len(part) for part in parts if isinstance(part, Sized)]
+                parts = [len(part) for part in parts if has_stored_length(part)]
             elif way == SENT:
                 # The part only goes to further tasks. Ignore dictionaries and frames then, because
                 # tasks commonly add an entry or a column to their copy for their own use.
@@ -235,15 +299,16 @@ class View:
                 parts_by_way.get(way, parts_by_way[VALUE]).extend(parts)
         return parts_by_way
 
-    def _visible_attributes(self, way: str, record: Any) -> Namespace:
+    def _visible_attributes(self, way: str, caches: _Caches, record: Any) -> Namespace:
         """Return the attributes that the script sees if it reads a record in this way."""
-        kind = type(record)
+        kind: Any = type(record)
         # The default text of a dataclass or a library's namespace lists all of its attributes.
         prints_all = hasattr(kind, "__dataclass_fields__") or not is_own(kind)
         sees_all = way == WHOLE or (way == TEXT and prints_all)
         return {
             name: value
             for name, value in attributes_of(record).items()
-            if sees_all or name in self._read_attributes
-            if not isinstance(getattr(kind, name, None), functools.cached_property)
+            # A dataclass doesn't print its cached properties, so they count only if read by name.
+            if name in self._read_attributes or (sees_all and not is_cached_property(kind, name))
+            if not caches.ignores(record, name)
         }

@@ -162,7 +162,8 @@ class _Search:
 
     def unwrapped(self, function: Any) -> Any:
         """Return the function behind a partial or a method, and record what is bound to it."""
-        while isinstance(function, partial):
+        # `isinstance` sees through a decorator's proxy, but would make a lazy proxy of data load.
+        while callable(function) and isinstance(function, partial):
             self._add_arguments(function.args, function.keywords)
             self.pending += function.args
             function = function.func
@@ -173,7 +174,7 @@ class _Search:
             return self.unwrapped(function.func)
         if type(function) is types.FunctionType or is_library_function(function):
             return function
-        if isinstance(function, types.MethodType):
+        if callable(function) and isinstance(function, types.MethodType):
             _add_unique(self.others, OBJECT, function.__self__)
             # `self` has no name in the script, so this records only its attributes and methods.
             self._add_variable((), partial(getattr, function, "__self__"))
@@ -193,7 +194,7 @@ class _Search:
         Do nothing unless it is one of the user's functions, and has not been visited yet.
         """
         if (
-            not isinstance(function, types.FunctionType)
+            not (callable(function) and isinstance(function, types.FunctionType))
             or id(function) in self._seen
             or not is_own(function)
         ):
@@ -234,7 +235,7 @@ class _Search:
                             self.module_ids.add(id(get()))
             # 3. Any name may be that of a method of one of the user's objects found so far.
             self.pending += [
-                _class_member(owner, name) for name in code.co_names for owner in self.owners
+                class_member(owner, name) for name in code.co_names for owner in self.owners
             ]
             # 4. Record the assignments to globals, attributes and `nonlocal` variables.
             self.bound.update(operands(code, "STORE_GLOBAL", "STORE_ATTR"))
@@ -273,14 +274,15 @@ class _Search:
                 self.variables.setdefault(name, get)
         elif id(value) not in self._seen:
             self.others.update(dict.fromkeys(keys, get))
-            self.pending.extend(_class_member(value, name) for name in _IMPLICIT_METHODS)
+            self.pending.extend(class_member(value, name) for name in _IMPLICIT_METHODS)
             self._add_owner(value)
 
     def _add_owner(self, owner: Any) -> None:
         """Record the attributes of one of the user's objects, classes or functions."""
         self._seen.add(id(owner))
         self.owners.append(owner)
-        for attribute in getattr(owner, "__dict__", ()):
+        # Asking an object with only slots for its `__dict__` would run its `__getattr__`.
+        for attribute in vars(owner) if type(owner).__dictoffset__ else ():
             if attribute[:2] != "__":
                 name = _unique(f".{attribute}", self.variables)
                 self.variables[name] = partial(vars(owner).get, attribute)
@@ -297,7 +299,7 @@ def _add_unique(variables: Variables, name: str, value: Any) -> None:
     variables[_unique(name, variables)] = lambda: value
 
 
-def _class_member(owner: Any, name: str) -> Any:
+def class_member(owner: Any, name: str) -> Any:
     """Look up `name` in the class of `owner`, or in `owner` itself if that is a class.
 
     Return the underlying function of a property, class method or static method. Return None if the

@@ -6,10 +6,13 @@ copies, as a worker would.
 
 from __future__ import annotations
 
+import copyreg
+import functools
 import sys
 import textwrap
 import types
 from concurrent.futures import Future
+from pathlib import Path
 
 import cloudpickle
 import pytest
@@ -17,6 +20,7 @@ import pytest
 from grid.api.analysis import guard, liveness, lost_updates
 from grid.api.errors import GridError
 from grid.api.folders import outside_writes
+from grid.api.pickling import reducers
 
 pytestmark = pytest.mark.slow
 
@@ -328,7 +332,7 @@ DOUBTFUL = {
         import collections
         edges = collections.defaultdict(list, {1: [2]})
         grid.map(lambda node: len(edges[node]), range(3))
-        print(edges[1])""",
+        print(edges)""",
     ),
     "same list in each round": (
         CHANGES,
@@ -487,3 +491,160 @@ def test_a_function_gets_one_warning_which_names_the_setting(report):
             print(a, b)""")
     assert text.count("changes") == 1
     assert "GRID_CHECK_CHANGES=0" in text
+
+
+NODES = """
+class Base:
+    @functools.cached_property
+    def depth(self):
+        return [self.weight]
+class Node(Base):
+    def __init__(self):
+        self.weight = 1
+class Row(Base, dict):
+    weight = 1
+"""
+HOLDERS = {
+    "object": ("Node()", "data"),
+    "dictionary": ("{0: Node(), 1: Node()}", "data[0]"),
+    "nested": ("{'a': [(Node(),)]}", "data['a'][0][0]"),
+    "subclass of dict": ("[Row(a=1)]", "data[0]"),
+}
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+@pytest.mark.parametrize("call", ["lambda _: {}, [0]", "lambda data: {}, [data]"])
+@pytest.mark.parametrize(
+    ("before", "task", "is_lost"),
+    [
+        ("pass", "{}.depth", False),
+        ("{}.depth", "{}.depth", False),
+        ("pass", "({0}.depth, setattr({0}, 'weight', 2))", True),
+        ("{}.depth", "setattr({}, 'depth', [2])", True),
+        ("{}.depth", "{}.depth.append(2)", True),
+    ],
+)
+def test_filling_a_cached_property_is_no_change(
+    report, monkeypatch, holder, call, before, task, is_lost
+):
+    # Up to Python 3.11, a cached_property holds a lock, which cloudpickle refuses.
+    kind = functools.cached_property
+    monkeypatch.setitem(copyreg.dispatch_table, kind, reducers.TABLE[kind])
+    value, node = HOLDERS[holder]
+    script = f"""{NODES}
+data = {value}
+{node}.weight = 1
+{before.format(node)}
+grid.map({call.format(task.format(node))})
+print({node}.depth, {node}.weight)"""
+    text = report(script)
+    assert "may read later" in text if is_lost else text == ""
+
+
+LAZY = {
+    "dictionary that keeps nothing": """
+        class Lazy(dict):
+            def __missing__(self, key): return load()
+            def __contains__(self, key): return load()
+            def __iter__(self): return iter([load()])
+            def __len__(self): return load()
+            def items(self): return [(0, load())]
+            def values(self): return [load()]
+            def __getattr__(self, name): return load()
+            def use(self): return self[0]""",
+    "dictionary that fills itself": """
+        class Lazy(dict):
+            def use(self): self.update(a=load())
+            def __getitem__(self, key): return self.use() or dict.get(self, key)
+            def items(self): return self.use() or dict.items(self)""",
+    "list": """
+        class Lazy(list):
+            def use(self): self.append(load())
+            def __iter__(self): return self.use() or list.__iter__(self)""",
+    "tuple": """
+        class Lazy(tuple):
+            def use(self): load()
+            def __iter__(self): return iter([load()])""",
+    "mapping": """
+        class Lazy(collections.abc.Mapping):
+            def use(self): return self[0]
+            def __getitem__(self, key): return load()
+            def __iter__(self): return iter([load()])
+            def __len__(self): return load()""",
+    "proxy": """
+        class Lazy:
+            __slots__ = ()
+            __class__ = property(lambda self: load() and dict)
+            def __getattr__(self, name): return load()
+            def use(self): load()""",
+    "properties": """
+        class Lazy:
+            shape = ndim = property(lambda self: load())
+            def use(self): return self.shape""",
+}
+
+
+@pytest.mark.parametrize("name", LAZY)
+@pytest.mark.parametrize("holder", ["Lazy()", "[Lazy()]"])
+def test_the_check_loads_nothing_on_demand(report, monkeypatch, name, holder):
+    # Pickling the objects for a worker would load them too, so the tasks get the originals.
+    monkeypatch.setitem(globals(), "copied", lambda value: value)
+    lazy = "data" if holder == "Lazy()" else "data[0]"
+    script = f"""
+        import collections.abc, os
+        def load():
+            os.write(LOG, b"x")
+            return 1
+        LOG = os.open("loads", os.O_CREAT | os.O_WRONLY)
+        {LAZY[name]}
+        data = {holder}
+        grid.map(lambda _: {lazy}.use(), [0])
+        grid.map(lambda data: {lazy}.use(), [data])
+        os.close(LOG)
+        if not LOG:
+            print(data, len({lazy}), {lazy}["a"], {lazy}[0], {lazy}.shape, [x for x in {lazy}])"""
+    assert report(script) == ""
+    assert Path("loads").read_text() == "xx"
+
+
+@pytest.mark.parametrize(
+    ("definition", "task", "read"),
+    [
+        ("class Own(dict): pass", "data[0].update(a=1)", "data[0]['a']"),
+        ("class Own(list): pass", "data[0].append(1)", "data"),
+        (
+            "class Own(dict):\n def __getitem__(self, key): return self.get(key.lower())",
+            "data[0].update(a=1)",
+            "data[0]['A']",
+        ),
+        (
+            "class Own:\n def __init__(self): self.rows = []\n"
+            " def __len__(self): return len(self.rows)",
+            "data[0].rows.append(1)",
+            "len(data[0])",
+        ),
+    ],
+)
+def test_a_change_in_the_users_own_container_is_reported(report, definition, task, read):
+    script = f"{definition}\ndata = [Own()]\ngrid.map(lambda _: {task}, [0])\n"
+    assert "may read later" in report(f"{script}if not data: print({read})")
+
+
+@pytest.mark.parametrize("factory", ["int", "lambda: 1"])
+@pytest.mark.parametrize(
+    ("task", "read", "is_lost"),
+    [
+        ("table[key]", "table[1, 2]", False),
+        ("table[key]", "table['b']", False),
+        ("table[key]", "len(table)", True),
+        ("table[key]", "[key for key in table]", True),
+        ("table.update(b=7)", "table['b']", True),
+    ],
+)
+def test_a_lookup_cannot_see_an_added_default(report, factory, task, read, is_lost):
+    text = report(f"""
+        import collections
+        table = collections.defaultdict({factory}, a=5)
+        grid.map(lambda key: {task}, "bc")
+        if not grid: print({read})""")
+    assert "may read later" in text if is_lost else text == ""
