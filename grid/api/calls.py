@@ -21,25 +21,21 @@ import threading
 import types
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 import msgspec
 
 from grid.api.analysis import purity
 from grid.api.analysis.captures import Captures
-from grid.api.analysis.uses import uses_of
 from grid.api.call_types import Args, Function, Iterables, Kwargs
 from grid.api.errors import warn
 from grid.api.pickling import serialize, unsendable
 from grid.api.pickling.definitions import SCALARS
-from grid.api.pickling.main_module import mentioned
 from grid.api.refs import Ref
 from grid.api.session import process_state
 from grid.api.session.current import current
 from grid.api.session.function_table import Fixed, function_name
 from grid.api.session.session import Session
-from grid.api.settings.module_snapshot import QUICK_BYTES_MAX
 from grid.api.settings.modules import MODULES
 from grid.api.stages import feed, progress
 from grid.api.stages.dependent_map import DependentMap, has_futures
@@ -50,6 +46,7 @@ from grid.ipc.units import checked_gpus, parse_size, too_little_memory
 
 if TYPE_CHECKING:
     from grid.api.actors.handles import Actor
+    from grid.api.settings.reach import Reach
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -370,14 +367,14 @@ class _Entry:
     becomes None, because a new function may then get the same `id`.
     """
 
-    __slots__ = ("captures", "function", "names", "stage", "states", "used")
+    __slots__ = ("captures", "function", "reach", "stage", "states", "used")
 
     def __init__(self, stage: SubmitStage, function: Function) -> None:
         self.stage = stage
         self.used = -1
         """The number of the latest call that was added to the stage."""
-        self.names: set[str] | None = None
-        """The result of `_used_names`, once it was needed."""
+        self.reach: Reach | None = None
+        """The values in the script's modules that the function can reach, once that was needed."""
         self.captures: Captures | None
         if type(function) is Fixed:
             # `Fixed` wraps a function of `grid.Pool`, whose captured values are never compared. We
@@ -418,20 +415,22 @@ class _Entry:
         is_self_contained = captures.closed and not kwargs
         for value in args:
             is_self_contained = is_self_contained and type(value) in SCALARS
-        # `tracked` holds the large values in the script's own modules. `process_state.changed`
-        # doesn't read them, so it notices an edit in place only after `check_tracked` has.
-        if MODULES.tracked and not is_self_contained and type(function) is not Fixed:
-            used_names = partial(self._used_names, captures, function, args)
-            MODULES.check_tracked(QUICK_BYTES_MAX, used_names)
+        # `process_state.changed` doesn't read the large values in the script's own modules, so it
+        # notices an edit in place only after a check has.
+        if MODULES.large and not is_self_contained and type(function) is not Fixed:
+            self._check_large_values(function, args, kwargs)
         return captures.changed(function) or process_state.changed(self.states, is_self_contained)
 
-    def _used_names(self, captures: Captures, function: Function, args: Args) -> set[str]:
-        """Return the globals and attributes that a call's function and its callees name."""
-        if function is _apply:
-            return mentioned(uses_of(args[0]).codes)
-        if self.names is None:
-            self.names = mentioned([*captures.codes, *uses_of(function).codes])
-        return self.names
+    def _check_large_values(self, function: Function, args: Args, kwargs: Kwargs) -> None:
+        # Most scripts have no modules of their own, and should not wait for this import.
+        from grid.api.settings.reach import Reach, check_large_values
+
+        self.reach = self.reach or Reach([function], is_function=True).without_objects()
+        arguments = [*args, *kwargs.values()]
+        if SCALARS.issuperset(map(type, arguments)):
+            check_large_values(self.reach)
+        else:
+            check_large_values(self.reach, Reach(arguments))
 
 
 class OpenFunctions:

@@ -88,9 +88,9 @@ class AsIsBackend(_RunOwner, LokyBackend):  # type: ignore[misc]
         if self._run is None:
             if self._shares_arrays:
                 raise StaysLocal("its calls share arrays through mmap_mode")
-            # `check_tracked` looks for changes within large values, which `capture` doesn't read.
+            # `check_all` looks for changes within large values, which `capture` doesn't read.
             # `capture` then returns the script's changes to its modules, or None if there are none.
-            MODULES.check_tracked()
+            MODULES.check_all()
             if MODULES.capture() is not None:
                 raise StaysLocal("the script has changed a module that its processes import afresh")
             # `_scan.code` gathers the functions and classes that the calls contain, and

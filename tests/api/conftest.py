@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from grid.api.settings.module_history import ImportLog
-from grid.api.settings.unsent_changes import UnsentChanges
+from grid.api.settings.modules import MODULES, Modules
 from tests.api.fake_peer import FakePeer, driving
 
 
@@ -18,12 +17,9 @@ def no_earlier_modules(monkeypatch: pytest.MonkeyPatch) -> None:
 
     Each call would otherwise take milliseconds to scan them, and would depend on earlier tests.
     """
-    monkeypatch.setattr("grid.api.settings.modules.MODULES._imported", {})
-    monkeypatch.setattr("grid.api.settings.modules.MODULES._last", (None, []))
-    monkeypatch.setattr("grid.api.settings.modules.MODULES.tracked", {})
-    monkeypatch.setattr("grid.api.settings.modules.MODULES.changes_in_place", False)
-    monkeypatch.setattr("grid.api.settings.modules.MODULES.unsent", UnsentChanges())
-    monkeypatch.setattr("grid.api.settings.modules.MODULES._log", ImportLog())
+    for name, value in vars(Modules()).items():
+        if name != "warn":
+            monkeypatch.setattr(MODULES, name, value)
     monkeypatch.setattr("grid.api.settings.sources.SOURCES.versions", {})
 
 

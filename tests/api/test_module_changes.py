@@ -676,15 +676,14 @@ def test_sweep_of_a_singleton_or_an_adapter_can_return_to_its_default(tmp_path, 
     assert output(tmp_path, script, lib=library) == "23121"
 
 
-def test_change_that_only_a_default_still_holds_gets_a_warning(tmp_path):
+def test_change_that_only_a_default_still_holds_is_sent(tmp_path):
     script = """
         import grid, lib
         lib.OPTIONS["rate"] = 2
         lib.OPTIONS = {}
-        grid.submit(lib.read, 0).result()
+        print(grid.submit(lib.read, 0).result())
         """
-    (tmp_path / "lib.py").write_text(TRIALS)
-    assert "change to the argument 'options' of lib.read" in run(tmp_path, script).stderr
+    assert output(tmp_path, script, lib=TRIALS) == "2\n"
 
 
 def test_change_of_a_pool_to_an_imported_global_ends_with_the_pool(tmp_path):
@@ -731,21 +730,25 @@ def test_module_from_before_grid_keeps_what_it_has_computed(tmp_path, early, cha
     assert output(tmp_path, script, config="OPTIONS = {'n': 1}", model=model) == "(1, 5)\n"
 
 
-@pytest.mark.parametrize(
-    "imports",
-    [
-        "import both",
-        "config.OPTIONS['n'] = 2; import model; config.OPTIONS['n'] = 3",
-    ],
-)
-def test_number_that_tasks_compute_from_a_later_value_gets_a_warning(tmp_path, imports):
-    (tmp_path / "config.py").write_text("OPTIONS = {'n': 1}")
-    (tmp_path / "model.py").write_text("import config\nSTEP = config.OPTIONS['n']")
-    (tmp_path / "both.py").write_text("import config, model\nconfig.OPTIONS['n'] = 7")
-    script = f"""
+def test_module_is_imported_with_the_contents_of_its_time(tmp_path):
+    script = """
         import grid, config
-        {imports}
+        config.OPTIONS["n"] = 2
+        config.NEW = [[2]]
         import model
-        grid.submit(lambda: model.STEP).result()
+        config.OPTIONS["n"] = config.NEW[0][0] = 3
+        print(grid.submit(lambda: (model.LABEL, config.OPTIONS, config.NEW)).result())
         """
-    assert "in the script, but tasks have another value" in run(tmp_path, script).stderr
+    model = "import config\nLABEL = f'{config.OPTIONS} {config.NEW}'"
+    expected = """("{'n': 2} [[2]]", {'n': 3}, [[3]])\n"""
+    assert output(tmp_path, script, config="OPTIONS = {'n': 1}", model=model) == expected
+
+
+@pytest.mark.parametrize("value", ["{}", "str({})", "[{}]"])
+def test_value_that_tasks_compute_from_a_later_value_gets_a_warning(tmp_path, value):
+    (tmp_path / "config.py").write_text("OPTIONS = {'n': 1}")
+    step = value.format("config.OPTIONS['n']")
+    (tmp_path / "model.py").write_text(f"import config\nSTEP = {step}")
+    (tmp_path / "both.py").write_text("import config, model\nconfig.OPTIONS['n'] = 7")
+    script = "import grid, config, both, model\ngrid.submit(lambda: model.STEP).result()"
+    assert "model.STEP has one value in the script" in run(tmp_path, script).stderr

@@ -40,7 +40,7 @@ import sys
 import types
 import typing
 from collections import ChainMap
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from cloudpickle import cloudpickle
@@ -228,6 +228,10 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         import them.
         """
 
+    def is_importable(self, definition: Any) -> bool:
+        """Return True if the receiver can find a function, class or module by its name."""
+        return bool(cloudpickle._should_pickle_by_reference(definition))
+
     def reducer_override(self, obj: Any) -> Any:
         """Choose how to pickle `obj`.
 
@@ -261,7 +265,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if isinstance(obj, foreign.KINDS):
             return foreign.reduce_object(obj)
         if not isinstance(obj, type):
-            if isinstance(obj, types.FunctionType) and cloudpickle._should_pickle_by_reference(obj):
+            if isinstance(obj, types.FunctionType) and self.is_importable(obj):
                 return NotImplemented
             # The first two return None unless `obj` is an array or tensor that needs special
             # treatment, or a function of Boost.Python.
@@ -279,7 +283,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         parts = None if self.copies_generics else libraries.generic_parts(obj)
         if parts and obj not in _classes_in(parts, copies_generics=True):
             return operator.getitem, parts
-        if obj in _BUILTIN or cloudpickle._should_pickle_by_reference(obj):
+        if obj in _BUILTIN or self.is_importable(obj):
             return super().reducer_override(obj)
         return foreign.reduce_type(obj) or self._reduce_class(obj)
 
@@ -303,7 +307,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return classes.class_at, (key,)
         self.by_value.append(obj)
         # We add our own entries to `extras`, and `classes.settle_class` reads them.
-        make, arguments, state, _, _, _ = super().reducer_override(obj)
+        make, arguments, state, _, _, _ = cloudpickle._dynamic_class_reduce(obj)
         attributes, extras = state
         # copyreg adds this attribute when the first instance is pickled. Remove it, because the
         # bytes would otherwise depend on what was pickled earlier.
@@ -367,7 +371,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         A class that is pickled by value gets its attributes late during unpickling. Looking the
         method up by name could therefore fail.
         """
-        by_name = cloudpickle._should_pickle_by_reference(method.__self__)
+        by_name = self.is_importable(method.__self__)
         return NotImplemented if by_name else (types.MethodType, (method.__func__, method.__self__))
 
     def _reduce_named(self, obj: Any) -> Any:
@@ -478,20 +482,20 @@ def can_send(value: Any, loss: str) -> bool:
     return True
 
 
-def cloud_dumps(value: Any) -> bytes:
-    """Pickle a value with `CloudPickler`.
+def cloud_dumps(value: Any, make_pickler: Callable[[Any], CloudPickler] = CloudPickler) -> bytes:
+    """Pickle a value with `CloudPickler`, or with the one that `make_pickler` makes for a file.
 
     The result has tokens for two things: the job's secret strings, and the local path of the job's
     folder (see `paths.relocatable`).
     """
     out = io.BytesIO()
-    pickler = CloudPickler(out)
+    pickler = make_pickler(out)
     pickler.dump(value)
     # If arrays overlap, pickle again, this time as views of shared buffers (see `arrays.py`).
     if pickler.arrays.join():
         out = io.BytesIO()
         joined_arrays = pickler.arrays
-        pickler = CloudPickler(out)
+        pickler = make_pickler(out)
         pickler.arrays = joined_arrays
         pickler.dump(value)
     return paths.relocatable(out.getvalue())

@@ -15,7 +15,7 @@ one entry for each part of the script's process that workers must copy (see
 
 | Entry | Content | Goes into |
 | --- | --- | --- |
-| "modules", `HISTORY` | the script's changes to its own modules | `Key.function` |
+| "modules", `IMPORTS` | the script's changes to its own modules | `Key.function` |
 | "process" | settings, such as environment variables | `Key.function` |
 | "setups" | the set-ups, each with the settings before it | `Key.function` |
 | "main" | all of the script's definitions | `Key.script` |
@@ -44,7 +44,9 @@ from grid.api.pickling.main_module import Rest
 from grid.api.reuse.outline import DIGEST_BYTES, Outline, digest
 from grid.api.session.initializers import FRESH
 from grid.api.session.setups import Step
-from grid.api.settings.modules import HISTORY
+from grid.api.settings.captured_objects import LINKED
+from grid.api.settings.modules import HISTORY, IMPORTS
+from grid.api.settings.update_format import pickles_in
 from grid.ipc.wire import Buffer
 
 T = TypeVar("T")
@@ -61,7 +63,16 @@ time. Only a loop of short stages that capture megabytes reaches that limit.
 LOOKING_S: Final = 0.05
 LOOKING_SHARE: Final = 0.01
 """Looking for temporary files may take `LOOKING_S`, plus this share of the script's run time."""
-_HASHED_SEPARATELY: Final = ("setups", "modules", "process", "main", "folder", HISTORY)
+_HASHED_SEPARATELY: Final = (
+    "setups",
+    "modules",
+    "process",
+    "main",
+    "folder",
+    HISTORY,
+    IMPORTS,
+    LINKED,
+)
 """The kinds of process state that `_describe` hashes specially, and not as plain pickles."""
 SAME_RESULTS_SINCE: Final = "0.8.0"
 """The first release of peergrid under which a call gives the same result as under this one. Set it
@@ -176,10 +187,7 @@ def _describe(data: bytes, states: States) -> Described:
     steps = [Step(*fields) for fields in states.get("setups", ())]
     # 1. Outline the function, the modules' changes, the set-ups and the settings.
     _, function = unwrap(data)
-    outlines = [_outline(function), _outline(states.get("modules"))]
-    if HISTORY in states:
-        # The entry begins with a pickle. The rest may depend on the time or the job's folder.
-        outlines.append(_outline(states[HISTORY][0]))
+    outlines = [_outline(function), *_module_outlines(states)]
     packed_settings = [states.get("process")]
     for step in steps:
         outlines += _setup_outlines(step.data, step.module)
@@ -208,13 +216,18 @@ def _describe(data: bytes, states: States) -> Described:
 
 
 @functools.lru_cache(64)
-def _setup_outlines(data: bytes, module: str) -> tuple[Outline, Outline]:
+def _setup_outlines(data: bytes, module: str) -> tuple[Outline, ...]:
     """Return the outlines of a set-up. It is sent with every stage, and may be large."""
     pickled_states, function = unwrap(data)
     # A set-up that runs during an import has no pickle, only the name of its module. In its place
     # we outline a pickle of `module.__name__`, written by hand in pickle's text protocol.
     module_pickle = f"c{module}\n__name__\n.".encode()
-    return Outline(function or module_pickle), _outline(pickle.loads(pickled_states).get("modules"))
+    return Outline(function or module_pickle), *_module_outlines(pickle.loads(pickled_states))
+
+
+def _module_outlines(states: States) -> list[Outline]:
+    """Return the outlines of the script's changes to its own modules."""
+    return list(map(_outline, pickles_in(states.get("modules"), states.get(IMPORTS))))
 
 
 def _settings_pickles(settings: bytes | None, steps: list[Step]) -> tuple[bytes | None, ...]:

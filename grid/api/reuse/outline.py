@@ -197,6 +197,10 @@ class _Unpickler(pickle.Unpickler):
         _loading.outline.globals[module, name] = None
         return _symbol(module, name)
 
+    def persistent_load(self, persistent_id: Any) -> Any:
+        # The id may stand for a class, and pickle insists that a class is a type.
+        return type("persistent", (_Symbol,), {"number": _loading.outline.record(persistent_id)})
+
 
 class _Pickler(pickle.Pickler):
     """Writes an outline as bytes, with each `_Symbol` reduced to its `number`."""

@@ -28,10 +28,9 @@ from grid.api.errors import GridError, warn
 from grid.api.pickling import serialize
 from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.pickling.functions import States, dump_function, unwrap, wrap
-from grid.api.pickling.main_module import Script, mentioned
+from grid.api.pickling.main_module import Script
 from grid.api.session import initializers, process_state
 from grid.api.settings import attributes
-from grid.api.settings.module_snapshot import SENDING_BYTES_MAX
 from grid.api.settings.modules import MODULES
 from grid.api.settings.process import PROCESS
 from grid.ipc import file_use, wire
@@ -127,15 +126,7 @@ class Functions:
         is_fixed = type(function) is Fixed
         is_direct = _is_direct_call()
         standard_pool = getattr(function, "standard_pool", None) if is_fixed else None
-        # `tracked` has the large values in the user's modules. Look for in-place changes to them
-        # before the state is captured.
-        if MODULES.tracked:
-            MODULES.check_tracked(SENDING_BYTES_MAX, functools.partial(mentioned, uses.codes))
-        states = {**process_state.capture()}
-        # After `from config import OPTIONS`, a pool's tasks share `OPTIONS` with the module, as in
-        # a forked process. Other tasks do so only if they also reach it through a module, because
-        # their changes to it then outlast the function (see `script_aliases.py`).
-        states |= MODULES.details(None if is_fixed else uses.module_ids)
+        states = _capture_states(function, given, None if is_fixed else uses.module_ids)
         # This is true if the script assigns an attribute of something that it imports: `a.b = 1`.
         if PROCESS.assigns_imported:
             attributes.warn_about_unsent(uses.codes)
@@ -235,6 +226,35 @@ class Fixed(functools.partial[Any]):
 
     def __reduce__(self) -> Reduced:
         return functools.partial, *super().__reduce__()[1:]
+
+
+def _capture_states(
+    function: Function, given: Iterables, used_ids: set[int] | None
+) -> dict[str, Any]:
+    """Return the state of this process that a function is sent with.
+
+    `given` has the iterables of its arguments, and `used_ids` is for `script_aliases.find`.
+    """
+    if not MODULES.is_in_use():
+        return {**process_state.capture()}
+    # These modules take some milliseconds to import, and most scripts have no modules of their own.
+    from grid.api.settings import captured_objects, script_aliases
+    from grid.api.settings.reach import Reach, check_large_values
+
+    function_reach = Reach([function], is_function=True)
+    arguments_reach = Reach(given)
+    check_large_values(function_reach, arguments_reach)
+    states = {**process_state.capture(), **MODULES.history()}
+    # After `from config import OPTIONS`, a pool's tasks share `OPTIONS` with the module, as in a
+    # forked process. Other tasks do so only if they also reach it through a module, because their
+    # changes to it then outlast the function.
+    if aliases := script_aliases.find(used_ids):
+        states[script_aliases.ALIASES] = aliases
+    if linked := captured_objects.link(function, function_reach):
+        states[captured_objects.LINKED] = linked
+    captured_objects.warn_about_copies(function_reach, arguments_reach)
+    MODULES.unsent.report(is_quick=False)
+    return states
 
 
 def _is_direct_call() -> bool:

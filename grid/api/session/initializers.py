@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Final
 
 from grid.api.call_types import Args
+from grid.api.settings import pristine
 from grid.api.settings.modules import MODULES
 from grid.api.settings.process import PROCESS
 
@@ -37,14 +38,14 @@ def run(initializer: Callable[..., object], args: Args) -> Callable[[], None]:
     """Call `initializer`, and return a function that makes its changes to the settings again."""
     old_settings = PROCESS.read_all()
     streams = {name: vars(sys)[name] for name in ("stdout", "stderr")}
-    old_checksums = MODULES.small_checksums()
+    old_states = pristine.small_states()
     initializer(*args)
     # Find the values in the job's own modules that the initializer has changed. If one of their
     # counts rises later, the script's value has replaced the initializer's, which must run again.
     overwrite_counts = {
         target: MODULES.overwritten[target]
-        for target, checksum in MODULES.small_checksums().items()
-        if checksum != old_checksums.get(target, checksum)
+        for target, state in pristine.small_states().items()
+        if not state.is_same(old_states.get(target, state))
     }
     changed_settings = {
         name: value for name, value in PROCESS.read_all().items() if value != old_settings[name]

@@ -108,7 +108,7 @@ def enter(states: States) -> None:
         if aspect is modules.MODULES:
             modules.MODULES.enter(
                 states.get(aspect.name),
-                states.get(modules.HISTORY),
+                states,
                 pool=states.get(initializers.FRESH),
                 has_initializer=initializers.POOL in states,
             )

@@ -36,8 +36,7 @@ from grid.api.pickling.definitions import DEFINITIONS, nested
 from grid.api.pickling.functions import dump_function, load_function, load_states, unwrap, wrap
 from grid.api.pickling.own_variables import Variable
 from grid.api.settings import attributes
-from grid.api.settings.module_snapshot import mutated_ids
-from grid.api.settings.modules import HISTORY, MODULES
+from grid.api.settings.modules import MODULES
 from grid.api.settings.process import PROCESS, Snapshot
 
 SETUPS_MAX: Final = 1000
@@ -166,13 +165,13 @@ class Setups:
                 "all these calls: pass values that keep changing to the tasks as arguments"
             )
         # `DEFINITIONS` stands for the globals of `__main__`, and `MODULES` for those of the job's
-        # own modules. `check_tracked` makes the latter notice large values that changed in place.
-        MODULES.check_tracked()
+        # own modules. `check_all` makes the latter notice large values that changed in place.
+        MODULES.check_all()
         states: dict[str, Any] = {
             aspect.name: aspect.capture() for aspect in (DEFINITIONS, MODULES)
         }
         # The history lets a worker order these modules' imports and changes as the script did.
-        states[HISTORY] = MODULES.history()
+        states |= MODULES.history()
         return Step(key, name, module, wrap(pickled, states)), PROCESS.snapshot()
 
     def _register(self, step: Step, snapshot: Snapshot, code: types.CodeType | None) -> None:
@@ -285,7 +284,7 @@ class Setups:
         states = load_states(unwrap(step.data)[0])
         PROCESS.enter(step.settings)
         DEFINITIONS.enter(states[DEFINITIONS.name])
-        MODULES.enter(states[MODULES.name], states.get(HISTORY))
+        MODULES.enter(states[MODULES.name], states)
         # Imports may change settings. `PROCESS.adopt` keeps those changes, except to settings that
         # the script has chosen.
         if step.module:
@@ -350,8 +349,7 @@ class _Globals:
             if variable[1] in mentioned_names
         }
         # The set-up may also change a large value without naming it, as `lib.load_model()` does.
-        # `MODULES.tracked` has such values with their checksums, which `check_tracked` renews.
-        self._tracked = {tracked: tracked.checksum for tracked in list(MODULES.tracked.values())}
+        self._large_states = {value: value.state() for value in MODULES.large}
         # An assignment may leave the script's value as it was, and still differ in a worker.
         self._assigned = {
             (getattr(function, "__module__", ""), name)
@@ -361,8 +359,10 @@ class _Globals:
 
     def changed(self) -> tuple[Variable, ...]:
         """Return the variables that have been assigned since, or changed in place."""
-        MODULES.check_tracked()
-        mutated = mutated_ids(self._tracked)
+        MODULES.check_all()
+        mutated = {
+            id(value.root) for value, old in self._large_states.items() if value.state() is not old
+        }
         return tuple(
             variable
             for variable, value in _variables(self._modules)

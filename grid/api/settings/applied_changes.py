@@ -1,528 +1,552 @@
 """Applies a caller's changes to the job's own modules in a worker, and undoes them again.
 
-The caller is the process that has sent the task, which is usually the script. Its changes are the
-new values of names in modules and classes, such as `{("config", "OPTIONS"): {"rate": 3}}`. A
-*target* is such a pair of an owner and a name. `modules.py` finds the changes.
+The caller is the process that has sent the task, which is usually the script. Its changes come as
+updates, each with diffs and a copy (see `updates.py`). The rules are:
 
-Assigning each new value to its name is not enough. If the script has changed `config.OPTIONS` in
-place, the worker's *original* of that dictionary may also be a default argument, be held by a
-closure or by a library, or have a name in another module. So the original takes the contents of the
-unpickled *copy*, and takes the copy's place among the changes. The same goes for the objects inside
-it. `module_history.py` gives each copy its *origin*: the place where the import put its original.
-
-A copy is *pinned* if something refers to it that we can't rewrite, such as a tuple or a bound
-method. Using the original in some places and the copy in others would turn one object into two. A
-pinned copy therefore stays in use, and the original only gets the same contents.
-
-A worker imports a module when a task first needs it, which may be after the changes were applied.
-The module's top level must see what it saw in the script. For the time of its import, we therefore
-undo the changes that the script made later.
-
-A module's small values are sent together, so most of them are as the import left them. Pairing all
-their parts at each switch of functions would be slow. The copy of such a value is set aside as
-a *backup*, if the original is equal to it. It is paired only if the original changes.
+- A diff is applied once one of its variables' modules is imported, so a task never pays or fails
+  for a module that it doesn't import.
+- If the diff doesn't suit this worker's modules, the update's copy is used (see `copies.py`).
+- If neither can be loaded, the variables stay as they were imported, and the user is told.
+- A module's top level must see what it saw in the caller. For the time of its import, the other
+  modules are therefore switched to the caller's *view* of that time (see `past_views.py`). Switching
+  back discards what the import did to the changed values. The caller has run the same import, so its
+  values already include that effect, which must not count twice.
 """
 
 from __future__ import annotations
 
 import contextlib
-import gc
-import sys
-import weakref
+import importlib
 from _thread import get_ident
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, TypeAlias
 
 from grid.api.cache_names import is_cache_name
-from grid.api.call_types import SCALARS
-from grid.api.pickling.lazy_imports import LazyImport
-from grid.api.settings import contents, script_aliases
-from grid.api.settings.module_history import LATEST, UNOBSERVED, Address, History, ImportLog
-from grid.api.settings.module_snapshot import (
-    Changes,
-    Snapshot,
-    Target,
-    dump,
-    is_constant,
-    module_of,
-    reference_to,
-)
+from grid.api.settings import addresses, contents, copies, diffs
+from grid.api.settings.addresses import Address
+from grid.api.settings.change_groups import value_at
+from grid.api.settings.contents import Contents, Kept
+from grid.api.settings.diffs import Values
+from grid.api.settings.module_history import ImportLog
+from grid.api.settings.module_snapshot import Snapshot
+from grid.api.settings.object_graph import GONE, PLAIN, Node
+from grid.api.settings.update_format import Diff, History, Import, Update, View
+from grid.api.settings.watched_values import Target, WatchedValue, label_of, module_of
 
-_UNSAVED: Final = object()
-"""The value of `_Edit.saved` while there is no state to return to."""
-_TABLES: Final = frozenset({dict, list, set, tuple})
+NAMED_MAX: Final = 5
+"""A warning names at most this many variables."""
 
 
 class _Edit:
     """One change that can be undone: to the value of a name, or to the contents of an object.
 
-    `subject` is that name or object, and `target` is the name to which it belongs. `access` has the
-    functions `read` and `write` for it: it is a `Snapshot` for a name, and the module `contents`
-    for an object. `old` is the state before the change.
+    `subject` is that name or object. `access` has the functions `read` and `write` for it: it is a
+    `Snapshot` for a name, and the module `contents` for an object. `target` is the variable to which
+    it belongs.
     """
 
-    def __init__(self, target: Target, subject: Any, access: Any, old: Any) -> None:
+    def __init__(
+        self, source: _Source, target: Target, subject: Any, access: Any, old: Any, new: Any
+    ) -> None:
+        self.source = source
         self.target = target
         self.subject = subject
+        self.is_name = access is not contents
         self.read = partial(access.read, subject)
-        self.write = partial(access.write, subject)
+        self._write = partial(access.write, subject)
         self.old = old
-        self.saved: Any = _UNSAVED
-        """During an import, the state to return to. It includes what tasks have changed."""
+        self.new = new
+        self.is_active = False
+        self.keep: Any = None
+
+    def apply(self, state: Any) -> None:
+        self.is_active = True
+        self._write(state)
+
+    def revert(self) -> None:
+        if self.is_active:
+            self.is_active = False
+            self._write(self.old)
 
 
-class _Copy(NamedTuple):
-    """An unpickled object, and its entry in `History.origins`."""
+class _Source:
+    """A diff of an update, or of a view if `view` is given, with the progress of applying it."""
 
-    value: Any
-    origin: Address
-    """A pair (target, path): a name, and the keys and attributes that lead from its value to the
-    object. The path is () for the value itself.
-    """
-    is_changed: bool
-    """True if the caller has changed anything within the value of the origin's name."""
+    def __init__(self, diff: Diff, update: Update, view: View | None = None) -> None:
+        self.diff = diff
+        self.update = update
+        self.view = view
+        self.changed = set(diff.changed)
+        """The variables whose edits are shown one by one. Any other is shown if one of these is."""
+        self.is_begun = False
+        self.is_undated = False
+        """True if the caller may have made some of these changes before it imported `grid`."""
+
+
+_Attempt: TypeAlias = Callable[[_Source], None]
 
 
 class AppliedChanges:
-    """The changes of one caller. `snapshots` and `log` are this worker's, and stay up to date."""
+    """The changes of one caller. `snapshots` and `log` are this worker's, and stay up to date.
 
-    def __init__(self, snapshots: dict[str, Snapshot], history: History, log: ImportLog) -> None:
-        self.changes: Changes = {}
+    `warn` has the script print a warning. `overwritten` counts how often each variable has got a
+    caller's value.
+    """
+
+    def __init__(
+        self,
+        updates: list[Update],
+        history: History,
+        snapshots: dict[str, Snapshot],
+        log: ImportLog,
+        warn: Callable[[str], None],
+        overwritten: Counter[Target],
+        load_copy: copies.Loader = copies.load,
+    ) -> None:
+        self.updates = updates
         self.history = history
-        """The caller's record of its imports.
-
-        `origins` maps the address of an object in `changes` to the pair (origin, is_changed) of a
-        `_Copy`. `crcs` has the checksum that each origin's name had after the caller's import.
-        `imports` has, for each module, the changes that had been made when the caller imported it.
-        There, `LATEST` stands for the name's present value.
-        """
-        self.names: dict[Target, _Edit] = {}
-        """The edits of the names in the modules that are imported so far."""
-        self._objects: list[_Edit] = []
-        """The edits of the originals' contents, in the order in which they were made."""
         self._snapshots = snapshots
-        """The state in which this worker's import left each module and class, by owner. An owner is
-        missing until it is imported. `original(name)` gives a name's object as of that import, and
-        `read(name)` its present one.
-        """
         self._log = log
-        """This worker's own imports. `by_imports` maps each name that an import has changed to the
-        imported module.
-        """
-        self._copies: dict[Address, _Copy] = {}
-        """The copies that are waiting for the import of their originals' modules, by origin."""
-        self._backups: Changes = {}
-        """The backups, and the copies that may become backups once their modules are imported."""
-        self._holders: dict[int, Any] = {}
-        """The objects in `changes`, by id. Each may refer to a copy."""
-        self._unchanged: dict[int, tuple[Address, bool]] = {}
-        """Maps the id of each original that the caller has not changed to its origin, and to
-        whether it is empty in the caller.
-        """
-        self._agreed: set[Target] = set()
-        """The names for which `_imports_agree`."""
-        self._pinned_ids: set[int] = set()
-        """The ids of the pinned copies."""
-        self._in_use: dict[int, _Copy] = {}
-        """The copies that no original has replaced, by the ids of their values."""
-        self._may_have_spread = False
-        """True if a module was imported since, and may refer to one of the copies in `_in_use`."""
-        self._shown: Changes | None = None
-        """During an import, the module's entry in `history.imports`. Otherwise it is None."""
+        self._warn = warn
+        self._overwritten = overwritten
+        self._load_copy = load_copy
+        self._sources = [_Source(diff, update) for update in updates for diff in update.diffs]
+        self._changed = {target for source in self._sources for target in source.diff.changed}
+        self._waiting: dict[str, list[_Source]] = {}
+        """The sources that become due when a module is imported."""
+        self._due: dict[_Source, None] = {}
+        """The sources whose modules are imported, and that are not applied yet."""
+        self._unbound: dict[str, list[tuple[_Source, Target, Any]]] = {}
+        """The loaded values of names in each module that is not imported yet."""
+        self._copied: set[int] = set()
+        """The ids of the updates whose names have copies, because some originals were lacking."""
+        self._edits: list[_Edit] = []
+        self._reset: dict[WatchedValue, None] = {}
+        """The values in which `undo` also undoes the changes of tasks."""
+        self.targets: set[Target] = set()
+        """The variables that have the caller's values, and that `undo` will restore."""
+        self._import: Import | None = None
+        self._view: View | None = None
+        """The caller's import and its view while this worker repeats that import, or else None."""
+        self._shown: set[Target] = set()
+        self._import_depth = 0
         self._thread = get_ident()
 
-    def begin(self, changes: Changes, singletons: dict[int, tuple[Any, contents.Contents]]) -> None:
-        """Apply freshly unpickled changes to the modules that are imported already.
+    def begin(self) -> None:
+        """Apply the changes to the modules that are imported already."""
+        self._settle(self._sources)
 
-        Unpickling an object whose class defines `__new__` may return the original itself, and
-        overwrite it. `singletons` has each such original, by id, with its contents from before.
-        """
-        self.changes = changes
-        # A value may become a backup if it is its own origin, and the caller has not changed it.
-        self._backups = {
-            target: changes[target]
-            for target in changes
-            if self.history.origins.get((target, ())) == ((target, ()), False)
-            and _is_separate_table(changes, target)
-        }
-        self._pinned_ids = _pinned_ids(changes, changes.keys() - self._backups.keys())
-        self._copies = self._find_copies(
-            {target: value for target, value in changes.items() if target not in self._backups}
+    @contextlib.contextmanager
+    def tentatively(self) -> Iterator[None]:
+        """Apply the changes for the time of a block. Those that can't be loaded yet are left out."""
+        self._import_depth += 1
+        try:
+            self.begin()
+            yield
+        finally:
+            self.undo()
+
+    def add(self, modules: list[str]) -> None:
+        """Apply the changes to modules whose imports have just ended."""
+        for module in modules:
+            for source, target, value in self._unbound.pop(module, ()):
+                self._bind(source, {target: value})
+            self._check_constants(module)
+        self._settle([source for module in modules for source in self._waiting.pop(module, ())])
+
+    # ---- loading ----
+
+    def _is_imported(self, target: Target) -> bool:
+        return module_of(target[0]) in self._snapshots
+
+    def _settle(self, sources: Iterable[_Source] = ()) -> None:
+        """Add those of the `sources` that have become due, and load all that are due and shown."""
+        for source in sources:
+            targets = *source.diff.changed, *source.diff.reset
+            if targets and not any(map(self._is_imported, targets)):
+                for module in {module_of(owner): None for owner, _ in targets}:
+                    self._waiting.setdefault(module, []).append(source)
+            elif not source.is_begun:
+                is_early = any(module_of(owner) in self.history.early for owner, _ in targets)
+                source.is_undated = is_early and not self._agrees(source.diff.reset)
+                self._due[source] = None
+        # Loading a source may import modules, and so call this method again.
+        for source in list(self._due):
+            if not source.is_begun and self._is_shown(source, None) and self._load(source):
+                self._due.pop(source, None)
+
+    def _load(self, source: _Source) -> bool:
+        """Apply a source. Return False if that must be tried again after the present import."""
+        source.is_begun = True
+        for value in self._values(source.diff.reset):
+            value.hold()
+        errors = []
+        for attempt in self._attempts(source):
+            try:
+                attempt(source)
+            # Unpickling runs the user's own code, which may raise anything.
+            except Exception as error:
+                errors.append(f"{type(error).__name__}: {error}")
+                self._discard([source])
+                # The pickle may need a class of the module that is being imported.
+                if self._import_depth and source.view is None:
+                    source.is_begun = False
+                    return False
+            else:
+                self._finish(source)
+                return True
+        if source.changed and not (source.view and source.view.doubtful):
+            self._warn(
+                f"tasks see {_names(source.diff.changed)} as imported, because the script's "
+                f"changes can't be loaded in a worker ({errors[0]}). If tasks need them, make "
+                "them in a function passed to grid.setup"
+            )
+        return True
+
+    def _discard(self, sources: list[_Source]) -> None:
+        """Undo and forget the edits of these sources."""
+        for edit in reversed(self._edits):
+            if edit.source in sources:
+                edit.revert()
+        self._edits = [edit for edit in self._edits if edit.source not in sources]
+
+    def _attempts(self, source: _Source) -> Iterator[_Attempt]:
+        """Yield the ways in which a source can be applied, the best one first."""
+        diff = source.diff
+        has_diff, has_copy = diff.data is not None, source.update.copy is not None
+        missing = [target for target in diff.needed if not self._is_imported(target)]
+        if has_diff and not any(self._may_be_unneeded(target, diff) for target in missing):
+            # The attempt that needs such a module reports its error.
+            with contextlib.suppress(Exception):
+                self._import_needed(source)
+        is_exact = self._is_exact(diff)
+        if has_diff and is_exact:
+            yield self._apply_diff
+        if has_copy:
+            yield self._apply_copy
+        if source.is_undated:
+            self._warn_of_early_changes(diff.reset)
+        if has_diff and not is_exact:
+            yield self._apply_diff
+
+    def _is_exact(self, diff: Diff) -> bool:
+        """Return True if a diff will give this worker the caller's values."""
+        return (
+            all(map(self._is_imported, diff.needed))
+            and self._agrees(diff.needed)
+            and all(map(_is_restorable, self._values(diff.reset)))
         )
-        for copy in self._copies.values():
-            if copy.is_changed and id(copy.value) in singletons:
-                original, old = singletons[id(copy.value)]
-                self._objects.append(_Edit(copy.origin[0], original, contents, old))
-        self._apply(None)
 
-    def _find_copies(self, changes: Changes) -> dict[Address, _Copy]:
-        """Add the objects in `changes` to `_holders`, and return those that have an origin."""
-        copies = {}
-        # Many modules may have imported one value, whose parts have the same origins for them all.
-        for target in {id(value): target for target, value in changes.items()}.values():
-            for path, part in contents.parts_of(changes[target], is_constant).items():
-                self._holders[id(part)] = part
-                if entry := self.history.origins.get((target, path)):
-                    copies[entry[0]] = _Copy(part, *entry)
-        return copies
+    def _may_be_unneeded(self, target: Target, diff: Diff) -> bool:
+        """Return True if a diff relies on a module that tasks may never need.
 
-    def _take_backups(self, targets: list[Target]) -> list[_Copy]:
-        """Remove these targets' backups, and return the copies in them."""
-        backups = {target: self._backups.pop(target) for target in targets}
-        # Only `changes` can refer to a backup itself, but a tuple may pin one of its parts.
-        self._pinned_ids |= _pinned_ids(backups, targets) - set(map(id, backups.values()))
-        return list(self._find_copies(backups).values())
-
-    def _is_as_imported(self, target: Target) -> bool:
-        """Return True if a name's original has the contents that the caller's import gave it."""
-        owner, name = target
-        snapshot = self._snapshots[owner]
-        # The original must be unchanged since our import, which must have agreed with the caller's.
-        is_intact = dump(snapshot.original(name)) == snapshot.pickles.get(name)
-        return is_intact and snapshot.checksums[name].crc == self.history.crcs[target]
-
-    def _pair_backups(self) -> None:
-        """Add edits for the originals that have changed since their backups were set aside."""
-        changed = [
-            target
-            for target in self._backups
-            if target in self.names and not self._is_as_imported(target)
-        ]
-        for copy, original in self._pair(self._take_backups(changed)):
-            edit = _Edit(copy.origin[0], original, contents, contents.read(copy.value))
-            # The present import has made the change, so `_show` must discard it.
-            if self._shown is not None:
-                edit.saved = edit.old
-            self._objects.append(edit)
-            self._holders[id(original)] = original
-
-    def add(self, module: str) -> None:
-        """Apply the changes to a module whose import has just ended."""
-        self._may_have_spread |= bool(self._in_use)
-        self._apply(module)
-
-    def _apply(self, module: str | None) -> None:
-        """Update the originals in one imported module or in all, and assign the changed names."""
-
-        def is_due(target: Target) -> bool:
-            return target[0] in self._snapshots and (not module or module_of(target[0]) == module)
-
-        # A name that had another value only during an import needs an edit too, so that `_show` can
-        # give it that value. Many modules share one entry of `imports`, which is read once.
-        targets = dict(self.changes)
-        for at_import in {id(each): each for each in self.history.imports.values()}.values():
-            for target in [each for each in at_import if at_import[each] is UNOBSERVED]:
-                if is_due(target):
-                    self._date(target, at_import)
-            targets |= {target: None for target in at_import if at_import[target] is not LATEST}
-        due_targets = list(filter(is_due, targets))
-        due_origins = [origin for origin in self._copies if is_due(origin[0])]
-        if due_targets or due_origins:
-            # If an import is under way, return to the present state while the edits are made.
-            with self._showing(None):
-                self._update_originals(list(map(self._copies.pop, due_origins)))
-                # That may have changed a part of a backup's original, so these are compared last.
-                differing = []
-                for target in filter(self._backups.__contains__, due_targets):
-                    if self._is_as_imported(target):
-                        self.changes[target] = self._snapshots[target[0]].original(target[1])
-                    else:
-                        differing.append(target)
-                self._update_originals(self._take_backups(differing))
-                for target in due_targets:
-                    self._bind(target)
-
-    def _date(self, target: Target, at_import: Changes) -> None:
-        """Decide whether the script changed an `UNOBSERVED` value before it imported `grid`."""
-        checksum = self._snapshots[target[0]].checksums.get(target[1])
-        if checksum is not None and checksum.crc == self.history.crcs.get(target):
-            del at_import[target]
-        else:
-            at_import[target] = LATEST
-
-    def check_numbers(self, module: str) -> str:
-        """Return a warning if a change may have given a module other numbers than the caller's."""
-        latest = [
-            target
-            for target, value in self.history.imports.get(module, {}).items()
-            if value is LATEST and target in self.names and module_of(target[0]) != module
-        ]
-        for name, value in self._snapshots[module].values.items() if latest else ():
-            expected = self.history.numbers.get((module, name))
-            # Unlike `==`, this takes two NaNs for equal.
-            if expected is not None and repr(expected) != repr(value):
-                return (
-                    f"{module}.{name} is {expected} in the script, but tasks have another value. "
-                    "They import that module again, and may see a later change to "
-                    f"{'.'.join(latest[0])} there. If that matters, compute {name} in a function"
-                )
-        return ""
-
-    def _references(self, copy: _Copy) -> list[Callable[[], Any]]:
-        """Return the references to the objects that this worker's import put at a copy's origin."""
-        (owner, name), path = copy.origin
-        # Calling a reference gives its object, or None if there is none. The first is the original,
-        # and any others are copies that `undo` has added.
-        return self._snapshots[owner].parts.get((name, path), [lambda: None])
-
-    def _imports_agree(self, copy: _Copy) -> bool:
-        """Return True if the import gave the caller and this worker equal values at an origin."""
-        (owner, name), path = copy.origin
-        snapshot = self._snapshots[owner]
-        if name not in snapshot.checksums:
-            return False
-        if snapshot.checksums[name].crc == self.history.crcs[owner, name]:
-            return True
-        # The CRCs differ if the value holds the job's folder, but the copy has this worker's path.
-        return not (path or copy.is_changed) and snapshot.matches(name, copy.value)
-
-    def _may_pair(self, copy: _Copy) -> bool:
-        """Return False if updating the object at the copy's origin could do harm.
-
-        An import can give each process another value, as in `SAMPLE = random.sample(ROWS, 20)`.
-        Updating the items of that list would corrupt `ROWS`. If the values differ, we therefore
-        rely only on names and keys, and only if there is a change to deliver.
+        A module that has made an object is imported for it, as it would be for a class. But the
+        module may also have received the object from the script, as by `from config import ARGS`.
         """
-        target, path = copy.origin
-        # A class with its own `__getstate__` may leave parts out of the copy, such as a lock.
-        kind: Any = type(copy.value)
-        if not copy.is_changed and kind.__getstate__ is not object.__getstate__:
-            return False
-        if target in self._agreed:
+        entry = self.history.imports.get(module_of(target[0]))
+        if target in diff.reset or entry is None:
             return True
-        # An integer in the path is usually a position in a list.
-        return copy.is_changed and int not in map(type, path)
+        past = [each for earlier in entry.before.past for each in earlier.changed]
+        return not {*entry.before.shown, *past}.isdisjoint(diff.changed)
 
-    def _is_spared(self, original: Any) -> bool:
+    def _values(self, targets: Iterable[Target]) -> list[WatchedValue]:
+        return [value for target in targets if (value := value_at(self._snapshots, target))]
+
+    def _agrees(self, targets: Iterable[Target]) -> bool:
+        """Return True if the import gave this worker the caller's values for these variables."""
+        return all(
+            (value := value_at(self._snapshots, target)) is not None
+            and addresses.agrees(value, self.history.signatures.get(target))
+            for target in targets
+            if self._is_imported(target)
+        )
+
+    def _import_needed(self, source: _Source) -> None:
+        for target in source.diff.needed:
+            if not self._is_imported(target):
+                importlib.import_module(module_of(target[0]))
+
+    def _node_at(self, address: Address) -> Node | None:
+        target, number = address
+        value = value_at(self._snapshots, target)
+        node = addresses.nodes_by_address(value).get(number) if value else None
+        return node if node is not None and node.get() is not GONE else None
+
+    def _original_at(self, address: Address) -> Any:
+        if (node := self._node_at(address)) is None:
+            raise LookupError(f"the import gave this worker another {label_of(address[0])}")
+        return node.get()
+
+    def _apply_diff(self, source: _Source) -> None:
+        self._import_needed(source)
+        data = source.diff.data or b""
+        self._bind(source, diffs.load_diff(data, self._original_at, partial(self._edit, source)))
+
+    def _apply_copy(self, source: _Source) -> None:
+        update = source.update
+        loaded = self._load_copy(update.copy or b"", self._snapshots)
+        # Loading the copy may have imported the modules that the diff was lacking.
+        needed = source.diff.needed
+        if source.diff.data is not None and needed and self._is_exact(source.diff):
+            with contextlib.suppress(Exception):
+                self._apply_diff(source)
+                return
+        others = [each for each in self._sources if each.update is update and each is not source]
+        absent = {id(part): at[0] for part, at, _ in loaded.origins if not self._node_at(at)}
+        unpaired = [each for each in absent.values() if self._is_imported(each) or each in needed]
+        # The variables of an earlier diff are right already, and tasks may be using them.
+        done = {
+            target
+            for each in others
+            if each.is_begun and (not unpaired or self._agrees(each.diff.reset))
+            for target in (*each.diff.changed, *each.diff.reset)
+        }
+        # A module that is imported later keeps its own objects, unless their copies are in use.
+        values = {
+            target: value
+            for target, value in loaded.values.items()
+            if (unpaired or (id(value) not in absent and target not in done))
+            and id(update) not in self._copied
+        }
+        writable = {*(update.copied or loaded.targets())} - done
+        if id(update) in self._copied:
+            writable = set(source.diff.reset)
+        edit = partial(self._edit, source)
+        values = copies.merge(loaded._replace(values=values), writable, self._node_at, edit)
+        source.changed |= {target for each in others for target in each.diff.changed}
+        if not update.copied:
+            source.changed |= values.keys()
+            self._changed |= values.keys()
+        self._bind(source, values)
+        self._record([*writable, *values])
+        if unpaired:
+            self._copied.add(id(update))
+        for each in others:
+            targets = *each.diff.changed, *each.diff.needed
+            if not each.is_begun and all(map(self._is_imported, targets)):
+                each.is_begun = True
+                self._finish(each)
+        if not update.is_whole and unpaired:
+            self._warn(
+                f"in tasks, the objects in {_names(source.diff.changed)} may be copies of those in "
+                f"{_names(unpaired)}, since a worker's import doesn't give it the script's objects. "
+                "If tasks compare them by identity, use names or numbers as keys instead"
+            )
+
+    def _edit(self, source: _Source, address: Address, state: Any, kept: Kept | None) -> None:
+        """Give an original new contents, or those of a copy if `kept` is not None."""
+        original = self._original_at(address)
+        node = self._node_at(address)
+        assert node is not None
+        if self._is_spared(node):
+            return
+        node.value.hold()
+        # Unpickling a singleton may have overwritten the original already.
+        old = node.recorded() if _has_record(node) else contents.read(original)
+        if kept is not None and not contents.fits(original, state):
+            raise TypeError(
+                f"the {type(state).__name__} in {label_of(address[0])} has another form"
+            )
+        new = state if kept is None else contents.read_keeping(state, old, kept)
+        # A copy's finalizer could close what the original now holds, so the edit keeps it alive.
+        self._add_edit(_Edit(source, address[0], original, contents, old, new), keep=state)
+
+    def _bind(self, source: _Source, values: Values) -> None:
+        """Assign the caller's values to names, or keep them until their modules are imported."""
+        for target, value in values.items():
+            owner, name = target
+            if (snapshot := self._snapshots.get(owner)) is not None:
+                self._add_edit(
+                    _Edit(source, target, name, snapshot, snapshot.original(name), value)
+                )
+                self.targets.add(target)
+            elif not self._is_imported(target):
+                self._unbound.setdefault(module_of(owner), []).append((source, target, value))
+
+    def _add_edit(self, edit: _Edit, keep: Any = None) -> None:
+        edit.keep = keep
+        self._edits.append(edit)
+        if self._is_shown(edit.source, edit.target):
+            edit.apply(edit.new)
+
+    def _finish(self, source: _Source) -> None:
+        """Undo the changes of tasks that the source's edits have not overwritten."""
+        if source.view is None:
+            values = self._values(source.diff.reset)
+            self._reset |= dict.fromkeys(values)
+            self._undo_tasks(values)
+            self._record([*source.diff.changed, *source.diff.reset])
+
+    def _record(self, targets: list[Target]) -> None:
+        self.targets.update(targets)
+        self._overwritten.update(set(targets))
+
+    def _undo_tasks(self, values: Iterable[WatchedValue]) -> None:
+        """Give the originals in these values their imported contents, unless an edit is active."""
+        edited_ids = None
+        for value in values:
+            value.refresh()
+            for node in value.version.changed if value.version else ():
+                if edited_ids is None:
+                    edited_ids = {id(edit.subject) for edit in self._edits if edit.is_active}
+                part = node.get()
+                if id(part) not in edited_ids and _has_record(node) and not self._is_spared(node):
+                    contents.write(part, node.recorded())
+
+    def _is_spared(self, node: Node) -> bool:
         """Return True if a table that the caller has not changed may keep what tasks have stored.
 
-        A module's small values are sent together, whether changed or not. They are normally all
-        reset, because the script may have cleared a table that depends on its changes. But in two
-        cases nobody would fill the table again:
+        The small values beside a changed one are normally reset too. But in two cases nobody would
+        fill such a table again:
 
         - It was filled by a module that only tasks import, as when a plugin registers itself.
         - It is empty in the caller, and a task has assigned one of the module's names. That may be
           a flag which says that the table is loaded.
         """
-        if id(original) not in self._unchanged:
+        target = node.value.target
+        if target in self._changed or node.role is not PLAIN or not self.history.signatures:
             return False
-        origin, is_empty = self._unchanged[id(original)]
-        target, _ = origin
         if (module := self._log.by_imports.get(target)) and module not in self.history.imports:
             return True
-        # A table whose name marks it as a cache is expected to fill itself again. `rebound` gives
-        # the module's names that were assigned since its import.
-        may_be_loaded = is_empty and not is_cache_name(str(origin))
-        return may_be_loaded and bool(self._snapshots[target[0]].rebound())
+        _, attributes, _, items = contents.split(node.kind, node.contents)
+        # A table whose name marks it as a cache is expected to fill itself again.
+        may_be_loaded = not (attributes or items or is_cache_name(label_of(target)))
+        rebound = self._snapshots[target[0]].rebound()
+        return may_be_loaded and any((target[0], name) not in self.targets for name in rebound)
 
-    def _update_originals(self, copies: list[_Copy]) -> None:
-        """Give the originals the contents of their copies, and put them in the copies' places."""
-        for copy, original in self._pair(copies):
-            if self._is_spared(original):
-                continue
-            self._objects.append(_Edit(copy.origin[0], original, contents, contents.read(original)))
-            contents.write(original, contents.read(copy.value))
-            self._holders[id(original)] = original
+    # ---- imports ----
 
-    def _pair(self, copies: list[_Copy]) -> list[tuple[_Copy, Any]]:
-        """Put the originals in their copies' places, and return each copy with each original."""
-        if not copies:
-            return []
-        # 1. Find the originals.
-        replacements: dict[int, Any] = {}
-        pairs = []
-        self._agreed.update(copy.origin[0] for copy in copies if self._imports_agree(copy))
-        for copy in copies:
-            # `fits` is true if the original can take the copy's contents. An object that is pickled
-            # by name is its own copy, and so is among the holders.
-            originals = [
-                original
-                for reference in self._references(copy)
-                if contents.fits(original := reference(), copy.value)
-                and id(original) not in self._holders
-                and self._may_pair(copy)
-            ]
-            if originals and id(copy.value) not in self._pinned_ids:
-                replacements[id(copy.value)] = originals[0]
-            else:
-                self._in_use[id(copy.value)] = copy
-            pairs += [(copy, original) for original in originals]
-        for copy, original in pairs:
-            if not copy.is_changed:
-                self._unchanged[id(original)] = copy.origin, contents.is_empty(copy.value)
-        # 2. Redirect all references to the copies.
-        for holder in self._holders.values() if replacements else ():
-            if contents.is_updatable(holder):
-                contents.substitute(holder, replacements)
-        # The script's own globals and its functions' defaults may refer to copies too.
-        script_aliases.substitute(replacements)
-        for target, value in self.changes.items():
-            self.changes[target] = replacements.get(id(value), value)
-        for edit in self.names.values():
-            if id(edit.read()) in replacements:
-                edit.write(replacements[id(edit.read())])
-        # 3. Let the replaced copies be freed.
-        for copy_id in replacements:
-            del self._holders[copy_id]
-        return pairs
-
-    def _bind(self, target: Target) -> None:
-        """Assign the caller's value to a name."""
-        owner, name = target
-        snapshot = self._snapshots[owner]
-        old = snapshot.original(name)
-        new = self.changes.get(target, snapshot.read(name))
-        # The module has just imported a copy from another module. Undoing the changes must leave
-        # both modules with the original.
-        if new is old and id(new) in self._in_use:
-            source, path = self._in_use[id(new)].origin
-            if not path and source in self.names:
-                old = snapshot.values[name] = self.names[source].old
-        # After `lazy from a import b`, a task may get the copy of `b` before `a` is imported. It is
-        # then too late to put the original in the copy's place.
-        if type(old) is LazyImport:
-            self._pinned_ids.add(id(new))
-        self.names[target] = _Edit(target, name, snapshot, old)
-        snapshot.write(name, new)
-
-    def importing(self, module: str) -> contextlib.AbstractContextManager[None]:
-        """Return a context in which the modules are as they were when the caller imported one."""
-        # A task's reload must see the present. So must an import in one of a task's own threads,
-        # because the other threads go on using the modules.
-        if (
-            module in self._snapshots
-            or module not in self.history.imports
-            or get_ident() != self._thread
-        ):
-            return contextlib.nullcontext()
-        return self._showing(self.history.imports[module])
+    def _is_shown(self, source: _Source, target: Target | None) -> bool:
+        """Return True if the present view includes a source's change to a variable, or to any."""
+        if source.view is not None or self._view is None:
+            return source.view is self._view
+        if source.is_undated or not (source.changed or source.diff.reset):
+            return True
+        if target in source.changed:
+            return target in self._shown
+        return not self._shown.isdisjoint(source.changed)
 
     @contextlib.contextmanager
-    def _showing(self, at_import: Changes | None) -> Iterator[None]:
-        outer = self._shown
-        self._show(at_import)
+    def importing(self, module: str) -> Iterator[None]:
+        """Give the block, which imports `module`, the view that the caller's import had."""
+        # A task's reload must see the present. So must an import in one of a task's own threads,
+        # because the other threads go on using the modules.
+        entry = self.history.imports.get(module)
+        is_present = module in self._snapshots or get_ident() != self._thread
+        with contextlib.ExitStack() as stack:
+            stack.callback(self._settle)
+            if entry is not None and entry is not self._import and not is_present:
+                stack.enter_context(self._showing(entry, module))
+            self._import_depth += 1
+            try:
+                yield
+            finally:
+                self._import_depth -= 1
+
+    @contextlib.contextmanager
+    def _showing(self, entry: Import, module: str) -> Iterator[None]:
+        # If the import begins as it did in the caller, it makes the later changes itself.
+        is_repeated = module == entry.module and self._snapshots.keys().isdisjoint(entry.suspects)
+        view = entry.before if is_repeated else entry.after
+        outer = self._import, self._view
+        saved = {edit: edit.read() for edit in self._edits if edit.is_active}
+        self._switch(entry, view, {})
+        past = [_Source(diff, Update((diff,)), view) for diff in view.past]
         try:
+            self._settle(past if view is not outer[1] else ())
             yield
         finally:
-            self._show(outer)
+            self._switch(*outer, saved)
+            for source in past:
+                source.is_begun = True
+                self._due.pop(source, None)
+            self._discard(past)
 
-    def _show(self, at_import: Changes | None) -> None:
-        """Leave only the `at_import` changes applied, or for None return to the present state.
+    def _switch(self, entry: Import | None, view: View | None, saved: dict[_Edit, Any]) -> None:
+        """Apply only the edits of a view, or of the present for None. Some have `saved` states."""
+        for edit in reversed(self._edits):
+            edit.revert()
+        self._import, self._view = entry, view
+        self._shown = set(view.shown if view else ())
+        for edit in self._edits:
+            if self._is_shown(edit.source, edit.target):
+                edit.apply(saved.get(edit, edit.new))
 
-        Returning discards what the import did to the changed values. The caller has run the same
-        import, so its values already include that effect, which must not count twice.
-        """
-        if at_import is self._shown:
-            return
-        self._pair_backups()
-        self._shown = at_import
-        # First save the present state of each edit, unless an outer import has done so. Then write
-        # the state to show, latest edit first.
-        edits = [*self._objects, *self.names.values()]
-        for edit in edits if at_import is not None else ():
-            # An array may be very large, so it is copied only if it must be undone.
-            is_skipped = contents.is_array(edit.subject) and edit.target in (at_import or ())
-            if edit.saved is _UNSAVED and not is_skipped:
-                edit.saved = edit.read()
-        for edit in reversed(edits):
-            if edit.saved is _UNSAVED:
-                continue
-            if at_import is None:
-                edit.write(edit.saved)
-                edit.saved = _UNSAVED
-            else:
-                edit.write(self._state_at(at_import, edit))
+    def _check_constants(self, module: str) -> None:
+        """Warn if a doubtful view has given a module other values than it has in the caller."""
+        doubtful = self._view.doubtful if self._view else ()
+        causes = [target for target in doubtful if module_of(target[0]) != module]
+        is_early = module in self.history.early
+        expected = self.history.constants.get(module, {}) if causes or is_early else {}
+        own = addresses.constants_in(self._snapshots, expected)
+        differing = [target for target in own if own[target] != expected[target]]
+        if differing and is_early:
+            self._warn_of_early_changes(differing)
+        elif differing:
+            self._warn(
+                f"{_names(differing)} has one value in the script, but tasks have another "
+                "value. They import that module again, and may see a later change to "
+                f"{_names(causes)} there. If that matters, compute the value in a function"
+            )
 
-    def _state_at(self, at_import: Changes, edit: _Edit) -> Any:
-        """Return the state of an edit's subject if only the `at_import` changes are applied."""
-        is_edit_of_object = edit is not self.names.get(edit.target)
-        if is_edit_of_object:
-            return edit.saved if edit.target in at_import else edit.old
-        # If a copy stays in use, a module that imports its name must get it, and not the original.
-        copy = self._in_use.get(id(edit.saved))
-        if copy is not None and self._references(copy)[0]() is edit.old:
-            return edit.saved
-        value = at_import.get(edit.target, edit.old)
-        return edit.saved if value is LATEST else value
+    def _warn_of_early_changes(self, targets: Iterable[Target]) -> None:
+        self._warn(
+            f"{_names(targets)} has one value in the script, but tasks have another value. They "
+            "miss the changes that the script makes before it imports grid. If it makes any, "
+            "import grid first"
+        )
+
+    # ---- undoing ----
+
+    def unapplied(self) -> list[Update]:
+        """Return the updates with changes to modules that this worker has not imported."""
+        return [
+            update
+            for update in self.updates
+            if not all(
+                self._is_imported(target) for diff in update.diffs for target in diff.changed
+            )
+        ]
 
     def commit(self, targets: tuple[Target, ...]) -> None:
-        """Never undo the contents of these names' values, on which `grid.setup` has built."""
-        self._pair_backups()
-        self._objects = [edit for edit in self._objects if edit.target not in targets]
-        self._in_use = {
-            key: copy for key, copy in self._in_use.items() if copy.origin[0] not in targets
-        }
+        """Never undo the contents of these variables' values, on which `grid.setup` has built."""
+        snapshots = [(self._snapshots.get(owner), name) for owner, name in targets]
+        values = [snapshot.watched.get(name) for snapshot, name in snapshots if snapshot]
+        committed = {value.target for value in values if value}
+        self._edits = [edit for edit in self._edits if edit.is_name or edit.target not in committed]
+        self._reset = {value: None for value in self._reset if value.target not in committed}
 
-    def updated_ids(self) -> set[int]:
-        """Return the ids of the objects whose contents have come from the caller."""
-        return {*self._holders, *(id(self.changes[target]) for target in self._backups)}
+    def contents_left_by_tasks(self) -> list[tuple[Any, Contents]]:
+        """Return the changed originals that `undo` would reset, each with its present contents."""
+        left = []
+        for value in self._reset:
+            value.refresh()
+            nodes = value.version.changed if value.version else []
+            parts = [node.get() for node in nodes if node.role is PLAIN]
+            left += [(part, contents.read(part)) for part in parts if part is not GONE]
+        return left
 
-    def undo(self, wants_contents: bool = False) -> list[tuple[Any, contents.Contents]]:
-        """Restore the names and the originals.
-
-        If `wants_contents`, return the updated originals other than arrays, each with the contents
-        that the tasks have left in it.
-        """
-        self._pair_backups()
-        edits = self._objects if wants_contents else []
-        left_by_tasks = [
-            (edit.subject, edit.read()) for edit in edits if not contents.is_array(edit.subject)
-        ]
-        for edit in reversed((*self._objects, *self.names.values())):
-            if not self._is_spared(edit.subject):
-                edit.write(edit.old)
-        self._objects = []
-        self.names = {}
-        # A module that was imported meanwhile may hold a copy, as a default for example. From now
-        # on, that copy is updated together with its original.
-        for copy in self._in_use.values() if self._may_have_spread else ():
-            references = self._references(copy)
-            original = references[0]()
-            if original is not copy.value and contents.fits(copy.value, original):
-                references.append(reference_to(copy.value))
-                if self._may_pair(copy):
-                    contents.write(copy.value, contents.read(original))
-        return left_by_tasks
+    def undo(self) -> None:
+        """Restore the names and the originals."""
+        for edit in reversed(self._edits):
+            edit.revert()
+        self._edits = []
+        self._undo_tasks(self._reset)
 
 
-def _is_separate_table(changes: Changes, target: Target) -> bool:
-    """Return True if a value has only built-in containers and scalars, and shares no container."""
-    level = [changes[target]]
-    while level:
-        # The three references are those of the container's holder, of `level` and of the argument.
-        if not _TABLES.issuperset(map(type, level)) or max(map(sys.getrefcount, level)) > 3:
-            return False
-        level = [part for part in gc.get_referents(*level) if type(part) not in SCALARS]
-    return True
+def _has_record(node: Node) -> bool:
+    """Return True if an original can be given its imported contents again."""
+    return node.role is PLAIN and not any(part.get() is GONE for part in (node, *node.children()))
 
 
-def _pinned_ids(changes: Changes, targets: Iterable[Target]) -> set[int]:
-    """Return the ids of the objects in these targets' values to which we can't redirect all
-    references.
+def _is_restorable(value: WatchedValue) -> bool:
+    value.refresh()
+    return all(map(_has_record, value.version.changed if value.version else ()))
 
-    We count the references that the two `substitute` functions find, and compare that number with
-    the object's reference count. No variable may refer to the objects meanwhile.
-    """
-    # Nothing refers to this list, so its count tells how many references the counting itself adds.
-    parts: dict[int, Any] = {0: []}
-    parts.update(
-        (id(part), part)
-        for value in {id(changes[target]): changes[target] for target in targets}.values()
-        for part in contents.parts_of(value, is_constant).values()
-    )
-    rewritable_counts = Counter(map(id, changes.values()))
-    # One of the script's functions may be among the changes, as in a registry of plugins.
-    rewritable_counts.update(map(id, script_aliases.variables().values()))
-    rewritable_counts.update(
-        id(child)
-        for holder in filter(contents.is_updatable, parts.values())
-        for _, child in contents.children(holder)
-    )
-    counts = dict(zip(parts, map(sys.getrefcount, parts.values()), strict=True))
-    return {
-        key
-        for key, part in parts.items()
-        if counts[key] - counts[0] != rewritable_counts[key] or weakref.getweakrefcount(part)
-    }
+
+def _names(targets: Iterable[Target]) -> str:
+    labels = list(dict.fromkeys(map(label_of, targets)))
+    others = f" and {len(labels) - NAMED_MAX} more" if len(labels) > NAMED_MAX else ""
+    return ", ".join(labels[:NAMED_MAX]) + others

@@ -16,6 +16,13 @@ ANY_NAME: Final = "*"
 """A wildcard for an attribute name that is computed at run time. All of the object's public numbers
 and strings are then sent.
 """
+_DECLARATIONS: Final = (
+    ast.Import,
+    ast.ImportFrom,
+    ast.FunctionDef,
+    ast.AsyncFunctionDef,
+    ast.ClassDef,
+)
 
 
 class Target(NamedTuple):
@@ -37,15 +44,31 @@ def assigned() -> list[Target]:
     return _assigned_in(file) if isinstance(file, str) else []
 
 
+def has_acted_before(line: int) -> bool:
+    """Return True if the script's statements up to a line may have changed an imported module."""
+    file = getattr(sys.modules.get("__main__"), "__file__", None)
+    statements = _parse(file).body if isinstance(file, str) else []
+    imports = [each for each in statements if isinstance(each, ast.Import | ast.ImportFrom)]
+    return any(
+        imports[0].lineno <= each.lineno <= line and not isinstance(each, _DECLARATIONS)
+        for each in (statements if imports else ())
+    )
+
+
 @functools.cache
-def _assigned_in(file: str) -> list[Target]:
+def _parse(file: str) -> ast.Module:
     try:
         # Python already showed any syntax warnings when it compiled the script.
         with open(file, "rb") as source, warnings.catch_warnings(action="ignore"):
-            nodes = list(ast.walk(ast.parse(source.read())))
+            return ast.parse(source.read())
     # The script may run from a zip file, or may have been edited since it started.
     except (OSError, SyntaxError, ValueError, RecursionError):
-        return []
+        return ast.Module([], [])
+
+
+@functools.cache
+def _assigned_in(file: str) -> list[Target]:
+    nodes = list(ast.walk(_parse(file)))
     imports: dict[str, str] = {}
     # Each entry is (line, column, the parts of the dotted target).
     assignments: list[tuple[int, int, list[str]]] = []

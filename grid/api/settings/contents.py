@@ -1,91 +1,132 @@
 """Reads and replaces the contents of an object, so that the object itself can stay in use.
 
-This works for the built-in containers, for numpy's arrays, and for instances of classes that are
-written in Python. Only one level is copied: the contents of a list are its items, and not theirs.
-No method of the user's runs, so a frozen or validating class can be updated too.
+This works for the built-in containers, for buffers such as numpy's arrays, and for instances of
+classes that are written in Python. Only one level is copied: the contents of a list are its items,
+and not theirs. No method of the user's runs, so a mapping that loads on demand loads nothing, and a
+frozen or validating class can be updated too.
 
 This file is loaded during the import of the user's modules, so its own imports must be light.
 """
 
 from __future__ import annotations
 
-import contextlib
+import copyreg
 import functools
 import sys
 import types
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable
-from itertools import islice
+from collections.abc import Callable, Iterable
+from itertools import chain
 from operator import is_
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
-SEARCHED_MAX: Final = 1_000
-"""The number of items and attributes that `parts_of` examines in one value."""
-PARTS_MAX: Final = 64
-"""The number of objects that it returns. Each costs about 50 µs whenever the value is sent."""
-_MAPPINGS: Final = (dict, OrderedDict, defaultdict)
-_SEQUENCES: Final = (list, deque)
-_UPDATABLE: Final = (*_MAPPINGS, *_SEQUENCES, set, bytearray, types.SimpleNamespace, object)
+CLASSES_MAX: Final = 4_096
+"""The number of classes whose layout is remembered."""
+MAPPINGS: Final = (dict, OrderedDict, defaultdict)
+_UPDATABLE: Final = (*MAPPINGS, list, deque, set, types.SimpleNamespace, object)
+_BUFFERS: Final = frozenset({("numpy", "ndarray"), ("array", "array"), ("builtins", "bytearray")})
+_PICKLING_METHODS: Final = frozenset({"__getstate__", "__reduce__", "__reduce_ex__"})
 _IMMUTABLE_TYPE: Final = 1 << 8
 """CPython's `Py_TPFLAGS_IMMUTABLETYPE`, which no class has that is written in Python."""
+_EMPTY_SLOT: Final = AttributeError
+"""This stands for the value of a slot that is not set. Being a class, it survives pickling."""
 
-Path: TypeAlias = tuple[str | int | tuple[str], ...]
-"""The keys that lead from a value to one of its parts. `x["a"][0].b` is `("a", 0, ("b",))`."""
+_Result = TypeVar("_Result")
+Contents: TypeAlias = tuple[Any, ...]
+"""All that an object refers to, in one flat tuple, which is fast to make and to compare.
+
+A plain list or set has only its items, and a plain dict has its keys and values in turns. A buffer
+has a copy of itself. Any other object has (its class, the names and values of its attributes in
+turns, None, the values of its slots, its items).
+"""
+Kept: TypeAlias = tuple[str | int, ...]
+"""The names of the attributes, and the positions of the slots, that an object has had since its
+import. If its class's own pickling leaves one out, as it may a lock, each process keeps its own.
+"""
 
 
-class Contents(NamedTuple):
-    """A shallow copy of an object's state."""
+def cached_by_class(function: Callable[[Any], _Result]) -> Callable[[Any], _Result]:
+    """Cache the results of a function whose argument is a class."""
+    return functools.lru_cache(CLASSES_MAX)(function)
 
-    items: Any
-    """A dict for a mapping, a list for a sequence, a copy of a set or an array, or else None."""
+
+class Sections(NamedTuple):
+    """The parts of a `Contents`."""
+
+    kind: type
     attributes: dict[str, Any]
-    slots: dict[Any, Any]
-    """The value of each slot that is set, by its descriptor."""
+    slots: Contents
+    items: Contents
 
 
-@functools.lru_cache(1024)
-def _native_base(kind: Any) -> Any:
-    """Return the first class that is written in C among `kind` and its bases."""
-    return next(
-        base
-        for base in kind.__mro__
-        if base.__flags__ & _IMMUTABLE_TYPE
-        or type(vars(base).get("__new__")) is types.BuiltinFunctionType
+class _Layout(NamedTuple):
+    base: Any
+    """The first class that is written in C among the class and its bases."""
+    slots: list[Any]
+    is_updatable: bool
+
+
+@cached_by_class
+def _layout(kind: Any) -> _Layout:
+    base = next(
+        each
+        for each in kind.__mro__
+        if each.__flags__ & _IMMUTABLE_TYPE
+        or type(vars(each).get("__new__")) is types.BuiltinFunctionType
     )
-
-
-@functools.lru_cache(1024)
-def _slots(kind: Any) -> list[Any]:
-    return [
+    slots = [
         member
-        for base in kind.__mro__
-        for name, member in vars(base).items()
+        for each in kind.__mro__
+        for name, member in vars(each).items()
         if type(member) is types.MemberDescriptorType and name != "__dict__"
     ]
+    # A proxy's `__dict__` belongs to another object.
+    is_proxy = any(isinstance(vars(each).get("__dict__"), property) for each in kind.__mro__)
+    return _Layout(base, slots, base in _UPDATABLE and not is_proxy)
 
 
-@functools.lru_cache(1024)
-def _is_updatable_class(kind: Any) -> bool:
-    if any(base.__module__ == "enum" for base in kind.__mro__):
-        return False
-    # The `__del__` of a discarded copy could close something that the updated object now holds. A
-    # proxy's `__dict__` belongs to another object.
-    return _native_base(kind) in _UPDATABLE and not any(
-        "__del__" in vars(base) or isinstance(vars(base).get("__dict__"), property)
+def native_base(kind: Any) -> Any:
+    """Return the first class that is written in C among `kind` and its bases."""
+    return _layout(kind).base
+
+
+def slot_names(kind: Any) -> list[str]:
+    return [slot.__name__ for slot in _layout(kind).slots]
+
+
+def is_plain_class(kind: Any) -> bool:
+    """Return True if the attributes, slots and items of its instances are their whole state."""
+    return _layout(kind).is_updatable
+
+
+@cached_by_class
+def has_own_pickling(kind: Any) -> bool:
+    """Return True if a class decides for itself which state its instances take to other processes.
+
+    Such a class may leave out what is valid in only one process, such as a cached hash.
+    """
+    return kind in copyreg.dispatch_table or any(
+        not _PICKLING_METHODS.isdisjoint(vars(base))
         for base in kind.__mro__
+        if base.__module__ not in ("builtins", "collections", "types")
     )
 
 
-def is_array(value: Any) -> bool:
+def is_buffer(value: Any) -> bool:
+    """Return True for a `bytearray`, an `array.array` or a numpy array."""
+    return (type(value).__module__, type(value).__name__) in _BUFFERS
+
+
+def _is_array(value: Any) -> bool:
     return type(value) is getattr(sys.modules.get("numpy"), "ndarray", None)
 
 
 def is_updatable(value: Any) -> bool:
     """Return True if `read` and `write` cover the whole state of `value`."""
-    if not is_array(value):
-        return _is_updatable_class(type(value))  # type: ignore[arg-type]
+    if not _is_array(value):
+        return is_plain_class(type(value)) or is_buffer(value)
     # Memory that numpy doesn't own may be a mapped file, or be shared with another process.
-    owner = value.base if is_array(value.base) else value
+    owner = value.base if _is_array(value.base) else value
     return bool(owner.flags.owndata and value.flags.writeable)
 
 
@@ -93,125 +134,128 @@ def fits(original: Any, copy: Any) -> bool:
     """Return True if `original` can take the contents of `copy`."""
     if type(original) is not type(copy) or not is_updatable(original):
         return False
-    return not is_array(copy) or (original.shape, original.dtype) == (copy.shape, copy.dtype)
+    return not _is_array(copy) or (original.shape, original.dtype) == (copy.shape, copy.dtype)
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
     return object.__getattribute__(value, "__dict__") if type(value).__dictoffset__ else {}
 
 
-def _slot_values(value: Any) -> dict[Any, Any]:
-    values = {}
-    for slot in _slots(type(value)):  # type: ignore[arg-type]
-        with contextlib.suppress(AttributeError):
-            values[slot] = slot.__get__(value)
-    return values
+def _slot_value(slot: Any, value: Any) -> Any:
+    try:
+        return slot.__get__(value)
+    except AttributeError:
+        return _EMPTY_SLOT
+
+
+def pairs(flat: Contents) -> Iterable[tuple[Any, Any]]:
+    """Return the pairs of a tuple that has keys and values in turns."""
+    return zip(flat[::2], flat[1::2], strict=True)
 
 
 def read(value: Any) -> Contents:
     """Return the present contents of an updatable object."""
-    base = _native_base(type(value))  # type: ignore[arg-type]
-    items: Any = None
-    if base in _MAPPINGS:
-        items = dict(base.items(value))
-    elif base in _SEQUENCES:
-        items = list(base.__iter__(value))
-    elif hasattr(base, "copy"):
-        items = base.copy(value)
-    return Contents(items, dict(dict.items(attributes_of(value))), _slot_values(value))
+    kind: Any = type(value)
+    if kind is dict:
+        return tuple(chain.from_iterable(value.items()))
+    if kind is list or kind is set:
+        return tuple(value)
+    base, slots, is_plain = _layout(kind)
+    if not is_plain:
+        return (value.copy() if _is_array(value) else value[:],)
+    attributes = chain.from_iterable(dict.items(attributes_of(value)))
+    slot_values = [_slot_value(slot, value) for slot in slots] if slots else ()
+    items: Iterable[Any] = ()
+    if base in MAPPINGS:
+        items = chain.from_iterable(base.items(value))
+    elif base in (list, deque, set):
+        items = base.__iter__(value)
+    return (kind, *attributes, None, *slot_values, *items)
+
+
+def split(kind: Any, contents: Contents) -> Sections:
+    """Divide the contents of an instance of `kind` into their parts."""
+    if kind in (dict, list, set):
+        return Sections(kind, {}, (), contents)
+    end_of_attributes = 1 + 2 * contents[1::2].index(None)
+    end_of_slots = end_of_attributes + 1 + len(_layout(kind).slots)
+    attributes = dict(pairs(contents[1:end_of_attributes]))
+    slots = contents[end_of_attributes + 1 : end_of_slots]
+    return Sections(contents[0], attributes, slots, contents[end_of_slots:])
+
+
+def join(sections: Sections) -> Contents:
+    """Undo `split`."""
+    kind, attributes, slots, items = sections
+    if kind in (dict, list, set):
+        return items
+    return (kind, *chain.from_iterable(attributes.items()), None, *slots, *items)
 
 
 def write(value: Any, contents: Contents) -> None:
-    """Give an updatable object the contents that `read` has returned for an object of its class."""
-    base = _native_base(type(value))  # type: ignore[arg-type]
-    if base in _MAPPINGS:
-        _write_mapping(base, value, contents.items)
-    elif base is set:
+    """Give an updatable object the contents that `read` has returned for an object of its kind."""
+    base, slots, is_plain = _layout(type(value))
+    if not is_plain:
+        value[... if _is_array(value) else slice(None)] = contents[0]
+        return
+    kind, attributes, slot_values, items = split(type(value), contents)
+    if kind is not type(value):
+        object.__setattr__(value, "__class__", kind)
+    _write_mapping(dict, attributes_of(value), tuple(chain.from_iterable(attributes.items())))
+    for slot, part in zip(slots, slot_values, strict=True):
+        if part is not _EMPTY_SLOT:
+            slot.__set__(value, part)
+        elif _slot_value(slot, value) is not _EMPTY_SLOT:
+            slot.__delete__(value)
+    if base in MAPPINGS:
+        _write_mapping(base, value, items)
+    elif base is list:
+        base.__setitem__(value, slice(None), items)
+    elif base in (set, deque):
         base.clear(value)
-        base.update(value, contents.items)
-    elif base is deque:
-        base.clear(value)
-        base.extend(value, contents.items)
-    elif contents.items is not None:
-        base.__setitem__(value, ... if is_array(value) else slice(None), contents.items)
-    _write_mapping(dict, attributes_of(value), contents.attributes)
-    for slot in _slot_values(value).keys() - contents.slots.keys():
-        slot.__delete__(value)
-    for slot, part in contents.slots.items():
-        slot.__set__(value, part)
+        (set.update if base is set else deque.extend)(value, items)
 
 
-def _write_mapping(base: Any, mapping: Any, items: dict[Any, Any]) -> None:
+def _write_mapping(base: Any, mapping: Any, items: Contents) -> None:
     # A task may be iterating over the mapping, so its keys are left alone if they are right.
-    if base.__len__(mapping) != len(items) or not all(map(is_, base.keys(mapping), items)):
+    keys = items[::2]
+    if base.__len__(mapping) != len(keys) or not all(map(is_, base.keys(mapping), keys)):
         base.clear(mapping)
-    for key, item in items.items():
+    for key, item in pairs(items):
         base.__setitem__(mapping, key, item)
 
 
 def add_missing(value: Any, earlier: Contents) -> None:
     """Add to an updatable object those of its `earlier` keys and attributes that it lacks."""
-    base = _native_base(type(value))  # type: ignore[arg-type]
-    for key, item in earlier.items.items() if base in _MAPPINGS else ():
+    base = native_base(type(value))
+    _, attributes, _, items = split(type(value), earlier)
+    for key, item in pairs(items) if base in MAPPINGS else ():
         if not base.__contains__(value, key):
             base.__setitem__(value, key, item)
-    for name, part in earlier.attributes.items():
+    for name, part in attributes.items():
         attributes_of(value).setdefault(name, part)
 
 
-def is_empty(value: Any) -> bool:
-    """Return True for an updatable object without items or attributes."""
-    return not is_array(value) and not any(read(value)[:2])
+def _by_key(sections: Sections) -> dict[str | int, Any]:
+    return dict([*sections.attributes.items(), *enumerate(sections.slots)])
 
 
-def substitute(holder: Any, replacements: dict[int, Any]) -> None:
-    """Replace those `children` of an updatable object whose ids are in `replacements`."""
-    if not any(id(child) in replacements for _, child in children(holder)):
-        return
-    contents = read(holder)
-    table: Any
-    for table in contents:
-        if type(table) in (dict, list):
-            keys: Any = table if type(table) is dict else range(len(table))
-            for key in keys:
-                table[key] = replacements.get(id(table[key]), table[key])
-    write(holder, contents)
+def unchanged_keys(value: Any, earlier: Contents) -> Kept:
+    """Return the attributes and slots of an object that still have their `earlier` values."""
+    old = _by_key(split(type(value), earlier))
+    present = _by_key(split(type(value), read(value)))
+    return tuple(key for key, part in present.items() if key in old and old[key] is part)
 
 
-def children(value: Any) -> list[tuple[Any, Any]]:
-    """Return the first attributes and items of an updatable object or a tuple, each with its step
-    in a `Path`. Items of mappings count only if their keys are strings or integers.
-    """
-    base = _native_base(type(value))  # type: ignore[arg-type]
-    found: list[tuple[Any, Any]] = []
-    if is_updatable(value):
-        found += [((name,), part) for name, part in list(dict.items(attributes_of(value)))]
-        found += [((slot.__name__,), part) for slot, part in _slot_values(value).items()]
-    elif base is not tuple:
-        return []
-    if base in _MAPPINGS:
-        items = list(islice(base.items(value), SEARCHED_MAX))
-        found += [(key, item) for key, item in items if type(key) in (str, int)]
-    elif base is tuple or base in _SEQUENCES:
-        found += enumerate(islice(base.__iter__(value), SEARCHED_MAX))
-    return found
-
-
-def parts_of(value: Any, is_skipped: Callable[[Any], bool]) -> dict[Path, Any]:
-    """Return `value` and the objects in it, each under the first path that leads to it.
-
-    The search goes breadth first, and neither returns nor enters an object that `is_skipped`.
-    """
-    parts: dict[Path, Any] = {}
-    seen_ids = set()
-    pending: list[tuple[Path, Any]] = [((), value)]
-    for path, part in pending:
-        if id(part) in seen_ids or is_skipped(part):
-            continue
-        seen_ids.add(id(part))
-        parts[path] = part
-        if len(parts) == PARTS_MAX:
-            break
-        if room := SEARCHED_MAX - len(pending):
-            pending += [((*path, step), child) for step, child in children(part)[:room]]
-    return parts
+def read_keeping(copy: Any, own: Contents, kept: Kept) -> Contents:
+    """Return the contents of `copy`, with the `own` value of each `kept` part that it lacks."""
+    if not kept:
+        return read(copy)
+    sections = split(type(copy), read(copy))
+    parts = _by_key(sections)
+    for key, part in _by_key(split(type(copy), own)).items():
+        if key in kept and (parts.get(key) is None or parts[key] is _EMPTY_SLOT):
+            parts[key] = part
+    attributes = {key: part for key, part in parts.items() if isinstance(key, str)}
+    slots = tuple(parts[position] for position in range(len(sections.slots)))
+    return join(sections._replace(attributes=attributes, slots=slots))

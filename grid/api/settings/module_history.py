@@ -1,276 +1,190 @@
-"""Records what a worker must know about a caller's modules, besides the new values of their names.
+"""Records which changes a process had made to its modules at the time of each import.
 
-The caller is the process that sends tasks, and `modules.py` finds the names that it has changed.
-The new values alone are ambiguous in two ways. Suppose that `model.py` has these lines:
+Suppose that `model.py` says `STEP = 2 * config.OPTIONS["rate"]`. Then `STEP` depends on whether the
+script imported `model` before or after it changed the rate. While a worker imports `model`, it must
+therefore show the other modules as the script had them at that time (see `past_views.py`).
 
-    from config import OPTIONS
-    STEP = 2 * OPTIONS["rate"]
-    def train(options=OPTIONS): ...
+We compare the modules before and after each *outermost* import, which is one that no other of the
+job's modules has caused. Comparing all modules each time would take quadratic time, so the
+comparisons have an allowance. It is enough for most projects, and each import adds a little to it.
+Once it is spent, the modules near the top of their packages are compared first, since settings and
+registries usually live there. The time of any other change is then unknown.
 
-1. If the script has assigned `config.OPTIONS["rate"] = 3`, the default of `train` has changed too.
-   If it has assigned `config.OPTIONS = {"rate": 3}`, it has not. The *origins* therefore say which
-   of the objects that are sent have existed since an import, and where they were at that time.
-2. `STEP` depends on whether the script imported `model` before or after that assignment. The
-   *imports* therefore say which changes had been made when each module was imported.
-
-`applied_changes.py` uses both. Workers of releases before 0.12.0 ignore them.
+This file is loaded during the import of the user's modules, so its own imports must be light.
 """
 
 from __future__ import annotations
 
-import functools
-import pickle
-import sys
-import types
-from typing import Any, Final, NamedTuple, TypeAlias
+from collections.abc import Iterator
+from typing import Final, NamedTuple
 
-from grid.api.bounded_buffer import BoundedBuffer
-from grid.api.call_types import SCALARS
-from grid.api.pickling.module_origin import is_user_code
-from grid.api.settings import contents
-from grid.api.settings.module_snapshot import (
-    MISSING,
-    QUICK_BYTES_MAX,
-    Changes,
-    Snapshot,
-    Target,
-    is_constant,
-)
+from grid.api.settings.module_snapshot import Changes, Snapshot, are_same, graphs_of
+from grid.api.settings.object_graph import Node, original
+from grid.api.settings.unsent_changes import UnsentChanges
+from grid.api.settings.watched_values import Target, WatchedValue, module_of
 
-Address: TypeAlias = tuple[Target, contents.Path]
-"""The place of an object: a name in a module or class, and a path within that name's value."""
-Origins: TypeAlias = dict[Address, tuple[Address, bool]]
-"""Maps the present address of an object among the changes to two things: the address that it had
-after an import, and whether the value of the name in that address has changed in place since.
-
-After `config.DB = config.OPTIONS["db"]`, for example, the address `(("config", "DB"), ())` maps to
-`((("config", "OPTIONS"), ("db",)), False)`.
+SMALL_BYTES_MAX: Final = 4 << 20
+LARGE_BYTES_MAX: Final = 16 << 20
+"""The allowances for all imports of a process, for small and for large values. Each takes about
+0.1 s.
 """
-Imports: TypeAlias = dict[str, Changes]
-"""For each module, the changes that had been made to the other modules when it was imported.
-
-`Changes` maps a `Target`, which is (module or class, attribute name), to the attribute's new value,
-as in `{("config", "RATE"): 3}`. While a worker imports a module, it temporarily undoes the changes
-that are not in that module's entry, so that the import sees what it saw in the caller.
-"""
-LATEST: Final = ...
-"""A value in `Imports` that tells the worker to use the name's value at the time of the call.
-
-It replaces the value at the time of the import in four cases:
-
-- The value was changed in place, or may have been, and we have no copy of its contents.
-- The value is not `_is_plain`, so it is too large or unsafe to send.
-- An import made the change, and we don't know at which point (see `ImportLog`).
-- A copy of the value would be the wrong object in the worker (see `ImportLog.imports`).
-"""
-UNOBSERVED: Final = NotImplemented
-"""A value in `Imports` for an object that the script may have changed before `import grid`.
-
-`modules.py` passes it to `ImportLog.imports` for mutable values of modules that were imported
-before grid. The worker compares the CRC of its own freshly imported object with the first one that
-the caller took (`History.crcs`). If they match, the script had not changed the object yet, and the
-worker removes the name from the entry. Otherwise it treats the name as `LATEST`.
-"""
-
-READ_BYTES_MAX: Final = 16 << 20
-"""All of a process's imports together read this much of its modules' values, in about 0.1 s. A
-value that is not read counts as changed before the import.
-"""
+BYTES_PER_COMPARISON: Final = 8 << 10
+"""Each comparison adds this much to the allowance for small values."""
+SKIPPED_MAX: Final = 4
+"""A comparison ends after this many modules that were too large for the remaining allowance."""
 
 
-class History(NamedTuple):
-    """The record that goes with a caller's changes."""
+class Moment(NamedTuple):
+    """The result of one comparison."""
 
-    origins: Origins
-    imports: Imports
-    early: Changes
-    """The small objects that the script changed before an import. Unpickling all changes may cause
-    that import, as when a module has registered a class, so a worker applies these first.
-    """
-    crcs: dict[Target, int]
-    """The CRC that each name's value had after its import, for origins and `UNOBSERVED` names."""
-    numbers: Changes
-    """The numbers that the imports gave to the modules' names, as to `STEP` above.
-
-    `imports` can't always tell whether a change came before an import, and then says that it did. A
-    worker compares its own numbers with these, and warns if they differ.
-    """
+    changes: Changes
+    unread: frozenset[Target] = frozenset()
+    """The large values that were not compared."""
+    compared: frozenset[str] | None = None
+    """The modules that were compared, or None if all were."""
 
 
-SentHistory: TypeAlias = tuple[bytes, dict[Target, int], Changes]
-"""A `History` as it is sent: (pickle of `origins`, `imports` and `early`; `crcs`; `numbers`).
+class LoggedImport(NamedTuple):
+    """An outermost import."""
 
-The pickle enters the keys of `--reuse`. `crcs` and `numbers` stay outside it, because they may
-depend on the job's folder or the time. Within the pickle, `origins` is a pickle of its own, so that
-a worker can cache it.
-"""
+    modules: list[str]
+    """The modules that it has loaded, in the order in which they ended. The outermost is last."""
+    before: Moment
+    after: Moment
+    position: int
+    """The number of modules that had been imported before."""
 
 
 class ImportLog:
-    """Finds the `Imports` of this process.
+    """The imports of this process."""
 
-    Comparing all modules at each import would be slow. So they are compared only before and after
-    an *outermost* import, which is one that no other of the job's modules has caused. All modules
-    that it loads share one entry. We don't know when such an import made its own changes, so those
-    are `LATEST`, and a worker doesn't undo them.
-    """
-
-    def __init__(self) -> None:
-        self._imports: Imports = {}
-        self._last_found: Changes = {}
-        """The changed names that the last comparison has found. Each has its new value if that
-        `_is_plain`, and otherwise `LATEST`.
-        """
-        self._entry: Changes = {}
-        """The entry in `Imports` for the modules that are being imported. It has the names and
-        values of `_last_found`, except that a name which an import has changed is `LATEST`.
-        """
-        self._by_script: set[Target] = set()
-        """The names that the script itself has changed before some import."""
+    def __init__(self, unsent: UnsentChanges) -> None:
+        self.imports: dict[str, LoggedImport] = {}
+        """The latest import or reload of each outermost module, in their order."""
+        self.count = 0
+        """The number of all imports and reloads."""
+        self.positions: dict[str, int] = {}
+        """The number of modules that had been imported before each one."""
         self.by_imports: dict[Target, str] = {}
-        """The names that an outermost import has changed, each with the module it has imported."""
-        self._bytes_left = READ_BYTES_MAX
+        """The variables that an import has changed, each with that import's outermost module."""
+        self.touched: dict[Target, dict[Node, None]] = {}
+        """The same variables, with their changed originals. A worker repeats such a change when it
+        imports the module, so they must be sent even if the script has undone it.
+        """
+        self.has_changes = False
+        """True if any comparison has found a change."""
+        self._unsent = unsent
+        self._by_depth: list[dict[str, list[Snapshot]]] = []
+        """The snapshots of each module, for each number of dots in the modules' names."""
+        self._costs: dict[str, int] = {}
+        self._latest = Moment({})
+        self._before = self._latest
+        self._position = 0
+        self._loaded: list[str] = []
+        """The modules of the import that is under way."""
+        self._small_bytes_left = SMALL_BYTES_MAX
+        self._large_bytes_left = LARGE_BYTES_MAX
 
-    def begin(self, snapshots: dict[str, Snapshot]) -> None:
+    def add(self, module: str, snapshots: list[Snapshot]) -> None:
+        """Record a module whose import or reload has ended."""
+        depth = module.count(".")
+        self._by_depth += [{} for _ in range(len(self._by_depth), depth + 1)]
+        self._by_depth[depth][module] = snapshots
+        self._costs.pop(module, None)
+        self.positions.setdefault(module, len(self.positions))
+        self._loaded.append(module)
+
+    def _mark_received(self, loaded: list[str]) -> None:
+        """Mark the values of new modules that hold an object which the script has made."""
+        for change in self._before.changes.values():
+            for node in [node for graph in graphs_of(change) for node in graph.watched]:
+                owned = original(node.get())
+                if owned is not None and module_of(owned.value.target[0]) in loaded:
+                    owned.value.is_received = True
+
+    def begin(self) -> None:
         """Record the script's changes, because an outermost import is about to begin."""
-        self._by_script.update(self._compare(snapshots, is_by_script=True))
+        self._before = self._compare(is_by_script=True, fresh=set())
 
-    def end(self, modules: list[str], snapshots: dict[str, Snapshot]) -> None:
-        """Record the `modules` that an outermost import has loaded.
+    def end(self, fresh: set[str], is_observed: bool = True) -> None:
+        """Record an outermost import. The snapshots of the `fresh` modules were only just taken.
 
-        They are in the order in which their imports ended, so the outermost module is the last.
+        Without `is_observed`, the import ended before we could watch it.
         """
-        self.by_imports |= dict.fromkeys(self._compare(snapshots, is_by_script=False), modules[-1])
-        self._imports |= dict.fromkeys(modules, self._entry)
+        loaded, self._loaded = self._loaded, []
+        if not loaded:
+            return
+        before = after = Moment({})
+        if is_observed:
+            self._mark_received(loaded)
+            before, after = self._before, self._compare(is_by_script=False, fresh=fresh)
+        position, self._position = self._position, len(self.positions)
+        self.imports.pop(loaded[-1], None)
+        self.imports[loaded[-1]] = LoggedImport(loaded, before, after, position)
+        self.count += 1
+        for target, change in after.changes.items() if after is not before else ():
+            is_new_module = module_of(target[0]) in loaded
+            if not change.is_same(before.changes.get(target)) and (
+                is_new_module or not is_unknown(before, target)
+            ):
+                self.by_imports[target] = loaded[-1]
+                changed = change.version.changed if change.version else ()
+                self.touched.setdefault(target, {}).update(dict.fromkeys(changed))
 
-    def _compare(self, snapshots: dict[str, Snapshot], is_by_script: bool) -> list[Target]:
-        """Update `_entry`, and return the names that have changed since the last comparison."""
-        found: Changes = {}
-        # A snapshot records the attributes of one module or class, the `owner`. `checksums` covers
-        # its mutable values. `rebound` returns the names that were added, assigned or deleted.
-        for owner, snapshot in snapshots.items():
-            for name in snapshot.checksums:
-                if self._may_be_mutated(owner, name, snapshot):
-                    found[owner, name] = LATEST
-            for name, value in snapshot.rebound().items():
-                found[owner, name] = value if _is_plain(value) else LATEST
-        # A value may be None, so `self` is the default that stands for "not found last time".
-        newly_changed = {
-            target: value if is_by_script else LATEST
-            for target, value in found.items()
-            if self._last_found.get(target, self) is not value
-        }
-        # Modules with equal entries share one object, which is pickled only once.
-        if newly_changed or len(found) != len(self._last_found):
-            self._entry = {target: self._entry.get(target) for target in found} | newly_changed
-        self._last_found = found
-        return list(newly_changed)
+    def _compare(self, is_by_script: bool, fresh: set[str]) -> Moment:
+        changes: Changes = {}
+        unread = set()
 
-    def _may_be_mutated(self, owner: str, name: str, snapshot: Snapshot) -> bool:
-        """Return True if a value has changed in place, or if we can't afford to read it."""
-        size = snapshot.checksums[name].size
-        # A value that has changed may also have grown, so it is not read again. Large values must
-        # leave some of the allowance for the small ones.
-        reserve = READ_BYTES_MAX // 2 if size > QUICK_BYTES_MAX else 0
-        if self._last_found.get((owner, name)) is LATEST or size + reserve > self._bytes_left:
-            return True
-        self._bytes_left -= size
-        return not snapshot.matches(name, snapshot.values[name])
+        def read_large(value: WatchedValue) -> None:
+            if value.size <= self._large_bytes_left:
+                self._large_bytes_left -= value.size
+                value.refresh()
+            else:
+                unread.add(value.target)
 
-    def imports(self, changes: Changes, undated: Changes, own: Changes) -> Imports:
-        """Return the `Imports` that go with the present `changes`.
+        compared = set(fresh)
+        for module, snapshots in self._affordable(fresh):
+            compared.add(module)
+            for snapshot in snapshots:
+                snapshot.add_changes(changes, read_large)
+            self._unsent.compare(module, is_by_script)
+        # Keeping a large new value would keep its memory from being freed.
+        unread |= {target for target, change in changes.items() if change.is_large()}
+        changes = {target: change for target, change in changes.items() if target not in unread}
+        self.has_changes |= bool(changes)
+        is_complete = len(compared) == len(self.positions)
+        moment = Moment(changes, frozenset(unread), None if is_complete else frozenset(compared))
+        # Imports that share a moment also share the view that is sent for it.
+        if moment[1:] != self._latest[1:] or not are_same(changes, self._latest.changes):
+            self._latest = moment
+        return self._latest
 
-        The times of the `undated` changes are unknown, so they count as made before all imports.
-        `own` holds the values that `grid.setup` has left, for which each worker has its own.
-        """
-        sent_by_id: dict[int, Changes] = {}
-        imports = dict(self._imports)
-        for entry in {id(each): each for each in imports.values()}.values():
-            sent = sent_by_id[id(entry)] = {}
-            for target, value in (undated | entry).items():
-                # A mutable value that the name still holds must remain one object in the worker.
-                is_in_use = not is_constant(value) and changes.get(target) is value
-                # Send the value that the name had at the import, unless it is not plain (no marker
-                # is), a copy would split that one object, or the worker has its own from
-                # `grid.setup`. In those cases, a marker refers the worker to the present value.
-                # `LATEST` is the default of `own.get` only because no plain value is identical.
-                if _is_plain(value) and not is_in_use and own.get(target, LATEST) is not value:
-                    sent[target] = value
-                elif target in changes:
-                    sent[target] = UNOBSERVED if value is UNOBSERVED else LATEST
-        return {module: sent_by_id[id(entry)] for module, entry in imports.items()}
+    def _affordable(self, fresh: set[str]) -> Iterator[tuple[str, list[Snapshot]]]:
+        """Yield the modules that the allowance covers, each with its snapshots."""
+        self._small_bytes_left += BYTES_PER_COMPARISON
+        skipped = 0
+        for modules in self._by_depth:
+            # Another thread may import a module meanwhile, but copying all would be quadratic.
+            try:
+                for module, snapshots in modules.items():
+                    if module in fresh:
+                        continue
+                    if module not in self._costs:
+                        self._costs[module] = self._cost(module, snapshots)
+                    if self._costs[module] <= self._small_bytes_left:
+                        yield module, snapshots
+                        self._costs[module] = self._cost(module, snapshots)
+                        self._small_bytes_left -= self._costs[module]
+                    elif (skipped := skipped + 1) == SKIPPED_MAX:
+                        return
+            except RuntimeError:
+                return
 
-    def early(self, changes: Changes, own: Changes) -> Changes:
-        """Return the value of `History.early`."""
-        return {
-            target: value
-            for target, value in changes.items()
-            if target in self._by_script and target not in own and _is_small(value)
-        }
-
-
-def _is_small(value: Any) -> bool:
-    """Return True if `value` can be pickled in `QUICK_BYTES_MAX`, without reading much more."""
-    try:
-        pickle.dump(value, BoundedBuffer(QUICK_BYTES_MAX), 5)
-    # The user's own pickling methods may raise anything.
-    except Exception:
-        return False
-    return True
+    def _cost(self, module: str, snapshots: list[Snapshot]) -> int:
+        return sum(snapshot.cost() for snapshot in snapshots) + self._unsent.cost(module)
 
 
-def _is_plain(value: Any, depth: int = 2) -> bool:
-    """Return True if `value` is small, and if unpickling it imports none of the user's modules."""
-    kind = type(value)
-    if kind not in SCALARS and kind not in (dict, list, tuple):
-        return value is MISSING or str(kind.__module__).startswith("pathlib")
-    if sys.getsizeof(value) > QUICK_BYTES_MAX:
-        return False
-    if kind in SCALARS:
-        return True
-    parts = [*value, *value.values()] if kind is dict else value
-    return depth > 0 and all(_is_plain(part, depth - 1) for part in parts)
-
-
-def origins_of(changes: Changes, snapshots: dict[str, Snapshot], spared_ids: set[int]) -> Origins:
-    """Return the origins of the objects in `changes`.
-
-    Objects that a worker must not overwrite get no origin, and neither do their parts. These are
-    the ones in `spared_ids`, and those that belong to a library, such as `sys.path`.
-    """
-    mutable = {target: value for target, value in changes.items() if not is_constant(value)}
-    # An object that several modules hold belongs to the first one, which the others have imported.
-    addresses: dict[int, Address] = {}
-    for owner, snapshot in snapshots.items() if mutable else ():
-        # `parts` has the objects within each name's value. They are held by weak reference where
-        # possible, so as not to keep them alive, and a reference is called to get its object. The
-        # first of the `references` is to the object that was at that path after the import.
-        for (name, path), references in snapshot.parts.items():
-            addresses.setdefault(id(references[0]()), ((owner, name), path))
-    skipped_ids = spared_ids | _held_by_libraries(frozenset(addresses))
-
-    def is_skipped(part: Any) -> bool:
-        return id(part) in skipped_ids or is_constant(part)
-
-    @functools.cache
-    def is_mutated(owner: str, name: str) -> bool:
-        return snapshots[owner].is_mutated(name)
-
-    return {
-        (target, path): (address, is_mutated(*address[0]))
-        for target, value in mutable.items()
-        for path, part in contents.parts_of(value, is_skipped).items()
-        if (address := addresses.get(id(part)))
-    }
-
-
-@functools.lru_cache(2)
-def _held_by_libraries(ids: frozenset[int]) -> set[int]:
-    """Return those of the `ids` whose objects are globals of modules other than the user's."""
-    held_ids: set[int] = set()
-    for module in list(sys.modules.values()) if ids else ():
-        if type(module) is types.ModuleType:
-            found_ids = ids.intersection(map(id, vars(module).values()))
-            if found_ids and not is_user_code(module.__name__):
-                held_ids |= found_ids
-    return held_ids
+def is_unknown(moment: Moment, target: Target) -> bool:
+    """Return True if a comparison has left out a variable, or came before its module's import."""
+    is_compared = moment.compared is None or module_of(target[0]) in moment.compared
+    return target in moment.unread or not is_compared

@@ -1,26 +1,35 @@
-"""Takes a snapshot of a module or a class, and finds out later what has changed in it.
+"""Takes a snapshot of a module and its classes, and finds out later what has changed in them.
 
-A name that was rebound is detected by comparing identities. Mutable data is pickled and compared
-with its earlier pickle, or with a checksum if it is large (see `tracked_values.py`).
+A name that was rebound is detected by comparing identities, and a change in place by
+`watched_values.py`.
 
 This file is loaded during the import of the user's modules, so its own imports must be light.
 """
 
 from __future__ import annotations
 
-import copyreg
-import pickle
 import sys
 import types
-from _weakref import ref
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from operator import is_
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, TypeAlias
 
-from grid.api.call_types import SCALARS
-from grid.api.pickling.module_origin import is_library_function
-from grid.api.settings.contents import Path, children, parts_of
-from grid.api.settings.tracked_values import Checksum, TrackedValue, checksum_of
+from grid.api.settings.object_graph import (
+    CONSTANT,
+    DEFINITION,
+    Graph,
+    is_constant,
+    needs_node,
+    original,
+    role_of,
+)
+from grid.api.settings.watched_values import (
+    QUICK_BYTES_MAX,
+    AssignedValue,
+    Target,
+    Version,
+    WatchedValue,
+)
 
 # A `LazyImport` is the placeholder that `lazy import` binds. `peek` returns the object behind it,
 # if that is already loaded.
@@ -34,95 +43,104 @@ else:
         return value
 
 
-QUICK_BYTES_MAX = 16 << 10
-"""Values that pickle to at most this size are always checked. A check takes about 50 µs."""
-SENDING_BYTES_MAX = 4 << 20
-"""Values of at most this size are always checked when a function is sent, as for a map. Repeated
-submits of one function normally send it only once. A check takes about 30 ms.
-"""
-_CONSTANT = SCALARS | {types.FunctionType, types.BuiltinFunctionType, LazyImport}
-_CONSTANTS_OF = frozenset(
-    {"datetime", "decimal", "fractions", "functools", "logging", "pathlib", "re", "typing", "uuid"}
-)
-"""The modules whose objects are immutable or are pickled by name, and so need no comparison.
-`logging.LoggerAdapter` is the exception.
-"""
-Target = tuple[str, str]
-"""An owner and the name of one of its attributes. The owner is "module" or "module:Class"."""
-Changes = dict[Target, Any]
-"""The new values of attributes."""
 MISSING: Final = type("_Missing", (), {"__module__": "grid.api.settings.modules"})
 """The value that represents a deleted name. It is a class, so that it is pickled by name."""
+NOT_REBOUND: Final = object()
+_SNAPSHOT_BYTES: Final = 64
+_ATTRIBUTE_BYTES: Final = 2
+"""Comparing a snapshot and each of its attributes takes as long as reading this much of a value."""
+
+
+class Change(NamedTuple):
+    """The way in which one variable differs from its import."""
+
+    bound: Any = NOT_REBOUND
+    """The object that the name was rebound to, or `MISSING` if the name was deleted."""
+    bound_state: Any = None
+    """The `Graph` of that object if it is mutable, or its attributes' ids if it is a class."""
+    version: Version | None = None
+    """The changes in place to the value that the import gave it, even if it has another one now."""
+
+    def is_same(self, other: Change | None) -> bool:
+        return (
+            other is not None
+            and self.bound is other.bound
+            and self.bound_state == other.bound_state
+            and self.version is other.version
+        )
+
+    def is_large(self) -> bool:
+        """Return True if the name was rebound to an object that is not small."""
+        if type(self.bound_state) is Graph:
+            return self.bound_state.size > QUICK_BYTES_MAX
+        return type(self.bound) in (str, bytes) and len(self.bound) > QUICK_BYTES_MAX
+
+
+Changes: TypeAlias = dict[Target, Change]
+
+
+def graphs_of(change: Change) -> list[Graph]:
+    """Return the graphs that have the changed originals and the new objects of a change."""
+    graphs = [change.version.graph] if change.version else []
+    return [*graphs, change.bound_state] if type(change.bound_state) is Graph else graphs
+
+
+def are_same(changes: Changes, others: Changes) -> bool:
+    return len(changes) == len(others) and all(
+        change.is_same(others.get(target)) for target, change in changes.items()
+    )
 
 
 class Snapshot:
-    """A snapshot of the attributes of a module or of one of its classes."""
+    """A snapshot of the attributes of a module or of one of its classes.
 
-    __slots__ = (
-        "bases",
-        "checksums",
-        "data",
-        "holder",
-        "parts",
-        "pickled",
-        "pickles",
-        "settings",
-        "tracked",
-        "values",
-    )
+    An *owner* is a name such as "config" or "config:Model", and its *holder* is the module or class
+    itself. A `Target` is the pair (owner, attribute's name).
+    """
 
-    def __init__(self, holder: Any, all_tracked: dict[int, TrackedValue]) -> None:
-        """Take the snapshot, and add its large values to `all_tracked` (`Modules.tracked`)."""
+    def __init__(self, owner: str, holder: Any) -> None:
+        self.owner = owner
         self.holder = holder
-        """The live module or class."""
-        if isinstance(holder, type):
-            # Pickling an instance caches `__slotnames__` on its class. Trigger that before the
-            # snapshot, so that it doesn't look like a change.
-            copyreg._slotnames(holder)  # type: ignore[attr-defined]
         self.values = dict(vars(holder))
         self.bases = {"__bases__": holder.__bases__} if isinstance(holder, type) else {}
         """A class's bases, which `vars` omits. A reload may leave a caller with old ones."""
-        self.data: list[Any] = []
-        """The small mutable values, which are pickled together in `pickled`."""
-        self.tracked: dict[TrackedValue, Checksum] = {}
-        """The other mutable values, each with the checksum that it had at this snapshot."""
-        self.checksums: dict[str, Checksum] = {}
-        """The checksums of the values in both `data` and `tracked`, by name."""
-        self.parts: dict[tuple[str, Path], list[Callable[[], Any]]] = {}
-        """After `find_parts`, a reference to each object in those values, by name and path. The
-        path has the keys and attributes that lead from the value to the object. A worker may append
-        further objects that stand for the same one (see `applied_changes.py`).
-        """
-        self.settings: dict[str, dict[Any, Any]] = {}
-        """After `find_parts`, the result of `settings_in` for each of the small values."""
-        self.pickles: dict[str, bytes] = {}
-        """After `find_parts`, a pickle of each value in `data`, by name."""
+        self.watched: dict[str, WatchedValue] = {}
+        """The values that the import has left, by name. Some belong to other variables."""
+        self.own: list[WatchedValue] = []
+        """Those of them that were first found here, and that can change."""
+        self.assigned: dict[str, AssignedValue] = {}
+        """The mutable values among the `rebound` ones."""
+        self._rebound: dict[str, Any] = {}
+        self._compared: list[Any] | None = list(self.values.values())
+        """The attributes' values at the time when `_rebound` was computed."""
+        self.classes: list[tuple[str, Any]] = []
+        """The attributes that are classes, with their names."""
         for name, value in self.values.items():
-            if name[:2] == "__" or is_constant(value):
-                continue
-            tracked = all_tracked.get(id(value)) or TrackedValue(f"{holder.__name__}.{name}", value)
-            # `size` is that of the value's pickle, or 0 if the value can't be read, and is then not
-            # watched. `is_complete` is false if a part, such as a lock, had to be left out.
-            checksum = tracked.checksum
-            if checksum.is_complete and checksum.size <= QUICK_BYTES_MAX and dump(value):
-                self.data.append(value)
-            elif checksum.size:
-                tracked.names.add(name)
-                all_tracked[id(value)] = tracked
-                self.tracked[tracked] = checksum
-            if checksum.size:
-                self.checksums[name] = checksum
-        self.pickled = dump(self.data)
+            role = role_of(type(value))
+            if role is DEFINITION:
+                if type(value) is not types.FunctionType:
+                    self.classes.append((name, value))
+            elif role is not CONSTANT and name[:2] != "__" and needs_node(value):
+                self.watch(name, value)
 
-    def find_parts(self) -> None:
-        """Fill in `parts`, `settings` and `pickles`. Only the snapshot of an import needs them."""
-        for name, checksum in self.checksums.items():
-            if checksum.size <= QUICK_BYTES_MAX:
-                self.settings[name] = settings_in(self.values[name])
-                if pickled := dump(self.values[name]):
-                    self.pickles[name] = pickled
-            for path, part in parts_of(self.values[name], is_constant).items():
-                self.parts[name, path] = [reference_to(part)]
+    def watch(self, name: str, root: Any) -> None:
+        """Make the objects in an attribute's value originals."""
+        node = original(root)
+        if node is not None and node.value.root is root:
+            self.watched[name] = node.value
+            node.value.names.append((self.owner, name))
+            return
+        value = self.watched[name] = WatchedValue((self.owner, name), root)
+        value.register()
+        if value.baseline.watched or not value.is_small():
+            self.own.append(value)
+
+    def discard(self) -> None:
+        """Undo `watch` for all attributes, because the module is about to get a new snapshot."""
+        for name, value in self.watched.items():
+            value.names.remove((self.owner, name))
+            if value.target == (self.owner, name):
+                value.unregister()
 
     def original(self, name: str) -> Any:
         """Return the object that an attribute held at the snapshot, or `MISSING`."""
@@ -141,103 +159,90 @@ class Snapshot:
         else:
             setattr(self.holder, name, value)
 
-    def matches(self, name: str, value: Any) -> bool:
-        """Return True if `value` has the contents that a mutable attribute had at the snapshot."""
-        return checksum_of(value) == self.checksums.get(name)
+    def add_dropped(self, names: list[str]) -> None:
+        """Have those of these names reported as deleted that a reload has dropped."""
+        self.values = dict.fromkeys(names) | self.values
+        self._compared = None
 
-    def is_mutated(self, name: str) -> bool:
-        """Return True if a value has changed in place.
-
-        A value in `tracked` is not pickled again. Its last check by `Modules.check_tracked` counts.
-        """
-        value = self.values[name]
-        if any(tracked.value is value for tracked in self.tracked):
-            return id(value) in mutated_ids(self.tracked)
-        return not self.matches(name, value)
-
-    def is_unchanged(self) -> bool:
-        """Return True if the module or class still matches the snapshot."""
-        values = vars(self.holder)
-        return (
-            len(values) == len(self.values)
-            and all(map(is_, values.values(), self.values.values()))
-            and (not self.data or dump(self.data) == self.pickled)
-            and not (self.tracked and mutated_ids(self.tracked))
-        )
-
-    def differences(self) -> dict[str, Any]:
-        """Return the attributes that were added, rebound, mutated or deleted since the snapshot.
-
-        The small mutable values are compared together, so if one has changed, all of them are
-        returned.
-        """
-        mutated = set() if dump(self.data) == self.pickled else set(map(id, self.data))
-        return self.rebound(mutated | mutated_ids(self.tracked))
-
-    def rebound(self, mutated: Container[int] = ()) -> dict[str, Any]:
-        """Return the attributes that were added, rebound or deleted, or whose ids are `mutated`.
+    def rebound(self) -> dict[str, Any]:
+        """Return the attributes that were added, rebound or deleted since the snapshot.
 
         Submodules are left out, because importing a submodule adds it to its package. The first
         use of a lazy import is no change either.
         """
-        attributes = dict(vars(self.holder))
-        # Each import asks this of all modules and classes, and nearly all of them are unchanged.
-        is_same = all(map(is_, attributes.values(), self.values.values()))
-        if is_same and not mutated and list(attributes) == list(self.values):
-            return {}
-        new_values = dict.fromkeys(
-            [name for name in self.values if name not in attributes], MISSING
-        )
+        attributes = vars(self.holder)
+        compared = self._compared
+        if (
+            compared is not None
+            and len(attributes) == len(compared)
+            and all(map(is_, attributes.values(), compared))
+        ):
+            return self._rebound
+        attributes = dict(attributes)
+        rebound = dict.fromkeys([name for name in self.values if name not in attributes], MISSING)
         for name, value in attributes.items():
             old = self.values.get(name, MISSING)
-            is_rebound = old is not value and peek(old) is not peek(value)
             if (
-                (is_rebound or id(value) in mutated)
+                old is not value
+                and peek(old) is not peek(value)
                 and name[:2] != "__"
                 and sys.modules.get(f"{self.holder.__name__}.{name}", MISSING) is not value
             ):
-                new_values[name] = value
-        return new_values
+                rebound[name] = value
+        self.assigned = {
+            name: self._assigned_value(name, value)
+            for name, value in rebound.items()
+            if not is_constant(value)
+        }
+        self._rebound = rebound
+        self._compared = list(attributes.values())
+        return rebound
+
+    def _assigned_value(self, name: str, root: Any) -> AssignedValue:
+        known = self.assigned.get(name)
+        return known if known and known.root is root else AssignedValue((self.owner, name), root)
+
+    def add_changes(self, changes: Changes, on_large: Callable[[WatchedValue], object]) -> None:
+        """Add the changes to these attributes to `changes`.
+
+        A large value is not read here, but is passed to `on_large`. Its last refresh counts.
+        """
+        rebound = self.rebound()
+        for value in (*self.own, *self.assigned.values()) if self.assigned else self.own:
+            if value.is_small():
+                value.refresh()
+            if not value.is_small():
+                on_large(value)
+            if value.version is not None:
+                changes[value.target] = Change(version=value.version)
+        for name, bound in rebound.items():
+            state: Graph | list[int] | None = None
+            if name in self.assigned:
+                state = self.assigned[name].baseline
+            elif issubclass(type(bound), type):
+                state = [id(part) for key, part in list(vars(bound).items()) if key[:2] != "__"]
+            version = changes.get((self.owner, name), Change()).version
+            changes[self.owner, name] = Change(bound, state, version)
+
+    def cost(self) -> int:
+        """Return the number of bytes that `add_changes` counts as reading."""
+        values = (*self.own, *self.assigned.values())
+        small_bytes = sum(value.size for value in values if value.is_small())
+        return _SNAPSHOT_BYTES + _ATTRIBUTE_BYTES * len(self.values) + small_bytes
 
 
-def settings_in(value: Any) -> dict[Any, Any]:
-    """Return the numbers and strings among a value's items and attributes, except for 0 and "".
-
-    Those two are how counters and lazily computed values usually begin.
-    """
-    return {key: part for key, part in children(value) if type(part) in (int, float, str) and part}
-
-
-def module_of(owner: str) -> str:
-    """Return the name of the module to which the owner in a `Target` belongs."""
-    return owner.partition(":")[0]
-
-
-def reference_to(value: Any) -> Callable[[], Any]:
-    """Return a function that returns `value`. Where possible, it doesn't keep the value alive."""
-    return ref(value) if type(value).__weakrefoffset__ else lambda: value
-
-
-def mutated_ids(old_checksums: dict[TrackedValue, Checksum]) -> set[int]:
-    """Return the ids of the values in which `Modules.check_tracked` has since found a change."""
-    return {id(tracked.value) for tracked, old in old_checksums.items() if tracked.checksum != old}
-
-
-def is_constant(value: Any) -> bool:
-    """Return True for a value that is immutable, or that is pickled by name."""
-    kind = type(value)
-    return (
-        kind in _CONSTANT
-        or (kind.__module__ in _CONSTANTS_OF and kind.__name__ != "LoggerAdapter")
-        or issubclass(kind, (type, types.ModuleType))
-        or is_library_function(value)
-    )
-
-
-def dump(value: Any) -> bytes:
-    """Return a pickle of `value` for comparisons in this process, or b"" if pickling fails."""
-    try:
-        return pickle.dumps(value, 5)
-    # The value may be a connection or a lock, or the user's own methods may raise anything.
-    except Exception:
-        return b""
+def take_snapshots(module: types.ModuleType) -> list[Snapshot]:
+    """Return a snapshot of a module, followed by those of the classes that it defines."""
+    snapshots = [Snapshot(module.__name__, module)]
+    for snapshot in snapshots:
+        prefix = "" if snapshot.holder is module else f"{snapshot.holder.__qualname__}."
+        for name, kind in snapshot.classes:
+            is_local = kind.__module__ == module.__name__
+            is_named = kind.__qualname__ == prefix + name
+            # A class may refer to any other class, but only a nested one belongs to it.
+            if is_local and (is_named or not prefix):
+                snapshots.append(Snapshot(f"{snapshot.owner}:{name}", kind))
+            # Pickle can't find such a class by its name, but it can be found as an original.
+            if not prefix and ((is_local and not is_named) or "<" in kind.__qualname__):
+                snapshot.watch(name, kind)
+    return snapshots

@@ -8,7 +8,9 @@ them. See `grid.api.session.process_state`. The rules are:
 - Only the job's own modules are covered, which are those beside the script or on PYTHONPATH.
   `attributes.py` covers installed modules. Compiled modules count too (see `compiled.py`).
 - An object that the caller has changed in place is changed in place in the worker too, so that all
-  references to it see the change (see `module_history.py` and `applied_changes.py`).
+  references to it see the change (see `updates.py` and `applied_changes.py`).
+- A package is recorded as a whole, when its own import ends. A worker can't import one of its
+  modules without running all of that import, so what its modules do to each other needs no sending.
 - The changes apply to the version of the module that the caller runs (see `sources.py`).
 - If a task imports a module later, the changes are applied at that import.
 - A worker undoes one caller's changes before it runs the tasks of another caller.
@@ -16,7 +18,7 @@ them. See `grid.api.session.process_state`. The rules are:
 For example, `config.py` says `rate = 1`, and the script assigns `config.rate = 3`:
 
 1. In each process, `import_hook.py` calls `Modules.note`, which snapshots `config`.
-2. In the script, `Modules.capture` compares, and pickles `{("config", "rate"): 3}`.
+2. In the script, `Modules.capture` compares, and makes an update that binds `rate` to 3.
 3. In a worker, `Modules.enter` assigns the 3. To undo that, it takes the 1 from its own snapshot.
 
 This file is loaded during the import of the user's modules, so its own imports must be light.
@@ -30,40 +32,60 @@ import pickle
 import sys
 import types
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from grid.api.pickling.module_origin import is_user_code
+from grid.api.call_types import SCALARS
 from grid.api.settings import compiled, contents
-from grid.api.settings.module_history import UNOBSERVED, History, ImportLog, SentHistory, origins_of
+from grid.api.settings.checksums import are_equal
+from grid.api.settings.module_history import ImportLog
 from grid.api.settings.module_snapshot import (
     MISSING,
-    QUICK_BYTES_MAX,
-    SENDING_BYTES_MAX,
+    NOT_REBOUND,
+    Change,
     Changes,
     LazyImport,
     Snapshot,
-    Target,
-    dump,
-    is_constant,
-    module_of,
+    are_same,
     peek,
-    settings_in,
+    take_snapshots,
 )
+from grid.api.settings.object_graph import ORIGINALS, is_constant
 from grid.api.settings.prototypes import PROTOTYPES
 from grid.api.settings.sources import SOURCES, is_outdated
-from grid.api.settings.tracked_values import TrackedValue, checksum_of
 from grid.api.settings.unsent_changes import UnsentChanges
+from grid.api.settings.watched_values import AssignedValue, Target, WatchedValue, module_of
 
 if TYPE_CHECKING:
     from grid.api.settings.applied_changes import AppliedChanges
+    from grid.api.settings.diffs import Values
+    from grid.api.settings.past_views import PastViews
+    from grid.api.settings.update_format import Update
+    from grid.api.settings.updates import Updates
 
-ALIASES: Final = "module aliases"
-"""The key of the entry in the process state that holds the result of `script_aliases.find`."""
+IMPORTS: Final = "module imports"
+"""The key of the entry in the process state that holds the pickle of a `History`."""
 HISTORY: Final = "module history"
-"""The key of the entry in the process state that `module_history.py` describes."""
+"""The key of the entry for workers of 0.12.0. See `legacy_history.py`."""
 _Missing = MISSING
 """Pickles refer to that class by this name, and other releases must be able to load them."""
+
+
+class _Capture:
+    """The result of `Modules.capture`."""
+
+    def __init__(self, changes: Changes, context: object) -> None:
+        self.changes = changes
+        self.context = context
+        """Everything else that the result depends on."""
+        self.all_changes = changes
+        """These changes, and those that no comparison finds."""
+        self.undated: set[Target] = set()
+        """The variables for which we can't tell which imports came before their changes."""
+        self.updates: list[Update] = []
+        self.state: bytes | None = None
+        self.is_reusable = True
+        self.history: dict[str, Any] | None = None
 
 
 class Modules:
@@ -78,46 +100,54 @@ class Modules:
         """A callback by which a worker has the script print a warning."""
         self.changes_compiled = False
         """True once `capture` has found a change in a compiled module."""
-        self.changes_in_place = False
-        """True once `history` has found an object that workers must update in place."""
-        self.tracked: dict[int, TrackedValue] = {}
-        """The values that are compared by checksum, by id. All snapshots share these objects, so
-        that taking a snapshot doesn't read a large value again.
-        """
-        self._imported: dict[str, Snapshot] = {}
-        """The snapshot taken at each import, by owner: a module's name or "module:Class"."""
-        self._early: set[str] = set()
-        """The modules that were imported before `grid`. Their snapshots may include changes."""
-        self._last: tuple[bytes | None, list[Snapshot]] = None, []
-        """The last result of `capture`, and snapshots of the modules at that time."""
-        self._captured: tuple[Changes, Changes] = {}, {}
-        """All changes in the last result of `capture`, and those whose time is unknown."""
-        self.unsent = UnsentChanges()
-        """Warns about the changes that `capture` can't send, such as those to closures."""
-        self._log = ImportLog()
-        """Records which changes had been made before each import."""
-        self._importing: list[str] = []
-        """The job's own modules whose imports are under way."""
-        self._unlogged: list[str] = []
-        """The modules that the first of those imports has loaded so far, for `_log`."""
-        self._applied: AppliedChanges | None = None
-        """The changes that a worker's current caller has made to its modules."""
         self.overwritten: Counter[Target] = Counter()
         """The number of times that `enter` has given each name a caller's value."""
-        self._singletons: dict[int, tuple[Any, contents.Contents]] = {}
-        """The modules' objects whose classes define `__new__`, by id. Unpickling may return such an
-        object itself and overwrite it, so each comes with its contents from before that.
-        """
-        self._load_origins = functools.lru_cache(2)(pickle.loads)
-        """The origins may be many, and usually stay the same while the script changes values."""
+        self._importing: list[str] = []
+        """The job's own modules whose imports are under way."""
+        self.applied: AppliedChanges | None = None
+        """The changes that a worker's current caller has made to its modules."""
         self._entered: object = None
-        """The pair (state, `SOURCES.sent`) that `_applied` came from. `SOURCES.sent` is the source
+        """The pair (state, `SOURCES.sent`) that `applied` came from. `SOURCES.sent` is the source
         code of modules that the current caller has sent apart from the state.
         """
         self._pool: object = None
         """The `pool` of the last call of `enter`."""
         self._latest_pool: object = None
         """The last `pool` of `enter` that was not None."""
+        self.forget()
+
+    def forget(self) -> None:
+        """Start again without any modules."""
+        self.snapshots: dict[str, Snapshot] = {}
+        """The snapshot taken at each import, by owner: a module's name or "module:Class"."""
+        self._by_module: dict[str, list[Snapshot]] = {}
+        self._unrecorded: list[tuple[types.ModuleType, dict[str, Any]]] = []
+        """The modules whose package is still being imported, each with its globals at its end."""
+        self._fresh: set[str] = set()
+        """The modules whose snapshots were taken last."""
+        self._early: set[str] = set()
+        """The modules that were imported before `grid`. Their snapshots may include changes."""
+        self._may_have_missed = False
+        """True if the script may have changed those modules before it imported `grid`."""
+        self._orphans: list[WatchedValue] = []
+        """The values from before a module's reload, to which other modules still refer."""
+        self._set_by_package: dict[Target, Any] = {}
+        """The numbers and strings that a package has assigned to its modules' names. They may come
+        from a clock or a file that a worker lacks, so they are sent like the script's changes.
+        """
+        self.large: list[WatchedValue] = []
+        """The large values at the last `survey`, which doesn't read them."""
+        self.unsent = UnsentChanges()
+        """Warns about the changes that `capture` can't send, such as those to closures."""
+        self._log = ImportLog(self.unsent)
+        self._updates: Updates | None = None
+        self._views: PastViews | None = None
+        self._last = _Capture({}, None)
+        self._snapshot_count = 0
+        self.changes_in_place = False
+        """True once `capture` has found an object that workers must update in place."""
+
+    # ---- imports ----
 
     def begin_import(self, name: str) -> Callable[[], None]:
         """Prepare the import of one of the job's own modules, and return a function that ends it.
@@ -126,14 +156,24 @@ class Modules:
         is not a context manager, because `contextlib` would modify the import's exceptions.
         """
         stack = contextlib.ExitStack()
-        if self._applied is not None:
-            stack.enter_context(self._applied.importing(name))
+        if self.applied is not None:
+            stack.enter_context(self.applied.importing(name))
         if not self._importing:
-            self._log.begin(dict(self._imported))
-            stack.enter_context(self.unsent.repeated_by_workers())
+            self._log.begin()
         self._importing.append(name)
-        stack.callback(self._importing.remove, name)
+        stack.callback(self._end_import, name)
         return stack.close
+
+    def _end_import(self, name: str) -> None:
+        self._importing.remove(name)
+        # If a package's import has failed, the modules that it has loaded remain.
+        if not self._is_inside_package(name):
+            self._record_modules()
+        if not self._importing:
+            self._log.end(self._fresh)
+
+    def _is_inside_package(self, name: str) -> bool:
+        return any(name.startswith(f"{package}.") for package in self._importing)
 
     def note(
         self, module: types.ModuleType, is_fresh: bool = True, source: bytes | None = None
@@ -144,7 +184,7 @@ class Modules:
         the import ended some time ago. `source` is the code that ran in place of the module's file.
         """
         name = module.__name__
-        old_snapshot = self._imported.get(name)
+        old_snapshot = self.snapshots.get(name)
         is_reloaded = old_snapshot is not None and old_snapshot.holder is module
         # Reloading doesn't reset a compiled module, so its first snapshot remains the baseline.
         if is_reloaded and compiled.is_compiled(module):
@@ -152,225 +192,206 @@ class Modules:
         # `SOURCES` remembers each module's code, and the names that it had before this reload.
         earlier_names = [*SOURCES.versions[name].values] if name in SOURCES.versions else []
         SOURCES.note(module, source)
-        snapshots = self._take_snapshots(module)
-        snapshot = snapshots[name]
-        self._unlogged.append(name)
-        # When the outermost import ends, `_log` compares the other modules with their snapshots, to
-        # find what that import has changed in them. If the import is not fresh, those snapshots are
-        # from after it, so there is nothing to compare.
-        if self._importing in ([], [name]):
-            others = {
-                owner: other
-                for owner, other in (list(self._imported.items()) if is_fresh else ())
-                if owner not in snapshots
-            }
-            self._log.end(self._unlogged, others)
-            self._unlogged = []
-        self._imported.update(snapshots)
-        self.unsent.add(name, list(snapshots.values()))
-        if old_snapshot is not None and is_reloaded and source is None:
-            # A worker still has the names that the reload has dropped. Keeping them in the
-            # snapshot, with the dummy value None, makes `differences` report them as deleted.
-            snapshot.values = (
-                dict.fromkeys([*old_snapshot.values, *earlier_names]) | snapshot.values
-            )
         if not is_fresh:
             self._early.add(name)
-        if self._applied is not None:
-            self._applied.add(name)
-            if not is_reloaded and (warning := self._applied.check_numbers(name)):
-                self.warn(warning)
+            self._may_have_missed = _has_script_acted()
+        self._unrecorded.append((module, dict(vars(module))))
+        if is_reloaded or not self._is_inside_package(name):
+            self._record_modules()
+        if old_snapshot is not None and is_reloaded and source is None:
+            # A worker still has the names that the reload has dropped.
+            self.snapshots[name].add_dropped([*old_snapshot.values, *earlier_names])
+        # No `begin_import` has come before such a module.
+        if not self._importing:
+            self._log.end(self._fresh, is_observed=False)
         # This records the `restype` and `argtypes` of the module's ctypes functions.
         PROTOTYPES.note(module, is_fresh)
+
+    def _record_modules(self) -> None:
+        """Take the snapshots of the modules whose imports have ended."""
+        ended, self._unrecorded = self._unrecorded, []
+        if not ended:
+            return
+        for module, values_at_end in ended:
+            name = module.__name__
+            for snapshot in self._by_module.get(name, ()):
+                snapshot.discard()
+                del self.snapshots[snapshot.owner]
+                self._orphans += snapshot.own
+            self._orphans = [value for value in self._orphans if value.names or value.borrowers]
+            snapshots = self._by_module[name] = take_snapshots(module)
+            self.snapshots |= {snapshot.owner: snapshot for snapshot in snapshots}
+            self.unsent.add(name, snapshots)
+            self._log.add(name, snapshots)
+            self._set_by_package |= {
+                (name, key): value
+                for key, value in snapshots[0].values.items()
+                if value is not values_at_end.get(key, MISSING)
+                and type(value) in SCALARS
+                and key[:2] != "__"
+            }
+        self._fresh = {module.__name__ for module, _ in ended}
+        self._snapshot_count += 1
+        if self._updates is not None:
+            self._updates.forget()
+        if self.applied is not None:
+            # The changes may import a module that uses this one through its package, and Python
+            # sets that attribute only after we return.
+            package, _, child = name.rpartition(".")
+            if package in sys.modules and sys.modules.get(name) is module:
+                vars(sys.modules[package]).setdefault(child, module)
+            self.applied.add([module.__name__ for module, _ in ended])
         if self.on_own_import is not None:
             self.on_own_import()
 
-    def _take_snapshots(self, module: types.ModuleType) -> dict[str, Snapshot]:
-        """Return snapshots of a module and of the classes that it defines, by owner.
-
-        An *owner* is a name such as "config" or "config:Model", and its *holder* is the module or
-        class itself. A `Target` is the pair (owner, attribute's name).
-        """
-        snapshots = {}
-        pending: list[tuple[str, Any]] = [(module.__name__, module)]
-        for owner, holder in pending:
-            snapshot = snapshots[owner] = Snapshot(holder, self.tracked)
-            # The parts are the objects inside the values. Each has a list of references, of which
-            # the first returns the original object.
-            snapshot.find_parts()
-            self._save_singletons(references[0]() for references in snapshot.parts.values())
-            for key, value in snapshot.values.items():
-                if not issubclass(type(value), type) or value.__module__ != module.__name__:
-                    continue
-                # A class may refer to any other class, but only a nested one belongs to it.
-                if holder is module or value.__qualname__ == f"{holder.__qualname__}.{key}":
-                    pending.append((f"{owner}:{key}", value))
-        return snapshots
-
-    def _save_singletons(self, values: Iterable[Any]) -> None:
-        for value in values:
-            if type(type(value).__new__) is types.FunctionType and contents.is_updatable(value):
-                self._singletons[id(value)] = value, contents.read(value)
-
     def release(self) -> None:
         """Drop all references to the script's objects, so that they can be freed when it ends."""
-        self._imported, self._early, self._last = {}, set(), (None, [])
-        self.tracked, self._singletons = {}, {}
-        self._captured = {}, {}
-        self.unsent = UnsentChanges()
+        for value in self.large:
+            if value.was_skipped:
+                value.check()
+        self.forget()
+        ORIGINALS.clear()
         SOURCES.release()
+
+    def is_in_use(self) -> bool:
+        """Return True if this process has imported one of the job's modules, or has got changes."""
+        return bool(self.snapshots or self._unrecorded or self.applied)
 
     def names(self) -> list[str]:
         """Return the names of the job's own modules whose import has ended."""
-        return [name for name in list(self._imported) if ":" not in name]
-
-    def check_tracked(
-        self, cheap_bytes: float = float("inf"), used_names: Callable[[], set[str]] = set
-    ) -> None:
-        """Look for in-place changes to large values. `TrackedValue.check` has the arguments."""
-        for tracked in list(self.tracked.values()):
-            tracked.check(cheap_bytes, used_names)
+        return list(self._by_module)
 
     # ---- the caller ----
 
-    def details(self, used_ids: set[int] | None) -> dict[str, Any]:
-        """Return the entries `HISTORY` and `ALIASES` of the process state, for the last `capture`.
-        Also warn about unsent changes.
+    def survey(self) -> Changes:
+        """Return the changes to the modules. For a large value, its last check counts."""
+        self._record_modules()
+        changes: Changes = {}
+        large: list[WatchedValue] = []
+        known = set(self.large)
 
-        `used_ids` is for `script_aliases.find`. The entries are no part of a function's identity,
-        because a replay may import some modules at other times.
-        """
-        if not self._imported and self._applied is None:
-            return {}
-        from grid.api.settings import script_aliases
+        def add_large(value: WatchedValue) -> None:
+            large.append(value)
+            if value not in known:
+                value.check()
 
-        modules = {name: self._imported[name] for name in self.names()}
-        entries = {HISTORY: self.history(), ALIASES: script_aliases.find(modules, used_ids)}
-        self.unsent.report(is_quick=False)
-        return {key: entry for key, entry in entries.items() if entry}
+        for snapshot in list(self.snapshots.values()):
+            snapshot.add_changes(changes, add_large)
+        for value in self._orphans:
+            if value.is_small():
+                value.refresh()
+            else:
+                add_large(value)
+        self.large = large
+        return changes
+
+    def assigned(self) -> list[AssignedValue]:
+        """Return the mutable values that were assigned to the modules' names after their imports."""
+        values: list[AssignedValue] = []
+        for snapshot in list(self.snapshots.values()):
+            if snapshot.rebound():
+                values += snapshot.assigned.values()
+        return values
+
+    def check_all(self) -> None:
+        """Look for changes to all large values."""
+        for value in self.large:
+            value.check()
+        self.survey()
+
+    def _context(self) -> object:
+        orphans = [value.state() for value in self._orphans]
+        return self._snapshot_count, self._log.count, dict(SOURCES.reloaded), self.applied, orphans
 
     def covers(self, module: str, name: str) -> bool:
         """Return True if all of the script's changes to this value are found and can be sent."""
-        snapshot = self._imported.get(module)
-        if snapshot is None or module in self._early:
-            return False
-        # `data` holds the small mutable values that can be pickled.
-        return id(snapshot.read(name)) in map(id, snapshot.data)
+        snapshot = self.snapshots.get(module)
+        value = snapshot.watched.get(name) if snapshot and module not in self._early else None
+        return value is not None and value.root is snapshot.read(name) and value.is_complete()  # type: ignore[union-attr]
 
     def capture(self) -> bytes | None:
-        """Return a pickle of all changes to the job's modules, or None if there are no changes.
+        """Return the state with all changes to the job's modules, or None if there are no changes.
 
-        Call `check_tracked` first, because this doesn't read the large values.
+        Call `check_all` or `reach.check_large_values` first, because this doesn't read the large values.
         """
-        # These changes are *undated*: we can't tell which imports came before them.
-        undated = self._assigned_early() | _left_behind(self._imported)
-        # A task passes on its caller's changes to the modules that this worker has not imported.
-        received = self._applied.changes if self._applied else {}
-        changes = undated | {
-            target: value for target, value in received.items() if target[0] not in self._imported
-        }
-        # `_imported` must remain the baseline. These further snapshots describe the present, so
-        # that `changed` can quickly tell whether this capture is still valid.
-        current_snapshots = []
-        for name, snapshot in list(self._imported.items()):
-            if snapshot.is_unchanged():
-                current_snapshots.append(snapshot)
-            else:
-                current_snapshots.append(Snapshot(snapshot.holder, self.tracked))
-                changes.update(
-                    {(name, key): value for key, value in snapshot.differences().items()}
-                )
-        # Forget the values that only the previous capture's snapshots held.
-        if self.tracked:
-            self.tracked = {
-                id(tracked.value): tracked
-                for snapshot in [*current_snapshots, *self._imported.values()]
-                for tracked in snapshot.tracked
-            }
+        changes = self.survey()
+        last = self._last
+        if not (
+            last.is_reusable and last.context == self._context() and are_same(changes, last.changes)
+        ):
+            self._last = self._capture(changes)
+        return self._last.state
+
+    def _capture(self, changes: Changes) -> _Capture:
+        capture = _Capture(changes, self._context())
+        undated = self._assigned_early() | _left_behind(self.snapshots)
+        for value in self._orphans:
+            for holder in value.borrowers if value.version else ():
+                undated |= dict.fromkeys(holder.names, holder.root)
+        capture.undated = undated.keys() - changes.keys()
+        capture.all_changes = changes = self._unnoticed(undated) | changes
         # A worker may have resolved `lazy from a import b` already, so it needs the new `b` too.
-        sent_ids = set(map(id, changes.values()))
-        for name, snapshot in list(self._imported.items()) if sent_ids and LazyImport else ():
-            for key, value in snapshot.values.items():
-                if type(value) is LazyImport and id(resolved_value := peek(value)) in sent_ids:
-                    changes.setdefault((name, key), resolved_value)
+        if changes and LazyImport:
+            changes |= self._lazily_imported(changes)
+        # A task passes on its caller's changes to the modules that this worker has not imported.
+        updates = self.applied.unapplied() if self.applied else []
+        if not (changes or updates or SOURCES.reloaded):
+            return capture
+        from grid.api.settings.update_format import dump_state
+        from grid.api.settings.updates import Updates
+
+        self._updates = self._updates or Updates(self.snapshots, self._log.touched)
+        capture.updates = [*updates, *self._updates.make(changes)]
+        capture.is_reusable = self._updates.are_reusable and not SOURCES.reloaded
+        self.changes_in_place |= any(change.version for change in changes.values())
         self.changes_compiled |= any(
             compiled.is_compiled(sys.modules.get(module_of(owner))) for owner, _ in changes
         )
         # Workers of earlier releases look for the source code of reloaded modules here.
-        state = self._pickle(changes, dict(SOURCES.reloaded))
-        self._captured = changes, undated
-        self._last = state, current_snapshots
-        return state
+        if capture.updates or SOURCES.reloaded:
+            capture.state = dump_state(capture.updates, dict(SOURCES.reloaded))
+        return capture
 
-    def history(self) -> SentHistory | None:
-        """Return the entry `HISTORY` for the last `capture`, or None if workers don't need it."""
-        changes, undated = self._captured
-        from grid.api.pickling import own_variables
-        from grid.api.pickling.pickler import cloud_dumps
+    def _unnoticed(self, undated: Values) -> Changes:
+        """Return what must be sent although it doesn't differ from the snapshots."""
+        changes = {}
+        for target, value in (self._set_by_package | undated).items():
+            snapshot = self.snapshots.get(target[0])
+            if (snapshot is not None and snapshot.read(target[1]) is value) or target in undated:
+                graph = None if is_constant(value) else AssignedValue(target, value).baseline
+                changes[target] = Change(value, graph)
+        for value in self._early_values() if self._may_have_missed else ():
+            changes.setdefault(value.target, Change())
+        for (owner, name), nodes in self._log.touched.items():
+            if snapshot := self.snapshots.get(owner):
+                is_edited = nodes and name in snapshot.watched
+                changes.setdefault(
+                    (owner, name), Change(NOT_REBOUND if is_edited else snapshot.read(name))
+                )
+        return changes
 
-        # A *set-up* is a function passed to `grid.setup`. Each worker runs it, and so has its own
-        # version of the values that it has left.
-        set_up_values = {
-            target: value
-            for target, value in changes.items()
-            if own_variables.is_own(*target, value)
-        }
-        # The script may have changed such an object before `import grid`, where we can't see it.
-        unobserved = {
-            target: UNOBSERVED
-            for target, value in changes.items()
-            if module_of(target[0]) in self._early and not is_constant(value)
-        }
-        imports = self._log.imports(changes, unobserved | undated, set_up_values)
-        if not changes and not any(imports.values()):
-            return None
-        # An object's *origin* is the place that it had after an import. A worker updates its own
-        # object from that place, so those that it must not overwrite get no origin. They are the
-        # values of its set-ups, and the undated ones: where the caller has an object from before a
-        # reload, the worker has the new one. Each value of `origins` is ((target, path within its
-        # value), whether that target has changed in place).
-        spared_ids = set(map(id, (undated | set_up_values).values()))
-        origins = origins_of(changes, dict(self._imported), spared_ids)
-        crcs = {
-            (owner, name): self._imported[owner].checksums[name].crc
-            for ((owner, name), _), _ in origins.values()
-        }
-        # After `lib.T[0] = 5; lib.T = []`, a default argument may be all that holds the old list.
-        # `unsent.covered` has the ids of such values, which needed no warning while a module's name
-        # led to them. The edit to the old list is not sent, so `uncover` reports it.
-        for owner, name in (changes.keys() - set_up_values.keys()) if self.unsent.covered else ():
-            snapshot = self._imported.get(owner)
-            if snapshot and name in snapshot.checksums and (owner, name) not in crcs:
-                old = snapshot.values[name]
-                is_held = id(old) in self.unsent.covered
-                if (
-                    is_held
-                    and id(old) not in map(id, changes.values())
-                    and snapshot.is_mutated(name)
-                ):
-                    self.unsent.uncover(old)
-        for owner, name in unobserved:
-            if owner in self._imported and name in self._imported[owner].checksums:
-                crcs[owner, name] = self._imported[owner].checksums[name].crc
-        numbers = {
-            (module, name): value
-            for module, earlier_changes in imports.items()
-            if earlier_changes and module in self._imported
-            for name, value in self._imported[module].values.items()
-            if type(value) in (int, float) and (module, name) not in changes
-        }
-        self.changes_in_place |= any(is_changed for _, is_changed in origins.values())
-        # A task that makes calls of its own passes on its caller's history too.
-        if self._applied is not None:
-            crcs = self._applied.history.crcs | crcs
-            imports |= self._applied.history.imports
-            for address, origin in self._applied.history.origins.items():
-                if address[0][0] not in self._imported:
-                    origins.setdefault(address, origin)
-        early = self._log.early(changes, set_up_values)
-        return cloud_dumps((cloud_dumps(origins), imports, early)), crcs, numbers
+    def _early_values(self) -> list[WatchedValue]:
+        """Return the plain values of the early modules. A worker takes the copy of such a value if
+        its own import gives another one. For the others, it can only warn.
+        """
+        from grid.api.settings.change_groups import plain_values
 
-    def _assigned_early(self) -> Changes:
+        snapshots = [each for module in sorted(self._early) for each in self._by_module[module]]
+        return plain_values([value for snapshot in snapshots for value in snapshot.own])
+
+    def _lazily_imported(self, changes: Changes) -> Changes:
+        """Return the lazy imports of the names that were rebound."""
+        by_id = {id(change.bound): change._replace(version=None) for change in changes.values()}
+        return {
+            (owner, name): by_id[id(peek(value))]
+            for owner, snapshot in list(self.snapshots.items())
+            for name, value in snapshot.values.items()
+            if type(value) is LazyImport
+            and id(peek(value)) in by_id
+            and (owner, name) not in changes
+        }
+
+    def _assigned_early(self) -> Values:
         """Return the constants that the script may have assigned before it imported `grid`.
 
         Such an assignment is already part of the snapshot, so no comparison reveals it. We look
@@ -380,71 +401,81 @@ class Modules:
             return {}
         from grid.api.settings.assignments import assigned
 
-        constants: Changes = {}
+        constants: Values = {}
         for target in assigned():
             name, _, key = f"{target.imported}.{target.rest}".rpartition(".")
-            values = self._imported[name].values if name in self._early else {}
+            values = self.snapshots[name].values if name in self._early else {}
             if key in values and is_constant(values[key]):
                 constants[name, key] = values[key]
         return constants
 
-    def _pickle(self, changes: Changes, sources: dict[str, bytes]) -> bytes | None:
-        """Pickle the changes and the sources, removing from `changes` what can't be pickled."""
-        if not changes and not sources:
-            return None
-        from grid.api.pickling.own_variables import to_send
-        from grid.api.pickling.pickler import can_send, cloud_dumps
+    def history(self) -> dict[str, Any]:
+        """Return the entries `IMPORTS` and `HISTORY` of the process state, for the last `capture`.
 
-        # `to_send` replaces a value that `grid.setup` has made with a reference to its variable, so
-        # that each worker keeps its own.
-        to_pickle = {target: to_send(*target, value) for target, value in changes.items()}
-        try:
-            return cloud_dumps((to_pickle, sources))
-        except Exception:
-            # `can_send` completes this sentence with "can't be sent" and the error.
-            warning = (
-                "tasks see {}.{} as it was when its module was imported, because its new value"
-            )
-            for target, value in list(to_pickle.items()):
-                loss = warning.format(*target).replace(":", ".")
-                if self._is_bookkeeping(target, value) or not can_send(value, loss):
-                    del changes[target], to_pickle[target]
-            return cloud_dumps((to_pickle, sources)) if to_pickle or sources else None
-
-    def _is_bookkeeping(self, target: Target, value: Any) -> bool:
-        """Return True for an unpicklable object that a library keeps in a private attribute of one
-        of the user's classes, such as SQLAlchemy's `_sa_class_manager`. It changes in ordinary use.
+        They are no part of a function's identity, because a replay may import some modules at other
+        times.
         """
-        owner, name = target
-        snapshot = self._imported.get(owner)
-        if (
-            ":" not in owner
-            or name[0] != "_"
-            or not snapshot
-            or value is not snapshot.original(name)
-        ):
-            return False
-        module = type(value).__module__
-        is_standard = module.partition(".")[0] in sys.stdlib_module_names
-        return not (is_standard or is_user_code(module) or dump(value))
+        capture = self._last
+        if capture.history is None:
+            is_needed = capture.state is not None or self._log.has_changes or self._may_have_missed
+            capture.history = self._history(capture) if is_needed else {}
+        return capture.history
+
+    def _history(self, capture: _Capture) -> dict[str, Any]:
+        from grid.api.settings import addresses, legacy_history
+        from grid.api.settings.change_groups import value_at
+        from grid.api.settings.past_views import PastViews
+        from grid.api.settings.update_format import History
+
+        self._views = self._views or PastViews(self.snapshots, self._log)
+        set_up = self._updates.set_up if self._updates else {}
+        imports = self._views.imports(capture.all_changes, capture.undated, set_up)
+        doubtful = [module for module, entry in imports.items() if entry.after.doubtful]
+        constants = {
+            module: addresses.constants_in(self.snapshots, self._unchanged_in(module, capture))
+            for module in [*doubtful, *(sorted(self._early) if self._may_have_missed else ())]
+        }
+        targets = [target for update in capture.updates for target in update.copied]
+        targets += [
+            target for update in capture.updates for diff in update.diffs for target in diff.needed
+        ]
+        values = [value for target in targets if (value := value_at(self.snapshots, target))]
+        signatures = {value.target: addresses.signature_of(value) for value in values}
+        history = History(imports, signatures, constants, tuple(sorted(self._early)))
+        legacy = legacy_history.dump(capture.updates, history, self.snapshots, self._log)
+        # A task that makes calls of its own passes on its caller's history too.
+        if self.applied is not None:
+            received = self.applied.history
+            history = History(
+                imports | received.imports,
+                received.signatures | signatures,
+                constants | received.constants,
+                received.early,
+            )
+        return {IMPORTS: pickle.dumps(history, 5), HISTORY: legacy}
+
+    def _unchanged_in(self, module: str, capture: _Capture) -> list[Target]:
+        """Return the variables of a module and its classes that a worker gets from its import."""
+        return [
+            (snapshot.owner, name)
+            for snapshot in self._by_module[module]
+            for name in snapshot.values
+            if name[:2] != "__" and (snapshot.owner, name) not in capture.all_changes
+        ]
 
     def changed(self, state: bytes | None) -> bool:
         """Return True if the modules no longer match `state`, an earlier result of `capture`.
 
-        A change to a large value counts only once `check_tracked` has found it.
+        A change to a large value counts only once a check has found it.
         """
-        last_state, snapshots = self._last
-        if snapshots:
-            self.unsent.report(is_quick=True)
-        # If `state` is the latest capture and no module was added since, its snapshots can prove
-        # that nothing has changed. Otherwise we must capture again.
-        if last_state == state and len(snapshots) == len(self._imported):
-            for snapshot in snapshots:
-                if not snapshot.is_unchanged():
-                    break
-            else:
-                return False
-        return self.capture() != state
+        if not self.is_in_use():
+            return state is not None
+        changes = self.survey()
+        self.unsent.report(is_quick=True)
+        last = self._last
+        if last.context != self._context() or not are_same(changes, last.changes):
+            last = self._last = self._capture(changes)
+        return last.state != state
 
     # ---- the worker ----
 
@@ -453,21 +484,22 @@ class Modules:
 
         `attributes.py` may assign to the same objects, and undoing afterwards would erase that.
         """
-        if self._applied is not None and self._entered != (state, SOURCES.sent):
-            self._applied.undo()
-            self._applied = self._entered = None
+        if self.applied is not None and self._entered != (state, SOURCES.sent):
+            self.applied.undo()
+            self.applied = self._entered = None
 
     def enter(
         self,
         state: bytes | None,
-        history: SentHistory | None = None,
+        entries: Mapping[str, Any] = types.MappingProxyType({}),
         pool: object = None,
         has_initializer: bool = False,
     ) -> None:
         """Undo the previous caller's changes, and apply those in `state`, a result of `capture`.
 
-        `history` is the caller's entry `HISTORY`. `pool` identifies the process pool or executor to
-        which the next function belongs, if any. `has_initializer` is True if that pool has one.
+        `entries` includes the caller's result of `history`. `pool` identifies the process pool or
+        executor to which the next function belongs, if any. `has_initializer` is True if that pool
+        has one.
         """
         is_same_state = self._entered == (state, SOURCES.sent)
         # Resetting the values between a pool's functions would make its initializer run again.
@@ -478,119 +510,78 @@ class Modules:
         # therefore put back below, unless the caller has changed something, or has started a new
         # pool.
         is_repeated = is_same_state and pool in (None, self._latest_pool)
-        contents_left_by_tasks = (
-            self._applied.undo(wants_contents=is_repeated) if self._applied else []
-        )
-        self._applied = self._entered = None
+        left_by_tasks = []
+        if self.applied is not None:
+            left_by_tasks = self.applied.contents_left_by_tasks() if is_repeated else []
+            self.applied.undo()
+        self.applied = self._entered = None
         self._pool = pool
         self._latest_pool = pool or self._latest_pool
-        # Update the modules' code before unpickling, because the changes may refer to classes that
-        # only the new code defines. If the caller has sent no sources separately, they are inside
-        # `state`, and only the second `run` can apply them. Otherwise that call does nothing.
-        if SOURCES.sent or state is None:
+        if state is None and HISTORY not in entries:
             SOURCES.run(SOURCES.sent)
-        if state is None and history is None:
             return
-        from grid.api.settings.applied_changes import AppliedChanges
-
-        self._save_singletons([value for value, _ in self._singletons.values()])
-        record = History({}, {}, {}, {}, {})
-        if history is not None:
-            origins, imports, before_imports = pickle.loads(history[0])
-            record = History(self._load_origins(origins), imports, before_imports, *history[1:])
-        # Unpickling the changes may import modules, which must find the values that they found in
-        # the caller. `record.early` has the changes that the script made before an import (it is
-        # unrelated to `_early`). They apply while we unpickle, and then give way to all changes.
-        self._applied = AppliedChanges(self._imported, record, self._log)
-        self._applied.begin(record.early, {})
-        changes, reloaded = pickle.loads(state) if state else ({}, {})
-        SOURCES.run(SOURCES.sent or reloaded)
-        self._applied.undo()
-        self._applied = AppliedChanges(self._imported, record, self._log)
-        self._applied.begin(changes, self._singletons)
-        for value, earlier_contents in contents_left_by_tasks:
+        make_applied, sources = self._receive(state, entries)
+        # A module that runs again must see the changes to the others, as it did in the caller. But
+        # those may refer to classes that only its new code defines, so they are then applied anew.
+        if sources is not None and (SOURCES.sent or sources) != SOURCES.given:
+            self.applied = make_applied()
+            with self.applied.tentatively():
+                SOURCES.run(SOURCES.sent or sources)
+        self.applied = make_applied()
+        self.applied.begin()
+        for value, earlier_contents in left_by_tasks:
             contents.add_missing(value, earlier_contents)
         self._entered = state, SOURCES.sent
-        self.overwritten.update(changes.keys())
 
-    def small_checksums(self) -> dict[Target, object]:
-        """Return the present checksums of the values that were small after their import."""
-        return {
-            (owner, name): checksum_of(snapshot.read(name))
-            for owner, snapshot in list(self._imported.items())
-            for name, checksum in snapshot.checksums.items()
-            if checksum.size <= QUICK_BYTES_MAX
-        }
-
-    def counterpart(self, target: Target, copy: Any) -> Any:
-        """Return this worker's value of a name, if it can stand for `copy`, the caller's value.
-
-        Return `MISSING` if the import gave this worker other contents, such as another timestamp.
+    def _receive(
+        self, state: bytes | None, entries: Mapping[str, Any]
+    ) -> tuple[Callable[[], AppliedChanges], dict[str, bytes] | None]:
+        """Return a function that makes the `AppliedChanges` for a state, and the code of the
+        caller's reloaded modules. That is None if only loading the changes will reveal it.
         """
-        snapshot = self._imported.get(target[0])
-        if snapshot and (self._is_applied(target) or snapshot.matches(target[1], copy)):
-            return snapshot.read(target[1])
-        return MISSING
+        from grid.api.settings import copies, legacy_history, update_format
+        from grid.api.settings.applied_changes import AppliedChanges
+
+        load_copy: copies.Loader = copies.load
+        sources: dict[str, bytes] | None
+        if IMPORTS in entries:
+            history = _load_history(entries[IMPORTS])
+            updates, sources = (update_format.load_state(state) if state else None) or ([], {})
+        else:
+            updates, history, load_copy = legacy_history.load(state, entries.get(HISTORY))
+            sources = {} if SOURCES.sent or state is None else None
+        worker = self.snapshots, self._log, self.warn, self.overwritten
+        return functools.partial(AppliedChanges, updates, history, *worker, load_copy), sources
 
     def commit(self, targets: tuple[Target, ...]) -> None:
         """Keep the next `enter` from undoing what a set-up has stored in these names' values."""
-        if self._applied is not None:
-            self._applied.commit(targets)
+        self._last = _Capture({}, None)
+        if self.applied is not None:
+            self.applied.commit(targets)
 
-    def _is_applied(self, target: Target) -> bool:
-        applied = self._applied
-        return applied is not None and target in applied.names and target in applied.changes
-
-    def is_changed_by_tasks(self, target: Target) -> bool:
-        """Return True if a name's value has changed in a way that `enter` won't undo."""
-        snapshot = self._imported[target[0]]
-        return not (
-            self._is_applied(target) or snapshot.matches(target[1], snapshot.read(target[1]))
-        )
-
-    def left_by_tasks(self) -> dict[Target, Any]:
-        """Return the modules' objects in which this worker's tasks have overwritten a setting.
-
-        A setting is a number or a string among an object's items or attributes (`settings_in`).
-        Objects that the caller or a set-up has changed are left out.
-        """
-        from grid.api.pickling import own_variables
-
-        explained_ids = set(map(id, own_variables.values.values()))
-        if self._applied is not None:
-            explained_ids |= self._applied.updated_ids()
-        left = {}
-        for owner, snapshot in list(self._imported.items()):
-            for name, settings in snapshot.settings.items():
-                value = snapshot.values[name]
-                if id(value) in explained_ids or value is not snapshot.read(name):
-                    continue
-                # Only the first module that holds an object has seen it as its import made it.
-                explained_ids.add(id(value))
-                if settings and not settings.items() <= settings_in(value).items():
-                    left[owner, name] = value
-        return left
-
-    def review(self) -> Iterator[tuple[bool, list[Any]]]:
-        """Yield a pair for each module and class: whether tasks have changed it, and a list of its
-        values that can't be compared. `pristine.py` examines those.
-
-        The caller's own changes don't count, since `enter` undoes them.
-        """
-        for owner, snapshot in list(self._imported.items()):
-            compared_ids = set(map(id, snapshot.data))
-            for tracked, checksum in snapshot.tracked.items():
-                if checksum.is_complete and QUICK_BYTES_MAX < checksum.size <= SENDING_BYTES_MAX:
-                    tracked.check(SENDING_BYTES_MAX, set)
-                    compared_ids.add(id(tracked.value))
-            has_changed = not all(
-                self._is_applied((owner, name)) for name in snapshot.differences()
-            )
-            values = (value for name, value in snapshot.values.items() if name[:2] != "__")
-            yield has_changed, [value for value in values if id(value) not in compared_ids]
+    def is_applied(self, target: Target) -> bool:
+        """Return True if a variable has the caller's value, which the next `enter` will undo."""
+        return self.applied is not None and target in self.applied.targets
 
 
-def _left_behind(imported: dict[str, Snapshot]) -> Changes:
+_load_history = functools.lru_cache(2)(pickle.loads)
+"""A history may be large, and usually stays the same while the script changes values."""
+
+
+def _has_script_acted() -> bool:
+    """Return True if the script has run anything but imports and definitions since an import."""
+    from grid.api.settings.assignments import has_acted_before
+
+    frame: Any = sys._getframe()
+    line = 0
+    while frame is not None:
+        if frame.f_globals.get("__name__") == "__main__":
+            line = frame.f_lineno
+        frame = frame.f_back
+    return has_acted_before(line)
+
+
+def _left_behind(imported: dict[str, Snapshot]) -> Values:
     """Return the imported names and the base classes that date from before a module's reload.
 
     Suppose that module `b` has run `from a import f`, and the caller then reloads `a`. The caller's
@@ -600,13 +591,13 @@ def _left_behind(imported: dict[str, Snapshot]) -> Changes:
     Nothing is sent if the two values are equal, or if `%autoreload` has given the old function or
     class the new code.
     """
-    old_values: Changes = {}
+    old_values: Values = {}
     # In the example, `borrowed` maps ("b", "f") to the module `a` and the name "f".
     for (name, key), (module, original) in list(SOURCES.borrowed.items()):
         old = vars(SOURCES.versions[name].module).get(key, MISSING)
         new = vars(module).get(original, old)
         has_code = isinstance(old, (type, types.FunctionType))
-        if old is not new and (is_outdated(old, new) if has_code else dump(old) != dump(new)):
+        if old is not new and (is_outdated(old, new) if has_code else not are_equal(old, new)):
             old_values[name, key] = old
     for owner, snapshot in list(imported.items()) if SOURCES.reloaded else ():
         for base in snapshot.bases.get("__bases__", ()):

@@ -14,23 +14,109 @@ from __future__ import annotations
 import dis
 import types
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, Final
 
 from cloudpickle import cloudpickle
 
+from grid.api.pickling import own_variables
 from grid.api.pickling.main_module import nested
 from grid.api.pickling.module_origin import is_user_code
-from grid.api.settings.module_snapshot import is_constant
+from grid.api.settings import contents
+from grid.api.settings.contents import Contents
+from grid.api.settings.module_snapshot import Change, Changes
 from grid.api.settings.modules import MODULES
+from grid.api.settings.object_graph import PLAIN, is_constant, original
+from grid.api.settings.watched_values import QUICK_BYTES_MAX, Target, WatchedValue
+
+COMPARED_BYTES_MAX: Final = 4 << 20
+"""Comparing a larger value may take longer than starting a new worker."""
 
 
 def is_pristine() -> bool:
-    """Return True if no task has changed any of the job's own modules, or a class in them."""
+    """Return True if no task has changed any of the job's own modules, or a class in them.
+
+    The caller's own changes don't count, since the next function undoes them.
+    """
     seen: set[int] = set()
-    for changed, uncompared in MODULES.review():
-        if changed or any(_may_have_changed(value, seen) for value in uncompared):
+    for owner, snapshot in list(MODULES.snapshots.items()):
+        if not all(MODULES.is_applied((owner, name)) for name in snapshot.rebound()):
             return False
+        for name, root in snapshot.values.items():
+            value = snapshot.watched.get(name)
+            if value is None:
+                may_have_changed = name[:2] != "__" and _may_have_changed(root, seen)
+            else:
+                is_comparable = value.size <= COMPARED_BYTES_MAX and value.is_complete()
+                may_have_changed = not is_comparable or is_changed_by_tasks(value.target)
+            if may_have_changed:
+                return False
     return True
+
+
+def is_changed_by_tasks(target: Target) -> bool:
+    """Return True if a variable's value has changed in a way that the next function won't undo."""
+    snapshot = MODULES.snapshots.get(target[0])
+    value = snapshot.watched.get(target[1]) if snapshot else None
+    if snapshot is None or MODULES.is_applied(target):
+        return False
+    if value is None or value.root is not snapshot.read(target[1]):
+        return True
+    value.refresh()
+    return value.version is not None and not MODULES.is_applied(value.target)
+
+
+def small_states() -> Changes:
+    """Return the `Change` of each value that was small after its import, or an empty one."""
+    changes = MODULES.survey()
+    return {
+        value.target: changes.get(value.target, Change())
+        for snapshot in list(MODULES.snapshots.values())
+        for value in snapshot.own
+        if value.baseline.size <= QUICK_BYTES_MAX
+    }
+
+
+def left_by_tasks() -> list[WatchedValue]:
+    """Return the modules' values in which this worker's tasks have overwritten a setting.
+
+    A setting is a number or a string among an object's items or attributes. Values that the caller
+    or a set-up has changed are left out.
+    """
+    set_up_ids = set(map(id, own_variables.values.values()))
+    left = []
+    for snapshot in list(MODULES.snapshots.values()):
+        for value in snapshot.own:
+            node = original(value.root)
+            if (
+                node is not None
+                and node.role is PLAIN
+                and value.is_small()
+                and id(value.root) not in set_up_ids
+                and value.root is snapshot.read(value.target[1])
+                and not MODULES.is_applied(value.target)
+                and not node.is_current()
+            ):
+                present = _settings_in(type(value.root), contents.read(value.root))
+                if not _settings_in(node.kind, node.recorded()).items() <= present.items():
+                    left.append(value)
+    return left
+
+
+def _settings_in(kind: type, state: Contents) -> dict[Any, Any]:
+    """Return the numbers and strings among an object's items and attributes, except for 0 and "".
+
+    Those two are how counters and lazily computed values usually begin.
+    """
+    _, attributes, slots, items = contents.split(kind, state)
+    parts: dict[Any, Any] = {
+        (name,): part for name, part in [*attributes.items(), *enumerate(slots)]
+    }
+    base = contents.native_base(kind)
+    if base in contents.MAPPINGS:
+        parts |= {key: part for key, part in contents.pairs(items) if type(key) in (str, int)}
+    elif base is not set:
+        parts |= dict(enumerate(items))
+    return {key: part for key, part in parts.items() if type(part) in (int, float, str) and part}
 
 
 def _may_have_changed(value: Any, seen: set[int]) -> bool:
@@ -50,9 +136,7 @@ def _may_have_changed(value: Any, seen: set[int]) -> bool:
     elif type(value).__name__ == "_lru_cache_wrapper" and value.cache_info().currsize:
         return True
     elif not isinstance(value, tuple | property | classmethod | staticmethod):
-        # Python itself adds slot descriptors and the bookkeeping of `abc` to classes.
-        is_descriptor = isinstance(value, types.MemberDescriptorType)
-        return not (is_constant(value) or is_descriptor or type(value).__module__ == "_abc")
+        return not is_constant(value)
     return any(_may_have_changed(part, seen) for part in _parts_of(value))
 
 

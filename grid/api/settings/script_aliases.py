@@ -5,7 +5,9 @@ a task then sets `OPTIONS["rate"]`, the code in the modules would go on reading 
 caller therefore says which of the script's variables are such aliases, and the worker replaces
 their copies with the modules' own objects. (The caller is the process that sends the task.)
 
-The variables are the script's globals, and the defaults of its global functions.
+The variables are the script's globals, and the defaults of its global functions. This matters for a
+value that was assigned to the module after its import, and for callers and workers of 0.12.0.
+`captured_objects.py` covers the objects that the import has made, wherever a function holds them.
 """
 
 from __future__ import annotations
@@ -16,12 +18,19 @@ import importlib
 import sys
 import types
 from collections import Counter
-from collections.abc import Callable, Container
-from typing import Any, TypeAlias
+from collections.abc import Container
+from typing import Any, Final, TypeAlias
 
 from grid.api.pickling.main_module import namespace
-from grid.api.settings.contents import SEARCHED_MAX, is_updatable
-from grid.api.settings.module_snapshot import MISSING, Snapshot, Target, is_constant
+from grid.api.settings.checksums import are_equal
+from grid.api.settings.contents import is_updatable
+from grid.api.settings.modules import MODULES
+from grid.api.settings.object_graph import is_constant
+from grid.api.settings.pristine import is_changed_by_tasks
+from grid.api.settings.watched_values import Target
+
+ALIASES: Final = "module aliases"
+"""The key of the entry in the process state that holds the result of `find`."""
 
 Variable: TypeAlias = tuple[str, int | str | None]
 """The name of a global, and None. For a default, its position or keyword takes the None's place."""
@@ -64,8 +73,8 @@ def substitute(replacements: dict[int, Any]) -> None:
                 table[name] = replacements[id(value)]
 
 
-def find(modules: dict[str, Snapshot], used_ids: Container[int] | None) -> Aliases:
-    """In the caller, return the script's variables whose objects are also globals of `modules`.
+def find(used_ids: Container[int] | None) -> Aliases:
+    """In the caller, return the script's variables whose objects are also globals of its modules.
 
     Unless `used_ids` is None, only the objects with these ids count.
     """
@@ -76,18 +85,18 @@ def find(modules: dict[str, Snapshot], used_ids: Container[int] | None) -> Alias
         and not (variable[0].startswith("__") or is_constant(value))
     }
     targets: dict[int, Target] = {}
-    for module, snapshot in modules.items() if candidates else ():
-        for name, value in list(vars(snapshot.holder).items()):
+    for module in MODULES.names() if candidates else ():
+        for name, value in list(vars(MODULES.snapshots[module].holder).items()):
             targets.setdefault(id(value), (module, name))
     return {variable: targets[key] for variable, key in candidates.items() if key in targets}
 
 
-def link(aliases: Aliases, counterpart: Callable[[Target, Any], Any]) -> set[Target]:
+def link(aliases: Aliases) -> set[Target]:
     """In a worker, replace the copies that came with a function, and return their modules' names
     for them.
 
-    `counterpart` returns the module's object for a copy, or `MISSING` if that must not be used. A
-    copy also stays if anything else refers to it or to an object inside it. After
+    A copy stays if the import has given this worker other contents, such as another time. It also
+    stays if anything else refers to it or to an object inside it. After
     `START = NODES[0]`, for example, replacing only `NODES` would make `START in NODES` false.
     """
     values = variables()
@@ -99,12 +108,20 @@ def link(aliases: Aliases, counterpart: Callable[[Target, Any], Any]) -> set[Tar
         # Each variable refers to the copy, and so do its entry in `values` and the argument here.
         is_redirectable = sys.getrefcount(values[variable]) <= 2 * counts[copy_id] + 1
         if is_redirectable and not _shares_parts(values[variable]):
-            original = counterpart(aliases[variable], values[variable])
-            if original is not MISSING:
-                replacements[copy_id] = original
+            module, name = aliases[variable]
+            snapshot = MODULES.snapshots.get(module)
+            if snapshot and _can_stand_for(snapshot.read(name), values[variable], (module, name)):
+                replacements[copy_id] = snapshot.read(name)
                 linked.add(aliases[variable])
     substitute(replacements)
     return linked
+
+
+def _can_stand_for(own: Any, copy: Any, target: Target) -> bool:
+    """Return True if a module's object has the caller's contents, or had them before some tasks."""
+    return type(own) is type(copy) and (
+        MODULES.is_applied(target) or is_changed_by_tasks(target) or are_equal(own, copy)
+    )
 
 
 def import_modules(aliases: Aliases) -> None:
@@ -118,8 +135,7 @@ def import_modules(aliases: Aliases) -> None:
 def _shares_parts(value: Any) -> bool:
     """Return True if something outside `value` refers to a mutable object inside it.
 
-    We count the references within `value`, and compare them with the objects' reference counts. A
-    value with more than `SEARCHED_MAX` such objects is assumed to share some.
+    We count the references within `value`, and compare them with the objects' reference counts.
     """
     # Nothing refers to this list, so its count tells how many references the counting itself adds.
     parts: dict[int, Any] = {0: []}
@@ -130,8 +146,6 @@ def _shares_parts(value: Any) -> bool:
         inner_counts.update(map(id, found))
         pending = list({id(part): part for part in found if id(part) not in parts}.values())
         parts.update((id(part), part) for part in pending)
-        if len(parts) > SEARCHED_MAX:
-            return True
     del found
     counts = dict(zip(parts, map(sys.getrefcount, parts.values()), strict=True))
     return any(

@@ -32,9 +32,11 @@ from grid.api.pickling import main_module, serialize
 from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.pickling.functions import States, load_function, load_states, unwrap
 from grid.api.session import function_table, initializers, process_state
-from grid.api.settings import pristine, script_aliases, threads
-from grid.api.settings.module_snapshot import Target
-from grid.api.settings.modules import ALIASES, MODULES
+from grid.api.settings import captured_objects, pristine, script_aliases, threads
+from grid.api.settings.captured_objects import LINKED
+from grid.api.settings.modules import MODULES
+from grid.api.settings.script_aliases import ALIASES
+from grid.api.settings.watched_values import Target, label_of
 from grid.ipc import file_use, wire
 from grid.worker.child import kept_caches
 
@@ -75,6 +77,16 @@ class LoadedFunction:
         """Reset the guard, so that it doesn't report the changes made by a pool's initializer."""
         if self.guard is not None:
             self.guard.reset(self.function, self.states)
+
+
+def _load(pickled: memoryview, states: States) -> Callable[..., Any]:
+    """Unpickle a function. Where possible, it gets the modules' own objects and not copies."""
+    if LINKED in states:
+        main_module.prepare_subclasses(pickled)
+        if (function := captured_objects.load(states[LINKED])) is not None:
+            main_module.complete_if_needed()
+            return function
+    return load_function(pickled)
 
 
 class Loader:
@@ -137,16 +149,18 @@ class Loader:
         self._apply_states(states, run.threads)
         # Unpickling must not reset the functions and classes that an initializer has changed.
         with main_module.after_initializer():
-            function, caches = self._caches.load(partial(load_function, pickled), states)
+            function, caches = self._caches.load(partial(_load, pickled, states), states)
         # An alias is a global of the script that is also a module's object, as after `from config
         # import OPTIONS`. It arrives as a copy, which `link` replaces with the module's object.
         if ALIASES in states:
             # An initializer's changes must reach a module that only a later function imports.
             if initializer_pool:
                 script_aliases.import_modules(states[ALIASES])
-            linked = script_aliases.link(states[ALIASES], MODULES.counterpart)
+            linked = script_aliases.link(states[ALIASES])
             if initializers.FRESH in states:
                 self._linked_by_pools |= linked
+        if initializers.FRESH in states and LINKED in states:
+            self._linked_by_pools |= states[LINKED][1].keys()
         if initializers.FRESH not in states:
             self._warn_of_leftovers(function)
         loaded = self._functions[run.fn] = LoadedFunction(function, states, caches)
@@ -167,11 +181,12 @@ class Loader:
         is_first = len(self._function_names) == 1 and not self._pool
         if not is_new or is_first or os.environ.get(lost_updates.SETTING) == "0":
             return
-        for (owner, key), value in MODULES.left_by_tasks().items():
-            if id(value) in uses_of(function).module_ids:
+        for value in pristine.left_by_tasks():
+            if id(value.root) in uses_of(function).module_ids:
                 outside_writes.current.warn(
-                    f"{name} uses {owner}.{key}, in which earlier tasks have left their changes, "
-                    "so its results may depend on the worker. Have those tasks change a copy"
+                    f"{name} uses {label_of(value.target)}, in which earlier tasks have left their "
+                    "changes, so its results may depend on the worker. Have those tasks change a "
+                    "copy"
                 )
 
     def _check_pool(self, states: States) -> None:
@@ -187,7 +202,7 @@ class Loader:
         if pool and self._pool not in (None, pool) and not pristine.is_pristine():
             raise OutdatedWorkerError
         is_leaving_pool = not pool and initializers.FRESH in (self._applied_states or ())
-        if is_leaving_pool and any(map(MODULES.is_changed_by_tasks, self._linked_by_pools)):
+        if is_leaving_pool and any(map(pristine.is_changed_by_tasks, self._linked_by_pools)):
             raise OutdatedWorkerError
         self._pool = pool or self._pool or ()
 

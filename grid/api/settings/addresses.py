@@ -1,0 +1,197 @@
+"""Gives each original a number by which another process finds its own version of that object.
+
+An original is an object that an import has left in a module (see `watched_values.py`). Its
+*address* is a hash of the path that led to it from its variable at that time. The path consists of
+attribute names and keys, as in `OPTIONS["db"].pool`.
+
+A position can't be a step of such a path. A set has no order, and a list that was made from a set
+has another one in each process. An item of those is identified by its *summary*, a hash of the
+numbers and strings in it and in its direct children. Equal items are counted in their order.
+
+An import may also give each process other contents, such as a time or a random number. The
+*signature* of a value is a hash of all that its import has put into it. If two processes have the
+same signature, the same changes give them the same result.
+"""
+
+from __future__ import annotations
+
+import marshal
+from _blake2 import blake2b
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator
+from enum import Enum
+from typing import Any, Final, TypeAlias
+
+from grid.api.call_types import SCALARS
+from grid.api.pickling import paths
+from grid.api.settings import contents
+from grid.api.settings.module_snapshot import Snapshot
+from grid.api.settings.object_graph import (
+    CONSTANT,
+    DEFINITION,
+    IMMUTABLE,
+    OPAQUE,
+    PLAIN,
+    Node,
+    role_of,
+)
+from grid.api.settings.watched_values import Target, WatchedValue
+
+Address: TypeAlias = tuple[Target, int]
+"""The variable through which an original was first found, and the hash of its path from there."""
+AMBIGUOUS: Final = -1
+"""The signature of a value with a set whose members can't be told apart. It matches no other."""
+_PRINTABLE: Final = frozenset({"datetime", "decimal", "fractions", "re", "uuid"})
+"""The modules whose constants are described by their `repr`."""
+
+
+def _hash(*parts: Any) -> int:
+    # Later versions of the format depend on which objects are shared or interned.
+    return int.from_bytes(blake2b(marshal.dumps(parts, 2), digest_size=8).digest())
+
+
+def _describe(part: Any) -> Any:
+    """Return a scalar or a tuple that is equal in all processes for an equal object without a node.
+
+    For a node, describe only its class.
+    """
+    kind = type(part)
+    if kind is str:
+        # The job's folder differs among machines.
+        return getattr(paths.portable(part), "text", part)
+    if kind in SCALARS:
+        return part
+    if kind is Node:
+        return part.kind.__qualname__
+    if kind is tuple:
+        return tuple(map(_describe, part))
+    if issubclass(kind, Enum):
+        return part._name_
+    if kind.__module__.startswith("pathlib"):
+        return _describe(str(part))
+    return repr(part) if kind.__module__ in _PRINTABLE else kind.__qualname__
+
+
+def _is_set(node: Node) -> bool:
+    return contents.native_base(node.kind) in (set, frozenset)
+
+
+def _combine(node: Node, parts: Iterable[Any]) -> int:
+    return _hash(sorted(map(_hash, parts)) if _is_set(node) else list(parts))
+
+
+def _own_summary(node: Node) -> int:
+    """Return a hash of an object's class and constants."""
+    if not hasattr(node, "summary"):
+        state: Any = _combine(node, map(_describe, node.contents))
+        if node.role is DEFINITION:
+            state = getattr(node.get(), "__qualname__", "")
+        elif node.role is OPAQUE:
+            state = node.checksum.crc
+        node.summary = _hash(node.kind.__qualname__, str(state))
+    return node.summary
+
+
+def _summary(part: Any) -> Any:
+    if type(part) is not Node:
+        return _describe(part)
+    if not part.has_nodes:
+        return _own_summary(part)
+    return _own_summary(part), _combine(part, map(_own_summary, part.children()))
+
+
+def _steps(node: Node) -> Iterator[tuple[Any, Node]]:
+    """Yield each child of a node, with the step that leads to it. Steps may repeat."""
+    items = node.contents
+    if node.role is PLAIN:
+        kind, attributes, slots, items = contents.split(node.kind, node.contents)
+        for name, part in [(None, kind), *attributes.items(), *enumerate(slots)]:
+            if type(part) is Node:
+                yield ("attribute", _describe(name)), part
+    if node.role is PLAIN and contents.native_base(node.kind) in contents.MAPPINGS:
+        for key, part in contents.pairs(items):
+            if type(part) is Node:
+                yield ("value", _summary(key)), part
+        items = items[::2]
+    children = [part for part in items if type(part) is Node]
+    for part in children:
+        yield ("item", _summary(part) if len(children) > 1 else None), part
+
+
+def signature_of(value: WatchedValue) -> int:
+    """Return a value's signature, and give its nodes their addresses if they have none yet."""
+    if value.signature is not None:
+        return value.signature
+    variable, *others = value.baseline.nodes
+    unaddressed = set(others)
+    variable.address = 0
+    # The root is identified by the variable's name alone.
+    for root in variable.children():
+        if root in unaddressed:
+            root.address = 1
+            unaddressed.remove(root)
+    # Sets come last, because a member may also lie on a path that tells more about it.
+    pending = deque(node for node in others[:1] if node.has_nodes)
+    postponed: deque[Node] = deque()
+    is_ambiguous = False
+    while pending or postponed:
+        node = (pending or postponed).popleft()
+        counts: Counter[Any] = Counter()
+        for step, child in _steps(node):
+            if child in unaddressed:
+                unaddressed.remove(child)
+                step_hash = _hash(step)
+                counts[step_hash] += 1
+                is_ambiguous |= counts[step_hash] > 1 and _is_set(node)
+                child.address = _hash(node.address, step_hash, counts[step_hash])
+                if child.has_nodes:
+                    (postponed if _is_set(child) else pending).append(child)
+
+    def identity(node: Node) -> int:
+        is_own = getattr(node, "value", value) is value
+        return node.address if is_own else _own_summary(node)
+
+    signature = sum(
+        _hash(node.address, _own_summary(node), _combine(node, map(identity, node.children())))
+        for node in value.baseline.nodes
+    )
+    value.signature = AMBIGUOUS if is_ambiguous else signature % (1 << 64)
+    return value.signature
+
+
+def agrees(value: WatchedValue, signature: int | None) -> bool:
+    """Return True if this process's import gave a value the same contents as another process's."""
+    return signature != AMBIGUOUS and signature == signature_of(value)
+
+
+def address_of(node: Node) -> Address:
+    """Return the address of an original."""
+    signature_of(node.value)
+    return node.value.target, node.address
+
+
+def nodes_by_address(value: WatchedValue) -> dict[int, Node]:
+    """Return the nodes of a value, by the second parts of their addresses."""
+    if value.nodes_by_address is None:
+        signature_of(value)
+        value.nodes_by_address = {node.address: node for node in value.baseline.nodes}
+    return value.nodes_by_address
+
+
+def hash_of_constant(constant: Any) -> int:
+    return _hash(_describe(constant))
+
+
+def constants_in(snapshots: dict[str, Snapshot], targets: Iterable[Target]) -> dict[Target, int]:
+    """Return a hash of the value that the import gave each variable, if it can be compared."""
+    hashes = {}
+    for owner, name in targets:
+        if (snapshot := snapshots.get(owner)) is None:
+            continue
+        value = snapshot.watched.get(name)
+        part = snapshot.original(name)
+        if value is None and role_of(type(part)) in (CONSTANT, IMMUTABLE):
+            hashes[owner, name] = hash_of_constant(part)
+        elif value is not None and value.target == (owner, name):
+            hashes[owner, name] = signature_of(value)
+    return hashes

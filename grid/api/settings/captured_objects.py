@@ -1,0 +1,143 @@
+"""Keeps an object of a module from becoming two if a function of the script also captures it.
+
+After `from roads import CITIES`, a function of the script is pickled with a copy of `CITIES`. If it
+passes one of those cities to the module, the module's tables don't know that city. And if a task
+changes the copy, the module's code goes on reading its own object.
+
+So if a function both captures originals and reaches them through a module, it is pickled a second
+time, as a diff that refers to the originals by their addresses. A worker prefers that form. Other
+functions keep their copies, because a task's change to a module's object outlasts the function.
+
+`script_aliases.py` covers the script's variables that hold a value which was assigned to a module
+after its import. Any other object stays a copy, and so does every argument. If that can change a
+result, the user is told.
+"""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Iterable
+from typing import Any, Final, TypeAlias
+
+from grid.api.call_types import Function
+from grid.api.errors import warn
+from grid.api.settings import addresses, contents, diffs
+from grid.api.settings.addresses import Address
+from grid.api.settings.change_groups import value_at
+from grid.api.settings.diffs import Writer
+from grid.api.settings.modules import MODULES
+from grid.api.settings.object_graph import GONE, PLAIN, Node, original, role_of
+from grid.api.settings.reach import Reach
+from grid.api.settings.updates import is_new, shared_address
+from grid.api.settings.watched_values import Target, WatchedValue, label_of, module_of
+
+LINKED: Final = "linked function"
+"""The key of the entry in the process state that holds a `Linked`."""
+Linked: TypeAlias = tuple[bytes, dict[Target, int]]
+"""The second pickle of a function, and the signatures of the values that it refers to."""
+_FUNCTION: Final = "", ""
+
+
+def _with_lenders(values: Iterable[WatchedValue]) -> dict[WatchedValue, None]:
+    found = dict.fromkeys(values)
+    pending = list(found)
+    for value in pending:
+        new = [lender for lender in value.lenders() if lender not in found]
+        found |= dict.fromkeys(new)
+        pending += new
+    return found
+
+
+def link(function: Function, reach: Reach) -> Linked | None:
+    """In the caller, return the entry `LINKED` for a function, or None if it needs none."""
+    captured = {node.value: None for part in reach.sent if (node := original(part))}
+    reached = _with_lenders(reach.values) if captured else {}
+    shared = {value for value in captured if not reached.keys().isdisjoint(_with_lenders([value]))}
+    if not shared:
+        return None
+    linked = _with_lenders(shared)
+
+    def address_of(part: Any) -> Address | None:
+        node = original(part)
+        return shared_address(part) if node is not None and node.value in linked else None
+
+    writer = Writer(address_of, lambda part: is_new(MODULES.snapshots, part))
+    try:
+        data = writer.diff({_FUNCTION: function}, [])
+    # The first pickle fails too, and explains why.
+    except Exception:
+        return None
+    targets = {target for target, _ in writer.addresses.values()}
+    values = [value for value in linked if value.target in targets]
+    return data, {value.target: addresses.signature_of(value) for value in values}
+
+
+def load(linked: Linked) -> Function | None:
+    """In a worker, load the second pickle of a function. Return None if the first must be used."""
+    data, signatures = linked
+
+    def original_at(address: Address) -> Any:
+        return addresses.nodes_by_address(values[address[0]])[address[1]].get()
+
+    values = {}
+    # The first pickle reports whatever is wrong with the function itself.
+    try:
+        for target, signature in signatures.items():
+            importlib.import_module(module_of(target[0]))
+            value = value_at(MODULES.snapshots, target)
+            if value is None or not (
+                MODULES.is_applied(target) or addresses.agrees(value, signature)
+            ):
+                return None
+            value.hold()
+            values[target] = value
+        function: Function = diffs.load_diff(data, original_at, NotImplemented)[_FUNCTION]
+    except Exception:
+        return None
+    return function
+
+
+def _is_compared_by_identity(kind: Any) -> bool:
+    return role_of(kind) is PLAIN and kind.__eq__ is object.__eq__
+
+
+def _keys_in(value: WatchedValue) -> set[int]:
+    """Return the ids of the objects that are keys or members of sets in a value, or parts of such."""
+    pending: list[Any] = []
+    for graph in value.graphs():
+        for node in graph.nodes:
+            base = contents.native_base(node.kind)
+            if node.has_nodes and base in contents.MAPPINGS and node.role is PLAIN:
+                pending += contents.split(node.kind, node.contents).items[::2]
+            elif node.has_nodes and base in (set, frozenset):
+                pending += node.contents
+    keys = set()
+    for key in pending:
+        if type(key) is Node and issubclass(key.kind, tuple):
+            pending += key.contents
+        elif type(key) is Node and key.get() is not GONE:
+            keys.add(id(key.get()))
+    return keys
+
+
+def warn_about_copies(function: Reach, arguments: Reach) -> None:
+    """Warn if a call gets the copy of an object that a module compares by identity."""
+    passed = {id(part): part for part in arguments.sent if _is_compared_by_identity(type(part))}
+    captured = {
+        id(part): part
+        for part in function.sent
+        if _is_compared_by_identity(type(part)) and not original(part)
+    }
+    for value in {**function.values, **arguments.values} if passed or captured else ():
+        inside = {id(node.get()) for graph in value.graphs() for node in graph.nodes if captured}
+        copied_ids = captured.keys() & inside - {id(value.root)}
+        copied_ids |= passed.keys() & _keys_in(value) if passed else set()
+        if copied_ids:
+            kind = type((passed | captured)[min(copied_ids)]).__name__
+            label = label_of(value.target)
+            warn(
+                f"tasks get a copy of a {kind} that is in {label}, and won't find the copy there, "
+                f"because a {kind} is equal only to itself. Pass its key or position instead, or "
+                "give its class __eq__ and __hash__",
+                about=f"copy in {label}",
+            )

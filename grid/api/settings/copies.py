@@ -1,0 +1,95 @@
+"""Applies the copy in an update, if a worker can't use the diff (see `updates.py`).
+
+Assigning the copy's values to their names is not enough. The worker's original of a dictionary may
+also be a default argument, be held by a closure, or be a key in another table. So each object in
+the copy is *paired* with the worker's original at the same address, if there is one.
+
+The original must then take that object's contents and its place everywhere, also inside tuples,
+keys and libraries' objects. A diff does exactly that. We therefore make a diff from the copy, in
+which the paired objects count as originals, and load it.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable, Container
+from typing import Any, NamedTuple, TypeAlias
+
+from grid.api.call_types import SCALARS
+from grid.api.settings import contents, diffs
+from grid.api.settings.addresses import Address
+from grid.api.settings.contents import Kept
+from grid.api.settings.diffs import Edit, Origin, Values, Writer
+from grid.api.settings.module_snapshot import Snapshot
+from grid.api.settings.object_graph import DEFINITION, OPAQUE, Node, checksum_of
+from grid.api.settings.updates import is_new
+from grid.api.settings.watched_values import Target
+
+
+class Copy(NamedTuple):
+    """An unpickled copy."""
+
+    values: Values
+    origins: list[Origin]
+    snapshots: dict[str, Snapshot]
+
+    def targets(self) -> list[Target]:
+        """Return the variables to which the copy's originals belong."""
+        return [target for _, (target, _), _ in self.origins]
+
+
+Loader: TypeAlias = Callable[[bytes, dict[str, Snapshot]], Copy]
+
+
+def load(data: bytes, snapshots: dict[str, Snapshot]) -> Copy:
+    """Unpickle a copy. This raises whatever unpickling raises."""
+    values, _, origins = pickle.loads(data)
+    return Copy(values, origins, snapshots)
+
+
+def _is_equal(node: Node, part: Any) -> bool:
+    """Return True if an opaque original is as good as its copy."""
+    own, _ = checksum_of(node.get())
+    other, children = checksum_of(part)
+    return not children and type(part) is node.kind and own[:2] == other[:2]
+
+
+def merge(
+    copy: Copy,
+    writable: Container[Target],
+    node_at: Callable[[Address], Node | None],
+    edit: Callable[[Address, Any, Kept | None], None],
+) -> Values:
+    """Update the originals of the `writable` variables through `edit`, as `diffs.load_diff` does.
+
+    Return the new values of the names.
+    """
+    paired: dict[int, Address] = {}
+    edits = []
+    for part, address, kept in reversed(copy.origins):
+        node = node_at(address)
+        if node is None:
+            continue
+        if node.role is DEFINITION or (node.role is OPAQUE and _is_equal(node, part)):
+            paired[id(part)] = address
+        elif contents.fits(node.get(), part):
+            paired[id(part)] = address
+            edits += [Edit(address, part, kept)] if address[0] in writable else []
+        elif address[0] not in writable and type(part) is node.kind:
+            paired[id(part)] = address
+    if not paired:
+        return copy.values
+    # A large table often has no references to redirect, and then needs no second pickle.
+    nested = []
+    for each in edits:
+        is_raw = diffs.is_raw(type(each.source))
+        state = contents.read(each.source) if is_raw else ()
+        if contents.is_buffer(each.source) and not checksum_of(each.source)[1]:
+            edit(each.address, each.source, ())
+        elif is_raw and SCALARS.issuperset(map(type, state)):
+            edit(each.address, state, None)
+        else:
+            nested.append(each)
+    writer = Writer(lambda part: paired.get(id(part)), lambda part: is_new(copy.snapshots, part))
+    data = writer.diff(copy.values, nested)
+    return diffs.load_diff(data, lambda address: node_at(address).get(), edit)  # type: ignore[union-attr]

@@ -1,0 +1,223 @@
+"""Pickles the changes to a job's modules, as a diff or as a copy (see `updates.py`).
+
+A *diff* refers to each original by its address, which is a persistent id in pickle's terms. It is a
+pickle of (the new values of names, edits). Each edit is a persistent id too, so the receiver
+updates that original as soon as it has loaded the new contents. An object's children come before
+it, because a `__setstate__` may read them.
+
+A *copy* is an ordinary pickle of (the values of names, further objects, their `Origin`s), which any
+release can load.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import io
+import pickle
+import sys
+import types
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any, NamedTuple, TypeAlias
+
+from cloudpickle import cloudpickle
+
+from grid.api.call_types import Reduced
+from grid.api.pickling import function_state
+from grid.api.pickling.module_origin import is_user_code
+from grid.api.pickling.pickler import CloudPickler, cloud_dumps
+from grid.api.settings import contents
+from grid.api.settings.addresses import Address
+from grid.api.settings.contents import Contents, Kept
+from grid.api.settings.object_graph import DEFINITION, ORIGINALS, PLAIN, role_of
+from grid.api.settings.watched_values import Target
+
+Origin: TypeAlias = tuple[Any, Address, Kept]
+"""An object in a copy, with the address of the original that it is a copy of."""
+Values: TypeAlias = dict[Target, Any]
+
+
+class Edit(NamedTuple):
+    """An instruction to give an original the state of `source`."""
+
+    address: Address
+    source: Any
+    kept: Kept = ()
+    contents: Contents | None = None
+    """The contents to send, if they are not the present ones of `source`."""
+
+
+class Call:
+    """An object that is pickled as the result of a call."""
+
+    def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
+        self._reduced = function, arguments
+
+    def __reduce__(self) -> Reduced:
+        return self._reduced
+
+
+class _Later:
+    """An object that is pickled as the list that `compute` returns when the pickler reaches it."""
+
+    def __init__(self, compute: Callable[[], list[Any]]) -> None:
+        self._compute = compute
+
+    def __reduce__(self) -> Reduced:
+        return list, (self._compute(),)
+
+
+def is_raw(kind: Any) -> bool:
+    """Return True if a class's instances are sent with all their contents, as we have read them."""
+    return role_of(kind) is PLAIN and not contents.has_own_pickling(kind)
+
+
+class Writer:
+    """Makes diffs and copies.
+
+    `address_of` returns the address of an object that the receiver has too, or None. `is_new` is
+    true for a function or class that has got its name since its module's import, so that the
+    receiver can't find it under that name.
+    """
+
+    def __init__(
+        self, address_of: Callable[[Any], Address | None], is_new: Callable[[Any], bool]
+    ) -> None:
+        self.address_of = address_of
+        self.is_new = is_new
+        self.addresses: dict[int, Address] = {}
+        """The addresses in the latest diff, by the ids of their objects."""
+        self.origins: list[Origin] = []
+        """The origins in the latest copy."""
+        self.has_code = False
+        """True once a function or class was pickled by value, with state that we don't watch."""
+        self._pickler: _ModulePickler
+
+    def diff(self, values: Values, edits: list[Edit]) -> bytes:
+        """Return a diff. This raises whatever pickling raises."""
+        self.addresses = {}
+        return self._dump((values, edits), _DiffPickler)
+
+    def copy(self, values: Values, others: list[Any], kept_of: Callable[[Any], Kept]) -> bytes:
+        """Return a copy. This raises whatever pickling raises."""
+
+        def find_origins() -> list[Origin]:
+            # The memo has each object that was written so far, as (its number, the object).
+            written = [
+                entry for key, entry in self._pickler.memo.copy().items() if key in ORIGINALS
+            ]
+            written.sort(key=lambda entry: entry[0])
+            self.origins = [
+                (part, address, kept_of(part))
+                for _, part in written
+                if (address := self._pickler.address_of(part))
+            ]
+            return self.origins
+
+        return self._dump((values, others, _Later(find_origins)), _ModulePickler)
+
+    def _dump(self, value: Any, kind: type[_ModulePickler]) -> bytes:
+        def make_pickler(file: Any) -> CloudPickler:
+            self._pickler = kind(file)
+            self._pickler.writer = self
+            return self._pickler
+
+        try:
+            return cloud_dumps(value, make_pickler)
+        finally:
+            self.has_code |= bool(self._pickler.by_value)
+            del self._pickler
+
+
+class _ModulePickler(CloudPickler):
+    """Pickles the values of a job's modules, for a receiver that can import those modules."""
+
+    writer: Writer
+
+    def is_importable(self, definition: Any) -> bool:
+        return super().is_importable(definition) and not self.writer.is_new(definition)
+
+    def address_of(self, part: Any) -> Address | None:
+        is_named = role_of(type(part)) is DEFINITION and self.is_importable(part)
+        return None if is_named else self.writer.address_of(part)
+
+    def reducer_override(self, obj: Any) -> Any:
+        kind: Any = type(obj)
+        if issubclass(kind, (dict, list)) and is_raw(kind):
+            # Pickle would call the container's own `items` or `__iter__`, which may load data on
+            # demand. Like a forked process, the receiver gets only what is stored.
+            base = contents.native_base(kind)
+            method = "__iter__" if base is list else "items"
+            if base in (dict, OrderedDict, list) and getattr(kind, method) != getattr(base, method):
+                stored = list(getattr(base, method)(obj))
+                return copyreg._reconstructor, (kind, base, stored), object.__getstate__(obj)  # type: ignore[attr-defined]
+        return super().reducer_override(obj)
+
+    def _dynamic_function_reduce(self, func: Any) -> Any:
+        """Reduce a function by value. If a module has made it, it uses that module's globals."""
+        name = func.__globals__.get("__name__")
+        module = sys.modules.get(name)
+        if (
+            name == "__main__"
+            or func.__name__ == "__annotate__"
+            or getattr(module, "__dict__", None) is not func.__globals__
+            or not (is_user_code(name) and super().is_importable(module))
+        ):
+            return super()._dynamic_function_reduce(func)
+        self.by_value.append(func)
+        code, _, *others = self._function_getnewargs(func)
+        arguments = code, Call(vars, module), *others
+        state = function_state.state_of(func, {})
+        return (
+            cloudpickle._make_function,
+            arguments,
+            state,
+            None,
+            None,
+            cloudpickle._function_setstate,
+        )
+
+
+class _DiffPickler(_ModulePickler):
+    _copied: Any = None
+    """The original that is about to be pickled as a copy, and not by its address."""
+
+    def persistent_id(self, part: Any) -> Any:
+        kind = type(part)
+        if kind is Edit:
+            if part.contents is not None or is_raw(type(part.source)):
+                raw = contents.read(part.source) if part.contents is None else part.contents
+                return part.address, raw, None
+            self._copied = part.source
+            return part.address, part.source, part.kept
+        if kind in _UNADDRESSED or self.writer.address_of(part) is None:
+            return None
+        if part is self._copied:
+            self._copied = None
+            return None
+        if address := self.address_of(part):
+            # Pickle writes a repeated tuple as a short reference.
+            return self.writer.addresses.setdefault(id(part), address)
+        return None
+
+
+_UNADDRESSED = frozenset({int, float, str, bytes, bool, tuple, types.NoneType})
+
+
+def load_diff(
+    data: bytes,
+    resolve: Callable[[Address], Any],
+    edit: Callable[[Address, Any, Kept | None], None],
+) -> Values:
+    """Load a diff, and return the new values of names.
+
+    `resolve` returns the original at an address. `edit` is called with an address, and either with
+    the new contents and None, or with a copy of the object and its kept attributes.
+    """
+
+    class Unpickler(pickle.Unpickler):
+        def persistent_load(self, persistent_id: Any) -> Any:
+            return resolve(persistent_id) if len(persistent_id) == 2 else edit(*persistent_id)
+
+    values: Values = Unpickler(io.BytesIO(data)).load()[0]
+    return values

@@ -1,0 +1,265 @@
+"""Records the objects that can be reached from a value, and what each of them refers to.
+
+Python doesn't report that an object has changed. To find out, we make a `Node` for each mutable
+object, with the object's contents at that time. The object is unchanged while it refers to the very
+same objects. For `TOLL = {(paris, rome): 3}`, there are nodes for the dictionary, the tuple and the
+two cities.
+
+The program must not be able to tell that it is watched:
+
+- Containers and the user's own objects are read directly (see `contents.py`), so none of their
+  methods run. Only a library's object is pickled (see `checksums.py`).
+- A node refers to its object weakly where Python allows that, so the object is finalized as usual.
+
+The search stops at objects that have a node already, so recording all values takes linear time
+however many objects they share.
+
+This file is loaded during the import of the user's modules, so its own imports must be light.
+"""
+
+from __future__ import annotations
+
+import types
+from _weakref import ref
+from collections.abc import Iterable
+from operator import is_
+from typing import Any, Final
+
+from grid.api.call_types import SCALARS
+from grid.api.pickling.module_origin import is_library_function, is_user_code
+from grid.api.settings import checksums, contents
+from grid.api.settings.checksums import Checksum
+from grid.api.settings.contents import Contents
+
+CONSTANT: Final = "constant"
+"""The role of an object that is immutable or is pickled by name. It gets no node."""
+DEFINITION: Final = "definition"
+"""The role of a function or class. Only its identity matters here."""
+IMMUTABLE: Final = "immutable"
+"""The role of a tuple, a frozenset or a bound method, which may lead to mutable objects."""
+PLAIN: Final = "plain"
+"""The role of a standard container or of an object of the user's, whose contents we read."""
+OPAQUE: Final = "opaque"
+"""The role of any other object. Its contents are those of the user's objects that it holds."""
+
+GONE: Final = object()
+"""The result of `Node.get` once the object has been freed."""
+_REFERENCE_BYTES: Final = 8
+_OBJECT_BYTES: Final = 32
+"""The sizes that a reference and an object count for, which are roughly those in a pickle."""
+_CONSTANTS_OF: Final = frozenset(
+    {"datetime", "decimal", "fractions", "functools", "logging", "pathlib", "re", "typing", "uuid"}
+    | {"__future__", "_abc", "pathlib._local"}
+)
+"""The modules whose objects are immutable or are pickled by name. `logging.LoggerAdapter` is the
+exception.
+"""
+_CONSTANT_CLASSES: Final = (
+    *(types.ModuleType, types.BuiltinFunctionType, property, classmethod, staticmethod),
+    *(types.MemberDescriptorType, types.GetSetDescriptorType, types.GenericAlias, types.UnionType),
+)
+_STANDARD_HOLDERS: Final = frozenset({"builtins", "collections", "types"})
+
+
+@contents.cached_by_class
+def role_of(kind: Any) -> str:
+    """Return the role of a class's instances."""
+    module = kind.__module__
+    if kind is types.FunctionType or issubclass(kind, type):
+        return DEFINITION
+    if (
+        kind in SCALARS
+        or issubclass(kind, _CONSTANT_CLASSES)
+        or (module in _CONSTANTS_OF and kind.__name__ != "LoggerAdapter")
+        or kind is getattr(types, "LazyImportType", None)
+        or any(base.__module__ == "enum" for base in kind.__mro__)
+    ):
+        return CONSTANT
+    if kind is types.MethodType or contents.native_base(kind) in (tuple, frozenset):
+        return IMMUTABLE
+    is_holder = module in _STANDARD_HOLDERS or (module, kind.__name__) == ("argparse", "Namespace")
+    is_readable = is_holder or is_user_code(module)
+    return PLAIN if is_readable and contents.is_plain_class(kind) else OPAQUE
+
+
+def is_constant(value: Any) -> bool:
+    """Return True for a value that is immutable, or that is pickled by name."""
+    return role_of(type(value)) in (CONSTANT, DEFINITION) or is_library_function(value)
+
+
+def _is_users_class(kind: Any) -> bool:
+    return role_of(kind) is PLAIN and is_user_code(kind.__module__)
+
+
+def checksum_of(value: Any, may_skip_parts: bool = True) -> tuple[Checksum, list[Any]]:
+    """Return the checksum of an opaque object, and the user's objects inside it."""
+    return checksums.checksum_of(value, may_skip_parts, _is_users_class)
+
+
+class Node:
+    """An object, with its contents at one time."""
+
+    __slots__ = (
+        "_held",
+        "address",
+        "checksum",
+        "contents",
+        "has_nodes",
+        "kind",
+        "may_skip_parts",
+        "role",
+        "summary",
+        "value",
+    )
+    contents: Contents
+    """The object's contents, with a node in the place of each object that has one."""
+    has_nodes: bool
+    checksum: Checksum
+    may_skip_parts: bool
+    """This and `checksum` are set only for an opaque object."""
+    value: Any
+    """For an original, the `WatchedValue` through which it was first found."""
+    address: int
+    summary: int
+    """`addresses.py` sets these two when they are first needed."""
+
+    def __init__(self, part: Any, role: str) -> None:
+        self.kind = type(part)
+        self.role = role
+        self._held = ref(part) if self.kind.__weakrefoffset__ else part
+
+    def get(self) -> Any:
+        """Return the object, or `GONE`."""
+        if not self.kind.__weakrefoffset__:
+            return self._held
+        part = self._held()
+        return GONE if part is None else part
+
+    def recorded(self) -> Contents:
+        """Return the objects that the object referred to. Any of them may be `GONE`."""
+        if not self.has_nodes:
+            return self.contents
+        return tuple([part.get() if type(part) is Node else part for part in self.contents])
+
+    def children(self) -> list[Node]:
+        return [part for part in self.contents if type(part) is Node] if self.has_nodes else []
+
+    def is_watched(self) -> bool:
+        """Return True if a change to the object can be detected."""
+        return self.role is PLAIN or (self.role is OPAQUE and self.checksum.size > 0)
+
+    def is_current(self) -> bool:
+        """Return True if a watched object still has the recorded contents, or is gone."""
+        part = self.get()
+        if part is GONE:
+            return True
+        if self.role is PLAIN:
+            present: Any = contents.read(part)
+        else:
+            checksum, present = checksum_of(part, self.may_skip_parts)
+            if checksum != self.checksum:
+                return False
+        return len(present) == len(self.contents) and all(map(is_, present, self.recorded()))
+
+
+_NOT_CODE: Final = SCALARS | {Node, tuple}
+ORIGINALS: Final[dict[int, Node]] = {}
+"""The nodes of the *originals*, by id. Those are the objects that an import left in a module."""
+
+
+def original(part: Any) -> Node | None:
+    """Return the node of an original, or None for any other object."""
+    node = ORIGINALS.get(id(part))
+    # A new object may have the id of one that is gone.
+    return node if node is not None and node.get() is part else None
+
+
+class Graph:
+    """The nodes for some objects, and for all that those lead to without passing an original.
+
+    A library's object among the `variables`, which a module holds directly, is not read at all if
+    it has a part that can't be pickled, such as a connection. Each process is meant to have its own.
+    """
+
+    __slots__ = ("borrowed", "nodes", "size", "watched")
+
+    def __init__(self, objects: Iterable[Any], variables: Iterable[Any] = ()) -> None:
+        pending = [(part, Node(part, role_of(type(part)))) for part in objects]
+        found = {id(part): node for part, node in pending}
+        variable_ids = set(map(id, variables))
+        self.borrowed: dict[Node, None] = {}
+        """The originals at which the search has stopped."""
+        self.size = 0
+        # This is a breadth-first search, and `pending` grows during the loop.
+        for part, node in pending:
+            children = self._read(part, node, id(part) in variable_ids)
+            self.size += _OBJECT_BYTES + _REFERENCE_BYTES * len(children)
+            node.has_nodes = False
+            node.contents = children
+            if self.size > checksums.VALUE_BYTES_MAX or SCALARS.issuperset(map(type, children)):
+                continue
+            entries = list(children)
+            for position, child in enumerate(children):
+                kind = type(child)
+                if kind in SCALARS or (role := role_of(kind)) is CONSTANT:
+                    continue
+                child_node = found.get(id(child))
+                if child_node is None:
+                    if (child_node := original(child)) is not None:
+                        self.borrowed[child_node] = None
+                    elif needs_node(child):
+                        child_node = found[id(child)] = Node(child, role)
+                        pending.append((child, child_node))
+                    else:
+                        continue
+                entries[position] = child_node
+                node.has_nodes = True
+            node.contents = tuple(entries)
+        self.nodes = list(found.values())
+        """The nodes, in the order in which they were found."""
+        self.watched = [node for node in self.nodes if node.is_watched()]
+
+    def _read(self, part: Any, node: Node, is_variable: bool) -> Contents:
+        """Return the objects that `part` refers to."""
+        if node.role is PLAIN:
+            return contents.read(part)
+        if node.role is DEFINITION:
+            return ()
+        if node.kind is types.MethodType:
+            return (part.__self__,)
+        if node.role is IMMUTABLE:
+            return tuple(contents.native_base(node.kind).__iter__(part))
+        is_container = issubclass(node.kind, (dict, list, set))
+        node.may_skip_parts = not is_variable or is_container or is_user_code(node.kind.__module__)
+        node.checksum, children = checksum_of(part, node.may_skip_parts)
+        self.size += node.checksum.size
+        return tuple(children)
+
+    def is_current(self) -> bool:
+        """Return True if none of the objects has changed."""
+        return all(map(Node.is_current, self.watched))
+
+    def code(self) -> list[Any]:
+        """Return the objects in the graph that may lead to code, such as classes and methods."""
+        found = {}
+        for node in (*self.nodes, *self.borrowed):
+            if node.role is DEFINITION or node.kind is types.MethodType:
+                found[id(node)] = node.get()
+            elif node.role is not PLAIN:
+                found[id(node.kind)] = node.kind
+        for node in self.nodes:
+            if not SCALARS.issuperset(map(type, node.contents)):
+                constants = [part for part in node.contents if type(part) not in _NOT_CODE]
+                found.update(zip(map(id, constants), constants, strict=True))
+        return list(found.values())
+
+
+def needs_node(part: Any) -> bool:
+    """Return False for an object that needs no node, although others of its class do."""
+    kind = type(part)
+    if kind is tuple:
+        return not SCALARS.issuperset(map(type, part))
+    # Such a dictionary holds the globals of a module.
+    if kind is dict:
+        return "__builtins__" not in part
+    return not is_library_function(part)

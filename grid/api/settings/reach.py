@@ -1,0 +1,224 @@
+"""Finds the values of the job's own modules that a call can reach.
+
+Two decisions need this. A large value is checked for changes only if the call can reach it (see
+`watched_values.py`). And if a function both captures a module's object and reaches it through the
+module, it must get one object and not two (see `captured_objects.py`).
+
+The search follows all references from the function and its arguments, as the garbage collector
+does, with one exception: of a module's globals, it follows only those that some code names. It runs
+none of the user's code, and errs towards reaching too much. Only a library can call code that the
+search doesn't find, such as a callback that the user has registered with it.
+"""
+
+from __future__ import annotations
+
+import dis
+import functools
+import gc
+import sys
+import types
+from collections.abc import Iterable
+from typing import Any, Final
+
+from grid.api.call_types import SCALARS
+from grid.api.pickling.main_module import LOOKUPS, SUBCLASSES, nested
+from grid.api.pickling.module_origin import is_user_code
+from grid.api.settings.modules import MODULES
+from grid.api.settings.object_graph import original
+from grid.api.settings.watched_values import WatchedValue
+
+OBJECTS_MAX: Final = 20_000
+"""A search that meets more objects ends, and the call then counts as reaching everything."""
+CODES_MAX: Final = 1_024
+"""The number of code objects whose operands are remembered."""
+_ANY_ATTRIBUTE: Final = LOOKUPS | {
+    "getattr",
+    "attrgetter",
+    "methodcaller",
+    "getmembers",
+    "__dict__",
+}
+"""Code with one of these names can use any global of the modules that it has."""
+_ANY_MODULE: Final = frozenset({"import_module", "__import__", "modules", "pickle", SUBCLASSES})
+"""Code with one of these names can use any module."""
+_ATTRIBUTE_OPERATIONS: Final = "LOAD_ATTR", "LOAD_METHOD", "IMPORT_FROM"
+_IMPORT_NAME: Final = dis.opmap["IMPORT_NAME"]
+_WRAPPERS: Final = ("grid.api.executor", "grid.api.session.", "grid.api.pool", "grid.api.as_is.")
+"""The grid's objects from these modules wrap a user's function. Its others, such as a future, stand
+for a value that we don't have.
+"""
+
+
+class Reach:
+    """The objects that a call can use, starting from its function or from its arguments."""
+
+    def __init__(self, roots: Iterable[Any], is_function: bool = False) -> None:
+        self.sent: list[Any] = []
+        """The data that is pickled with the call, and not found through a module. For a function,
+        this omits the insides of the modules' values, for which workers usually use their own.
+        """
+        self._is_function = is_function
+        self.is_unbounded = False
+        """True if the call may reach any value."""
+        self.uses_libraries = False
+        """True if it uses an installed package, and so may reach more than was found."""
+        self._assigned = {id(value.root): value for value in MODULES.assigned()}
+        """The values that were assigned to the modules' names after their imports, by id."""
+        self._names = {"__getattr__"}
+        self._namespaces: dict[int, dict[str, Any]] = {}
+        """The globals of the job's modules that the code can refer to."""
+        self._in_modules: list[Any] = []
+        """The functions and classes that a worker finds in its modules."""
+        self._values: dict[WatchedValue, None] = {}
+        self._seen: dict[int, Any] = {}
+        self._search(list(roots), is_sent=True)
+
+    @functools.cached_property
+    def values(self) -> dict[WatchedValue, None]:
+        """The values that the call can reach through the modules."""
+        self._seen = {}
+        pending = self._in_modules
+        while len(self._seen) <= OBJECTS_MAX:
+            self._search(pending, is_sent=False)
+            has_any_name = not _ANY_ATTRIBUTE.isdisjoint(self._names)
+            named = [
+                part
+                for namespace in self._namespaces.values()
+                for name, part in list(namespace.items())
+                if name in self._names or (has_any_name and name[:2] != "__")
+            ]
+            pending = [part for part in _without_scalars(named) if id(part) not in self._seen]
+            if not pending:
+                break
+        return self._values
+
+    def includes(self, value: WatchedValue) -> bool:
+        """Return True if the call can reach a value."""
+        return value in self.values or self.is_unbounded
+
+    def without_objects(self) -> Reach:
+        """Finish the search, and drop its references to the script's objects. Return `self`."""
+        self._values = self.values
+        self.sent, self._in_modules, self._seen, self._assigned = [], [], {}, {}
+        return self
+
+    def _search(self, pending: list[Any], is_sent: bool) -> None:
+        # `pending` grows during the loop.
+        for part in pending:
+            if id(part) in self._seen:
+                continue
+            self._seen[id(part)] = part
+            if len(self._seen) > OBJECTS_MAX:
+                self.is_unbounded = True
+                return
+            kind = type(part)
+            if issubclass(kind, (type, types.FunctionType, types.ModuleType)):
+                pending += _without_scalars(self._inside_code(part, is_sent))
+            elif is_sent:
+                self.sent.append(part)
+                value = self._value_of(part) if self._is_function else None
+                inside = self._inside_data(part) if value is None else _leads_from(value)
+                pending += _without_scalars(inside)
+            else:
+                pending += _without_scalars(self._inside_value(part))
+
+    def _inside_data(self, part: Any) -> list[Any]:
+        module = str(type(part).__module__)
+        is_foreign = module.startswith("grid.") and not module.startswith(_WRAPPERS)
+        if is_foreign or hasattr(type(part), "__next__"):
+            self.is_unbounded = True
+            return []
+        self._note_module(module)
+        return gc.get_referents(part)
+
+    def _value_of(self, part: Any) -> WatchedValue | None:
+        node = original(part)
+        return node.value if node else self._assigned.get(id(part))
+
+    def _inside_value(self, part: Any) -> list[Any]:
+        value = self._value_of(part)
+        if value is None or value.is_small():
+            self._values |= {value: None} if value else {}
+            return self._inside_data(part)
+        if value in self._values:
+            return []
+        self._values[value] = None
+        return _leads_from(value)
+
+    def _inside_code(self, part: Any, is_sent: bool) -> list[Any]:
+        """Return the objects that a module, class or function leads to."""
+        is_module = issubclass(type(part), types.ModuleType)
+        is_function = type(part) is types.FunctionType
+        namespace = part.__globals__ if is_function else vars(part) if is_module else {}
+        module = str(namespace.get("__name__") if is_function or is_module else part.__module__)
+        if not is_user_code(module):
+            self._note_module(module)
+            # A library's decorator keeps the user's function in its closure.
+            return [*(part.__closure__ or ())] if is_function else []
+        if is_module:
+            self._namespaces[id(namespace)] = namespace
+            return []
+        if is_sent and module != "__main__":
+            self._in_modules.append(part)
+            return [*(part.__closure__ or ())] if is_function else []
+        if not is_function:
+            return [*vars(part).values(), *part.__bases__, type(part)]
+        names = self._add_names(part.__code__, is_script=module == "__main__")
+        if module != "__main__" and not LOOKUPS.isdisjoint(names):
+            self._namespaces[id(namespace)] = namespace
+        elif not LOOKUPS.isdisjoint(names):
+            names = {name for name in list(namespace) if name[:2] != "__"}
+        own = part.__closure__, part.__defaults__, part.__kwdefaults__, vars(part)
+        return [*own, *map(namespace.get, sorted(names))]
+
+    def _add_names(self, code: types.CodeType, is_script: bool) -> set[str]:
+        """Record the attributes and modules that a function names, and return all its names."""
+        names: set[str] = set()
+        for each in nested(code):
+            names.update(each.co_names)
+            # Telling attributes from globals is slow. It matters only in the script, whose global
+            # from `from config import OPTIONS` is a copy.
+            attributes = _operands(each, *_ATTRIBUTE_OPERATIONS) if is_script else each.co_names
+            self._names.update(attributes)
+            # Each instruction has two bytes, of which the first is the operation.
+            if _IMPORT_NAME in each.co_code[::2]:
+                for module in _operands(each, "IMPORT_NAME"):
+                    self._add_import(module)
+        self._names |= names & _ANY_ATTRIBUTE
+        self.is_unbounded |= not _ANY_MODULE.isdisjoint(names)
+        return names
+
+    def _add_import(self, name: str) -> None:
+        if name in sys.modules:
+            for package in sys.modules.keys() & {name.partition(".")[0], name}:
+                self._inside_code(sys.modules[package], is_sent=False)
+        elif name.partition(".")[0] not in sys.stdlib_module_names:
+            self.is_unbounded = True
+
+    def _note_module(self, module: str) -> None:
+        package = module.partition(".")[0]
+        is_known = package in sys.stdlib_module_names or package == "grid" or is_user_code(module)
+        self.uses_libraries |= not is_known
+
+
+def check_large_values(*reaches: Reach) -> None:
+    """Look for changes to the large values that a call can reach."""
+    for value in MODULES.large:
+        is_reached = any(reach.includes(value) for reach in reaches)
+        value.check(is_reached, any(reach.uses_libraries for reach in reaches))
+
+
+def _leads_from(value: WatchedValue) -> list[Any]:
+    """Return the code and the other values that a value leads to, without reading all of it."""
+    return [*value.code(), *(lender.root for lender in value.lenders())]
+
+
+@functools.lru_cache(CODES_MAX)
+def _operands(code: types.CodeType, *operations: str) -> list[str]:
+    return [step.argval for step in dis.get_instructions(code) if step.opname in operations]
+
+
+def _without_scalars(parts: list[Any]) -> list[Any]:
+    if SCALARS.issuperset(map(type, parts)):
+        return []
+    return [part for part in parts if type(part) not in SCALARS]

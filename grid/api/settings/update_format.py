@@ -1,0 +1,133 @@
+"""Defines what a caller sends about its modules, in a form that earlier releases understand too.
+
+A worker of a release before 0.13.0 unpickles the entry "modules" of the process state, and expects
+the pair (the new values of names, the source code of reloaded modules). Our entry therefore has two
+pickles. The first has the `Update`s, and ends with the opcode that discards a result. The second
+builds that pair from the updates' copies, which it shares with the first. A header gives the end of
+the first pickle, and is discarded too.
+
+A worker of 0.12.0 also reads the entry `HISTORY`, and `legacy_history.py` converts to and from it.
+"""
+
+from __future__ import annotations
+
+import functools
+import io
+import operator
+import pickle
+import struct
+from typing import Final, NamedTuple, TypeAlias
+
+from grid.api.settings.diffs import Call
+from grid.api.settings.watched_values import Target
+
+_MARK: Final = pickle.SHORT_BINBYTES + b"\x08"
+_HEADER: Final = struct.Struct("<2sQ1s")
+"""The header is the pickle of an 8-byte string, followed by the opcode that discards it."""
+
+Sources: TypeAlias = dict[str, bytes]
+
+
+class Diff(NamedTuple):
+    """The changes to some variables, relative to their import. See `updates.py`."""
+
+    changed: tuple[Target, ...]
+    """The variables that the caller has rebound or changed in place."""
+    data: bytes | None
+    """The pickle, or None if the worker must use the copy."""
+    needed: tuple[Target, ...] = ()
+    """The variables whose originals the pickle relies on."""
+    reset: tuple[Target, ...] = ()
+    """The variables in whose values the worker undoes its tasks' changes."""
+
+
+class Update(NamedTuple):
+    """The changes to a group of variables that share objects."""
+
+    diffs: tuple[Diff, ...]
+    copy: bytes | None = None
+    copied: tuple[Target, ...] = ()
+    """The variables whose originals the copy may overwrite."""
+    is_whole: bool = True
+    """False if the copy leaves out a large value that shares objects with it."""
+
+
+class View(NamedTuple):
+    """The changes that had been made at the time of an import."""
+
+    shown: tuple[Target, ...]
+    """The variables that were as they are at the call, or may have been."""
+    past: tuple[Diff, ...] = ()
+    """The diffs of those that had other changes."""
+    doubtful: tuple[Target, ...] = ()
+    """The variables for which this view may be wrong."""
+
+
+class Import(NamedTuple):
+    """An outermost import of the caller. See `module_history.py`."""
+
+    module: str
+    before: View
+    after: View
+    suspects: tuple[str, ...] = ()
+    """The other modules of this import that may have made the changes between the two views."""
+
+
+class History(NamedTuple):
+    """The facts that a worker needs besides the updates. They may differ in a replay.
+
+    It is sent as a pickle of its own, which an earlier release never loads.
+    """
+
+    imports: dict[str, Import]
+    """The import that loaded each module."""
+    signatures: dict[Target, int]
+    """The signatures (see `addresses.py`) of the values in the updates and of the aliases."""
+    constants: dict[str, dict[Target, int]]
+    """Hashes of the values in each module that a worker may import differently."""
+    early: tuple[str, ...] = ()
+    """The modules that the caller imported before `grid`."""
+
+
+def dump_state(updates: list[Update], sources: Sources) -> bytes:
+    """Return the entry "modules" of the process state."""
+    out = io.BytesIO()
+    pickler = pickle.Pickler(out, 5)
+    out.write(bytes(_HEADER.size))
+    # An earlier release doesn't have our classes.
+    plain = [(list(map(tuple, diffs)), *others) for diffs, *others in updates]
+    pickler.dump((plain, sources))
+    end = out.tell()
+    copies = [update.copy for update in updates if update.copy is not None]
+    values = Call(map, operator.itemgetter(0), Call(map, pickle.loads, copies))
+    pickler.dump((Call(functools.reduce, operator.or_, values, {}), sources))
+    with out.getbuffer() as state:
+        _HEADER.pack_into(state, 0, _MARK, end, pickle.POP)
+        state[end - 1 : end] = pickle.POP
+    return out.getvalue()
+
+
+def load_state(state: bytes) -> tuple[list[Update], Sources] | None:
+    """Undo `dump_state`, without loading any diff or copy. Return None for an earlier release's."""
+    if not state.startswith(_MARK):
+        return None
+    _, end, _ = _HEADER.unpack_from(state)
+    plain, sources = pickle.loads(state[_HEADER.size : end - 1] + pickle.STOP)
+    updates = [Update(tuple(map(Diff._make, diffs)), *others) for diffs, *others in plain]
+    return updates, sources
+
+
+def pickles_in(state: bytes | None, history: bytes | None) -> list[bytes | None]:
+    """Return the pickles that determine what tasks see in the modules, for the keys of `--reuse`.
+
+    `history` is a pickle of a `History`.
+    """
+    updates, sources = (load_state(state) if state else None) or ([], {})
+    imports: dict[str, Import] = pickle.loads(history).imports if history else {}
+    views = {id(view): view for each in imports.values() for view in (each.before, each.after)}
+    diffs = [diff for update in updates for diff in update.diffs]
+    diffs += [diff for view in views.values() for diff in view.past]
+    shown = [(module, each.before.shown, each.after.shown) for module, each in imports.items()]
+    outline = repr(([diff.changed for diff in diffs], sources, shown))
+    pickles = [*(diff.data for diff in diffs), *(update.copy for update in updates)]
+    return [pickle.dumps(outline, 5), *pickles]
