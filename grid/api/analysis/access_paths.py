@@ -30,6 +30,8 @@ constants.
 from __future__ import annotations
 
 import ast
+import functools
+from collections.abc import Set
 from typing import Any, Final
 
 from grid.api.analysis.ways import (
@@ -49,6 +51,10 @@ from grid.api.analysis.ways import (
 
 STEPS_MAX: Final = 6
 """A longer path is cut off, and then reads all of the part that it has reached."""
+PATHS_MAX: Final = 200
+"""At most this many paths are followed through one variable, the shortest ones. A recursive
+function that passes on any of n attributes would otherwise have about n**3 of them.
+"""
 _BY_FUNCTION: Final[dict[str, Path]] = {
     "len": (LENGTH,),
     **dict.fromkeys(("enumerate", "list", "set", "sorted", "sum", "tuple", "zip"), (ITEMS, VALUE)),
@@ -64,14 +70,22 @@ class AccessPaths:
     """Finds the access paths of the expressions in one syntax tree."""
 
     def __init__(self, tree: ast.AST) -> None:
-        self.parents: dict[ast.AST, Any] = {
-            child: node for node in ast.walk(tree) for child in ast.iter_child_nodes(node)
-        }
+        self.parents: dict[ast.AST, Any] = {}
+        # The loop also visits the nodes that it appends.
+        nodes = [tree]
+        for node in nodes:
+            for child in ast.iter_child_nodes(node):
+                self.parents[child] = node
+                nodes.append(child)
         self._functions = {
             each.name: each for each in self.parents if type(each) is ast.FunctionDef
         }
+        # Many routes lead to the same variable. Following it anew for each would take time that is
+        # exponential in `STEPS_MAX`.
+        self._of_variable = functools.cache(self._follow_variable)
+        self._mentions_in = functools.cache(_mentions_in)
 
-    def of(self, node: ast.AST, room: int = STEPS_MAX) -> set[Path]:
+    def of(self, node: ast.AST, room: int = STEPS_MAX) -> Set[Path]:
         """Return the paths with which the code around `node` reads the value of `node`.
 
         The search climbs the syntax tree. For `x` in `print(x.rate)`, the parent `x.rate` gives the
@@ -166,12 +180,11 @@ class AccessPaths:
                     return targets[index], loop
         return None
 
-    def _of_target(self, target: ast.AST, scope: Any, room: int) -> set[Path]:
+    def _of_target(self, target: ast.AST, scope: Any, room: int) -> Set[Path]:
         """Return the paths with which the code in `scope` reads the value that `target` gets."""
         match target:
             case ast.Name(name) | ast.arg(name):
-                uses = [node for node in ast.walk(scope) if getattr(node, "id", "") == name]
-                return {path for node in uses for path in self.of(node, room)}
+                return self._of_variable(name, scope, room)
             # With the target `a, b`, a use of `b` reads item 1. A `*rest` makes positions unknown.
             case ast.Tuple(parts) if ast.Starred not in map(type, parts):
                 return {
@@ -180,6 +193,24 @@ class AccessPaths:
                     for path in self._of_target(part, scope, room)
                 }
         return {(VALUE,)}
+
+    def _follow_variable(self, name: str, scope: ast.AST, room: int) -> frozenset[Path]:
+        """Return up to `PATHS_MAX` paths with which the code in `scope` reads a variable."""
+        mentions = self._mentions_in(scope).get(name, ())
+        paths = frozenset(path for node in mentions for path in self.of(node, room))
+        if len(paths) <= PATHS_MAX:
+            return paths
+        # The text breaks ties, so that every run keeps the same paths.
+        return frozenset(sorted(paths, key=lambda path: (len(path), repr(path)))[:PATHS_MAX])
+
+
+def _mentions_in(scope: ast.AST) -> dict[str, list[ast.Name]]:
+    """Return the nodes in `scope` that mention each variable."""
+    mentions: dict[str, list[ast.Name]] = {}
+    for node in ast.walk(scope):
+        if type(node) is ast.Name:
+            mentions.setdefault(node.id, []).append(node)
+    return mentions
 
 
 def _step_of(index: ast.AST) -> str | int:

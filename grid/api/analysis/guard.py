@@ -36,7 +36,14 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from grid.api.analysis import hidden_state, library_updates, lost_updates
 from grid.api.analysis.budget import Budget
 from grid.api.analysis.bytecode import mentioned
-from grid.api.analysis.kinds import flattened, is_cache, is_iterator, parts_of, sort_of
+from grid.api.analysis.kinds import (
+    flattened,
+    is_cache,
+    is_iterator,
+    is_random_generator,
+    parts_of,
+    sort_of,
+)
 from grid.api.analysis.snapshots import View
 from grid.api.analysis.unknown import warning_on_failure
 from grid.api.analysis.uses import ARGUMENT, OBJECT, plain, uses_of
@@ -153,11 +160,12 @@ class Guard:
             name: View(paths, read_attributes) for name, paths in argument_paths.items()
         }
         """The view through which an argument is compared, by its type's name (see `sort_of`)."""
-        # A generator that is still a pending lazy import has no state to read.
+        # A generator that is still a pending lazy import has no state to read. And if this worker's
+        # modules differ from the script's, a name may lead to another object here.
         self._generators = [
             (uses.variables[name], _state_hash(uses.variables[name]()))
             for name in generators
-            if name in uses.variables and type(uses.variables[name]()) is not LazyImport
+            if name in uses.variables and is_random_generator(type(uses.variables[name]()))
         ]
         """The getter of each random number generator, and the hash of its original state."""
         self._checks_by_variable: dict[str, list[_Check]] = {}

@@ -40,19 +40,24 @@ we can't follow.
 There is no control-flow graph. `_Scope` records the source positions of one function's reads,
 assignments, branches and loops, and answers questions by comparing them. `_names_read` combines the
 answers for the whole stack, and `Later` looks up the objects that the names refer to.
+
+The user's code may be a large package. A file is therefore parsed, and a function analysed, only
+once a read names one of its functions (see `_Source`), and `SOURCE_CHARS_MAX` limits the files.
 """
 
 from __future__ import annotations
 
 import ast
+import bisect
 import functools
 import itertools
 import linecache
+import re
 import sys
 import threading
 import types
 from collections.abc import Iterable, Iterator
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.analysis.access_paths import AccessPaths
@@ -72,6 +77,11 @@ from grid.api.pickling.module_origin import is_user_code
 
 OPTIMIZED: Final = 1
 """The value of `inspect.CO_OPTIMIZED`, the flag that marks the code of a function."""
+SOURCE_CHARS_MAX: Final = 250_000
+"""The total size of the files, apart from those on the stack, in which reads are looked for. A
+megabyte takes about two processor seconds. The reads in further files are missed.
+"""
+_DEFINITION: Final = re.compile(r"def[ \t]+(\w+)[ \t]*[(\[]")
 _SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 _COMPREHENSIONS: Final = ("<listcomp>", "<setcomp>", "<dictcomp>", "<genexpr>")
 _EVERY_NAME: Final = "*"
@@ -103,15 +113,10 @@ class Later:
 
     def __init__(self, tasks: list[types.CodeType]) -> None:
         frames = list(_user_frames())
-        # The script may call other functions from the files that define the tasks, so those files
-        # are parsed even if none of their code is on the stack.
-        files = dict.fromkeys(
-            [*(key[0] for key, *_ in frames), *(code.co_filename for code in tasks)]
-        )
         # Frames at the same position, as in a recursion, need only one analysis of the source.
         active = tuple(dict.fromkeys((key, position) for key, position, *_ in frames))
         all_reads, by_frame, sure_reads, summaries = _names_read(
-            _scopes_by_file(files), active, frozenset(map(_key, tasks))
+            _sources((key[0] for key, _ in active), tasks), active, frozenset(map(_key, tasks))
         )
         self.paths = all_reads
         """The paths of each variable and attribute, by name."""
@@ -175,17 +180,29 @@ def reads_through(reads: tuple[tuple[str, Path], ...], tasks: list[types.CodeTyp
 
     A worker uses this to complete the analysis for modules that the script hasn't loaded.
     """
-    files = dict.fromkeys(code.co_filename for code in tasks)
-    return _names_read(_scopes_by_file(files), (), frozenset(map(_key, tasks)), reads).paths
+    return _names_read(_sources((), tasks), (), frozenset(map(_key, tasks)), reads).paths
 
 
 _key = attrgetter("co_filename", "co_firstlineno", "co_name")
 """Returns the `_Key` of a code object."""
 
 
-def _scopes_by_file(files: Iterable[str]) -> tuple[tuple[str, tuple[_Scope, ...]], ...]:
-    """Return (file, its scopes) for each file, as a tuple that `_names_read` can cache."""
-    return tuple((file, _scopes(file, "".join(linecache.getlines(file)))) for file in files)
+def _sources(active_files: Iterable[str], tasks: list[types.CodeType]) -> tuple[_Source, ...]:
+    """Return the files on the stack and those of `tasks`, as a tuple that `_names_read` can cache.
+
+    The script may call other functions from the files that define the tasks, so those files count
+    even if none of their code is on the stack.
+    """
+    on_stack = dict.fromkeys(active_files)
+    sources = []
+    chars_left = SOURCE_CHARS_MAX
+    for file in on_stack | dict.fromkeys(code.co_filename for code in tasks):
+        text = "".join(linecache.getlines(file))
+        chars = 0 if file in on_stack else len(text)
+        is_searched = chars <= chars_left
+        chars_left -= chars if is_searched else 0
+        sources.append(_source(file, text, is_searched))
+    return tuple(sources)
 
 
 def _user_frames() -> Iterator[_Frame]:
@@ -253,7 +270,7 @@ class _ReadsInSource(NamedTuple):
 
 @functools.lru_cache(64)
 def _names_read(
-    files: tuple[tuple[str, tuple[_Scope, ...]], ...],
+    sources: tuple[_Source, ...],
     active: tuple[tuple[_Key, Position], ...],
     tasks: frozenset[_Key],
     known: tuple[tuple[str, Path], ...] = (),
@@ -267,13 +284,14 @@ def _names_read(
     A loop asks the same question for each of its maps, so the result is cached and must not be
     changed.
     """
-    scopes = [((file, each.line, each.name), each) for file, in_file in files for each in in_file]
-    # These are the functions that the second pass may enter, by name. It removes each name that it
-    # visits, so recursion in the script can't make it loop.
-    unvisited_scopes: dict[str, list[_Scope]] = {scope.name: [] for _, scope in scopes}
-    for key, scope in scopes:
-        if key not in tasks and key not in dict(active):
-            unvisited_scopes[scope.name].append(scope)
+    # These are the files of the functions that the second pass may enter, by the function's name.
+    # It removes each name that it visits, so recursion in the script can't make it loop.
+    unvisited: dict[str, list[_Source]] = {}
+    for source in sources:
+        for name in source.function_names:
+            unvisited.setdefault(name, []).append(source)
+    not_entered = tasks.union(key for key, _ in active)
+    by_file = {source.file: source for source in sources}
     found = _ReadsInSource({}, {}, {}, {})
     pending = [*known]
     # These attributes and keys are assigned before they are read, as in `model.loss = 0` after the
@@ -281,10 +299,10 @@ def _names_read(
     overwritten = set()
     # First pass: the rest of each active function.
     for key, position in active:
-        for scope in (scope for other, scope in scopes if other == key and key not in tasks):
+        for scope in () if key in tasks else by_file[key[0]].scopes_at(key):
             # This is the innermost function, the only one that is known to continue next.
             if not found.by_frame:
-                found.sure.update(scope.sure_after(position, set(unvisited_scopes)))
+                found.sure.update(scope.sure_after(position, set(unvisited)))
                 overwritten = scope.overwritten_after(position)
             frame_reads = found.by_frame.setdefault((key, position), {})
             for name, path in scope.read_after(position):
@@ -297,7 +315,9 @@ def _names_read(
     # Second pass: record each read, and queue the reads of any function that has its name.
     while pending:
         name, path = pending.pop()
-        found.paths.setdefault(name, set()).add(path)
+        if path in found.paths.setdefault(name, set()):
+            continue
+        found.paths[name].add(path)
         # A method call such as `x.fit(data)` gives the name `.fit` paths such as `(CALLED,)`. Each
         # has one of `CALLS`, which describe the call, and is its own summary.
         is_call = name[0] == "." and path[0] in CALLS
@@ -307,9 +327,12 @@ def _names_read(
             found.names.setdefault(name[1:], set()).add(CALLED if is_call else ATTRIBUTE)
         # Turning a value into text calls these two methods without naming them.
         for callee in (name.strip("."), *(("__repr__", "__str__") if TEXT in path else ())):
-            for scope in unvisited_scopes.pop(callee, ()):
+            for source in unvisited.pop(callee, ()):
                 pending += [
                     (read_name, read_path)
+                    for key in source.keys_of(callee)
+                    if key not in not_entered
+                    for scope in source.scopes_at(key)
                     for read_name, read_path, _ in scope.reads
                     if read_name not in overwritten
                 ]
@@ -332,14 +355,63 @@ def locals_of(frame: types.FrameType) -> Namespace:
     return copy
 
 
+class _Source:
+    """A source file, which is parsed and analysed only as far as it is asked about.
+
+    It has no scopes if it can't be parsed, or unless `is_searched` is true.
+    """
+
+    def __init__(self, file: str, text: str, is_searched: bool) -> None:
+        self.file = file
+        self.function_names = frozenset(_DEFINITION.findall(text))
+        """The names of the file's functions, and of any that its strings and comments define."""
+        self._text = text if is_searched else ""
+        self._scopes: dict[_Key, list[_Scope]] = {}
+
+    def keys_of(self, name: str) -> Iterable[_Key]:
+        """Return the keys of the functions with this name."""
+        return self._parsed[1].get(name, {})
+
+    def scopes_at(self, key: _Key) -> list[_Scope]:
+        """Return the scopes with this key. The lambdas of one line share theirs."""
+        if key not in self._scopes:
+            path_finder, nodes = self._parsed
+            try:
+                scopes = [_Scope(node, path_finder) for node in nodes.get(key[2], {}).get(key, ())]
+            except RecursionError:
+                scopes = []
+            self._scopes[key] = scopes
+        return self._scopes[key]
+
+    @functools.cached_property
+    def _parsed(self) -> tuple[AccessPaths, dict[str, dict[_Key, list[ast.AST]]]]:
+        """The file's access paths, and the syntax nodes of its scopes by name and key."""
+        try:
+            tree = ast.parse(self._text)
+        except (SyntaxError, ValueError, RecursionError):
+            # A notebook cell may contain commands that are not Python.
+            return AccessPaths(ast.Module([], [])), {}
+        path_finder = AccessPaths(tree)
+        nodes: dict[str, dict[_Key, list[ast.AST]]] = {
+            "<module>": {(self.file, 1, "<module>"): [tree]}
+        }
+        for node in path_finder.parents:
+            if isinstance(node, _SCOPES):
+                name = getattr(node, "name", "<lambda>")
+                # A function's code begins at its first decorator.
+                line = [*getattr(node, "decorator_list", ()), node][0].lineno
+                nodes.setdefault(name, {}).setdefault((self.file, line, name), []).append(node)
+        return path_finder, nodes
+
+
+_source = functools.lru_cache(256)(_Source)
+
+
 class _Scope:
     """The reads, assignments and loops of a module or function, without nested functions."""
 
     def __init__(self, node: Any, path_finder: AccessPaths) -> None:
         is_function = isinstance(node, _SCOPES)
-        self.name = getattr(node, "name", "<lambda>") if is_function else "<module>"
-        decorators = getattr(node, "decorator_list", ())
-        self.line = getattr(decorators[0] if decorators else node, "lineno", 1)
         self.loops: list[tuple[Span, Span]] = []
         """The start and end of each loop, and the start and end of its iterable. The iterable is
         evaluated only once, so its reads do not repeat.
@@ -354,8 +426,6 @@ class _Scope:
         """The position of each `break` and `continue`."""
         self._branches: list[tuple[Span, Span]] = []
         """Each block that may not run, paired with the other arm of its `if`, or `_NOWHERE`."""
-        self.inner: list[ast.AST] = []
-        """The nested functions, which `_scopes` turns into scopes of their own."""
         reads = []
         local_names = set()
         outer_names = set()
@@ -363,7 +433,6 @@ class _Scope:
         nodes = list(ast.iter_child_nodes(node))
         for child in nodes:
             if isinstance(child, _SCOPES):
-                self.inner.append(child)
                 continue
             nodes += ast.iter_child_nodes(child)
             self._note_flow(child)
@@ -381,12 +450,16 @@ class _Scope:
                 else:
                     reads += [(name, path, position) for path in access_paths]
         # A name that both arms of an `if` assign counts as assigned by the whole statement.
+        assignments = sorted((position, name) for name, position, _ in self._bindings)
         for child in nodes:
-            if isinstance(child, ast.If):
-                in_both = self._assigned_in(child.body) & self._assigned_in(child.orelse)
+            if isinstance(child, ast.If) and child.orelse:
+                in_both = _names_in(assignments, child.body) & _names_in(assignments, child.orelse)
                 self._bindings += [
                     (name, end_of(child), _first_position_in(child)) for name in in_both
                 ]
+        self._bindings_by_name: dict[str, list[tuple[Position, Position]]] = {}
+        for name, position, target in self._bindings:
+            self._bindings_by_name.setdefault(name, []).append((position, target))
         local_names -= outer_names
         in_order = sorted(reads, key=lambda read: read[2])
         self.reads = [
@@ -397,11 +470,6 @@ class _Scope:
 
         Assignments to attributes and keys are listed here too, with the path `(STORED,)`.
         """
-
-    def _assigned_in(self, block: list[ast.stmt]) -> set[str]:
-        """Return the names that are assigned within `block`."""
-        span = _span(block)
-        return {name for name, at, _ in self._bindings if _within(at, span)}
 
     def _note_flow(self, part: ast.AST) -> None:
         """Record a syntax node if it is a branch, a jump or a loop."""
@@ -504,9 +572,10 @@ class _Scope:
         return any(
             (call_end <= position <= end and self._is_unavoidable(target, call_end))
             or (start <= position <= read and self._is_unavoidable(target, read))
-            for variable, position, target in self._bindings
+            for variable in (name, _EVERY_NAME)
+            for position, target in self._bindings_by_name.get(variable, ())
             # The reads in a `return` statement end no later than the statement, but precede it.
-            if variable in (name, _EVERY_NAME) and position != read
+            if position != read
         )
 
     def _is_unavoidable(self, at: Position, other: Position) -> bool:
@@ -521,6 +590,12 @@ class _Scope:
             for block, exempt in self._branches + self.loops
             if _within(at, block) and not _within(at, exempt)
         )
+
+
+def _names_in(assignments: list[tuple[Position, str]], block: list[ast.stmt]) -> set[str]:
+    """Return the names that are assigned within `block`. `assignments` must be sorted."""
+    first, end = (bisect.bisect_right(assignments, at, key=itemgetter(0)) for at in _span(block))
+    return {name for _, name in assignments[first:end]}
 
 
 def _takes_effect(node: Any, path_finder: AccessPaths) -> Position:
@@ -574,18 +649,3 @@ def start_of(node: Any) -> Position:
 
 def end_of(node: Any) -> Position:
     return node.end_lineno, node.end_col_offset
-
-
-@functools.lru_cache(256)
-def _scopes(file: str, source: str) -> tuple[_Scope, ...]:
-    """Return all scopes in a source file, or an empty tuple if the source can't be parsed."""
-    try:
-        tree = ast.parse(source)
-        path_finder = AccessPaths(tree)
-        scopes = [_Scope(tree, path_finder)]
-    except (SyntaxError, ValueError, RecursionError):
-        # A notebook cell may contain commands that are not Python.
-        return ()
-    for scope in scopes:
-        scopes += [_Scope(node, path_finder) for node in scope.inner]
-    return tuple(scopes)

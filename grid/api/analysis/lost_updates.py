@@ -217,9 +217,11 @@ def _plan_checks(
     # Step 2. `plain` turns a key of `uses.variables` into the name that the user wrote.
     reseeded_names = _generator_names(uses)
     function_name = getattr(function, "__qualname__", "")
-    if reseeded_names and function_name not in _notified:
+    # A generator deep inside a large package is reseeded too, but the user needn't hear of it.
+    announced_names = set(reseeded_names) - uses.incidental
+    if announced_names and function_name not in _notified:
         _notified.add(function_name)
-        generator_names = ", ".join(sorted(set(map(plain, reseeded_names))))
+        generator_names = ", ".join(sorted(set(map(plain, announced_names))))
         tell(
             f"{function_name} draws from {generator_names}, which is reseeded for each task, "
             "so the random numbers differ from those of a plain loop. "
@@ -234,7 +236,7 @@ def _plan_checks(
     # that write through to a file, and generators that are not reseeded. The lambda supplies the
     # function's own name and all names in `uses.codes`, the user's code that tasks may run.
     marks = hidden_state.marks(
-        values.values(),
+        [value for name, value in values.items() if name not in uses.incidental],
         given,
         argument_parts,
         reseeded_ids,

@@ -22,6 +22,10 @@ Suppose that `model` is an instance of a class in the script, and has the attrib
 
 A variable is recorded as a *getter*, a function that returns its present value, so that a later
 check also sees an assignment.
+
+The limit. In a large package, matching names leads from almost any function to thousands of others,
+and the search is repeated for each map. It therefore enters only `FUNCTIONS_MAX` functions outside
+the script, and prefers those near the start. It treats the others like a library's.
 """
 
 from __future__ import annotations
@@ -29,6 +33,7 @@ from __future__ import annotations
 import itertools
 import sys
 import types
+from collections import deque
 from collections.abc import Callable, Container
 from functools import partial
 from pathlib import PurePath
@@ -49,6 +54,13 @@ OBJECT: Final = "its object"
 """
 ARGUMENT: Final = "its argument"
 """A synthetic name for the task's arguments. The name appears in error messages."""
+FUNCTIONS_MAX: Final = 300
+"""The search enters at most this many functions of the user's imported modules."""
+DEPTH_FIRST_MAX: Final = 100
+"""After this many functions, the search goes on breadth first, so that one call into a large
+package can't use up `FUNCTIONS_MAX`. Until then its order is that of workers of earlier releases,
+which must give the same keys to attributes of the same name.
+"""
 _IMPLICIT_METHODS: Final = ("__init__", "__post_init__", "__call__")
 """The methods that run when a class or an object is called, although the call doesn't name them."""
 _LOOKUPS: Final = ("LOAD_ATTR", "LOAD_METHOD", "IMPORT_FROM")
@@ -88,7 +100,13 @@ class Uses(NamedTuple):
     A worker keeps such a module between tasks, so one task's change to the value can reach another.
     """
     is_complete: bool = True
-    """False if an object could not be inspected, so that the calls may use anything."""
+    """False if an object could not be inspected, or if functions were left out because of
+    `FUNCTIONS_MAX`. The calls may then use anything.
+    """
+    incidental: frozenset[str] = frozenset()
+    """If functions were left out, the keys in `values` that neither the task's function nor one of
+    the script's mentions. They are the internals of a large package, and most are never used.
+    """
 
 
 def uses_of(function: Any, loaded: Container[str] = sys.modules) -> Uses:
@@ -97,21 +115,22 @@ def uses_of(function: Any, loaded: Container[str] = sys.modules) -> Uses:
     Lazy imports are followed only into the modules in `loaded`.
     """
     search = _Search(function, loaded)
-    is_complete = True
     while search.pending:
         try:
-            search.visit(search.unwrapped(search.pending.pop()))
+            search.visit(search.unwrapped(search.take_pending()))
         except Exception as error:
             unknown.warn(error)  # Tell the user that lost changes may go unnoticed.
-            is_complete = False
+            search.is_complete = False
+    values = search.others | search.variables
     return Uses(
         search.codes,
         search.variables,
         search.bound,
-        search.others | search.variables,
+        values,
         search.scalars,
         search.module_ids,
-        is_complete,
+        search.is_complete and not search.is_cut_off,
+        frozenset(values.keys() - search.direct_keys if search.is_cut_off else ()),
     )
 
 
@@ -151,14 +170,30 @@ class _Search:
         self.bound: set[str] = set()
         self.scalars: set[str] = set()
         self.module_ids: set[int] = set()
-        self.owners: list[Any] = []
-        """The user's objects, classes and functions that own the attributes in `variables`."""
-        self.pending = [function]
+        self.is_complete = True
+        self.is_cut_off = False
+        """True once a function has been left out because of `FUNCTIONS_MAX`."""
+        self.direct_keys: set[str] = set()
+        """The keys that the task's function and the script's functions have added."""
+        self.pending = deque([function])
         """The values that may be the user's functions, and have yet to be visited."""
         self._modules: list[types.ModuleType] = []
         """The user's own modules that were found as values, as after `import config`."""
-        self._seen: set[int] = set()
-        """The ids of `owners`, which include every visited function."""
+        self._owners: dict[int, Any] = {}
+        """The user's objects, classes and functions that own the attributes in `variables`, by id.
+        They include every visited function.
+        """
+        self._members: dict[str, dict[int, Any]] = {}
+        """For each name, the owners' classes that have a member of that name, by id."""
+        self._class_ids: set[int] = set()
+        """The ids of the classes that `_members` covers."""
+        self._last_keys: dict[str, str] = {}
+        """The latest key in `variables` of each attribute, such as ".x''" for "x"."""
+        self._functions_left = FUNCTIONS_MAX
+
+    def take_pending(self) -> Any:
+        """Remove and return the value to visit next."""
+        return self.pending.pop() if len(self.codes) < DEPTH_FIRST_MAX else self.pending.popleft()
 
     def unwrapped(self, function: Any) -> Any:
         """Return the function behind a partial or a method, and record what is bound to it."""
@@ -195,10 +230,24 @@ class _Search:
         """
         if (
             not (callable(function) and isinstance(function, types.FunctionType))
-            or id(function) in self._seen
+            or id(function) in self._owners
             or not is_own(function)
         ):
             return
+        if function.__module__ != "__main__":
+            if not self._functions_left:
+                self.is_cut_off = True
+                return
+            self._functions_left -= 1
+        # The first function also accounts for what `unwrapped` has found on the way to it.
+        is_first = not self.codes
+        counts = (0, 0) if is_first else (len(self.variables), len(self.others))
+        self._enter(function)
+        if is_first or function.__module__ == "__main__":
+            for getters, count in zip((self.variables, self.others), counts, strict=True):
+                self.direct_keys.update(itertools.islice(reversed(getters), len(getters) - count))
+
+    def _enter(self, function: Any) -> None:
         self._add_owner(function)
         self.codes.append(function.__code__)
         # 1. Record the defaults and the closure variables. The defaults of an imported function
@@ -235,7 +284,9 @@ class _Search:
                             self.module_ids.add(id(get()))
             # 3. Any name may be that of a method of one of the user's objects found so far.
             self.pending += [
-                class_member(owner, name) for name in code.co_names for owner in self.owners
+                class_member(kind, name)
+                for name in code.co_names
+                for kind in self._members.get(name, {}).values()
             ]
             # 4. Record the assignments to globals, attributes and `nonlocal` variables.
             self.bound.update(operands(code, "STORE_GLOBAL", "STORE_ATTR"))
@@ -272,19 +323,25 @@ class _Search:
         ):
             for name in keys:
                 self.variables.setdefault(name, get)
-        elif id(value) not in self._seen:
+        elif id(value) not in self._owners:
             self.others.update(dict.fromkeys(keys, get))
             self.pending.extend(class_member(value, name) for name in _IMPLICIT_METHODS)
             self._add_owner(value)
 
     def _add_owner(self, owner: Any) -> None:
         """Record the attributes of one of the user's objects, classes or functions."""
-        self._seen.add(id(owner))
-        self.owners.append(owner)
+        self._owners[id(owner)] = owner
+        kind = owner if issubclass(type(owner), type) else type(owner)
+        if id(kind) not in self._class_ids:
+            self._class_ids.add(id(kind))
+            for base in kind.__mro__:
+                for name in vars(base):
+                    self._members.setdefault(name, {})[id(kind)] = kind
         # Asking an object with only slots for its `__dict__` would run its `__getattr__`.
         for attribute in vars(owner) if type(owner).__dictoffset__ else ():
             if attribute[:2] != "__":
-                name = _unique(f".{attribute}", self.variables)
+                name = _unique(self._last_keys.get(attribute, f".{attribute}"), self.variables)
+                self._last_keys[attribute] = name
                 self.variables[name] = partial(vars(owner).get, attribute)
 
 
