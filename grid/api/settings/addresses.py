@@ -32,8 +32,8 @@ from grid.api.settings.object_graph import (
     IMMUTABLE,
     OPAQUE,
     PLAIN,
+    ROLES,
     Node,
-    role_of,
 )
 from grid.api.settings.watched_values import Target, WatchedValue
 
@@ -190,7 +190,7 @@ def constants_in(snapshots: dict[str, Snapshot], targets: Iterable[Target]) -> d
             continue
         value = snapshot.watched.get(name)
         part = snapshot.original(name)
-        if value is None and role_of(type(part)) in (CONSTANT, IMMUTABLE):
+        if value is None and ROLES[type(part)] in (CONSTANT, IMMUTABLE):
             hashes[owner, name] = hash_of_constant(part)
         elif value is not None and value.target == (owner, name):
             hashes[owner, name] = signature_of(value)

@@ -118,6 +118,7 @@ class AppliedChanges:
         """The sources that become due when a module is imported."""
         self._due: dict[_Source, None] = {}
         """The sources whose modules are imported, and that are not applied yet."""
+        self._undated: list[_Source] = []
         self._unbound: dict[str, list[tuple[_Source, Target, Any]]] = {}
         """The loaded values of names in each module that is not imported yet."""
         self._copied: set[int] = set()
@@ -171,6 +172,7 @@ class AppliedChanges:
             elif not source.is_begun:
                 is_early = any(module_of(owner) in self.history.early for owner, _ in targets)
                 source.is_undated = is_early and not self._agrees(source.diff.reset)
+                self._undated += [source] if source.is_undated else []
                 self._due[source] = None
         # Loading a source may import modules, and so call this method again.
         for source in list(self._due):
@@ -476,9 +478,10 @@ class AppliedChanges:
 
     def _check_constants(self, module: str) -> None:
         """Warn if a doubtful view has given a module other values than it has in the caller."""
-        doubtful = self._view.doubtful if self._view else ()
+        undated = [target for each in self._undated for target in each.diff.changed]
+        doubtful = (*self._view.doubtful, *undated) if self._view else ()
         causes = [target for target in doubtful if module_of(target[0]) != module]
-        is_early = module in self.history.early
+        is_early = module in self.history.early and self.history.may_have_missed
         expected = self.history.constants.get(module, {}) if causes or is_early else {}
         own = addresses.constants_in(self._snapshots, expected)
         differing = [target for target in own if own[target] != expected[target]]

@@ -26,7 +26,7 @@ from grid.api.settings.addresses import Address
 from grid.api.settings.change_groups import value_at
 from grid.api.settings.diffs import Writer
 from grid.api.settings.modules import MODULES
-from grid.api.settings.object_graph import GONE, PLAIN, Node, original, role_of
+from grid.api.settings.object_graph import GONE, PLAIN, ROLES, Node, original
 from grid.api.settings.reach import Reach
 from grid.api.settings.updates import is_new, shared_address
 from grid.api.settings.watched_values import Target, WatchedValue, label_of, module_of
@@ -98,7 +98,7 @@ def load(linked: Linked) -> Function | None:
 
 
 def _is_compared_by_identity(kind: Any) -> bool:
-    return role_of(kind) is PLAIN and kind.__eq__ is object.__eq__
+    return ROLES[kind] is PLAIN and kind.__eq__ is object.__eq__
 
 
 def _keys_in(value: WatchedValue) -> set[int]:

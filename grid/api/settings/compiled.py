@@ -34,15 +34,15 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
         def find_spec(
             name: str, path: Sequence[str] | None, target: types.ModuleType | None = None
         ) -> ModuleSpec | None:
-            # Python repeats the search for every module that isn't claimed here. Most imports are
-            # within installed packages, and this test spares them that.
+            # Most imports are within installed packages, and are left to Python's own finder.
             if path is not None and all(is_installed(str(folder)) for folder in path):
                 return None
             spec = PathFinder.find_spec(name, path, target)
             if spec and type(spec.loader) is ExtensionFileLoader and is_own(spec.origin):
                 spec.loader = Loader(name, str(spec.origin))
-                return spec
-            return None
+            # Python's own finder comes next, and would only find the same again.
+            is_next = sys.meta_path[sys.meta_path.index(Finder) + 1 :][:1] == [PathFinder]
+            return spec if is_next or (spec and type(spec.loader) is Loader) else None
 
     if PathFinder in sys.meta_path:
         sys.meta_path.insert(sys.meta_path.index(PathFinder), Finder)

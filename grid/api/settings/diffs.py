@@ -29,7 +29,7 @@ from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 from grid.api.settings import contents
 from grid.api.settings.addresses import Address
 from grid.api.settings.contents import Contents, Kept
-from grid.api.settings.object_graph import DEFINITION, ORIGINALS, PLAIN, role_of
+from grid.api.settings.object_graph import DEFINITION, ORIGINALS, PLAIN, ROLES
 from grid.api.settings.watched_values import Target
 
 Origin: TypeAlias = tuple[Any, Address, Kept]
@@ -69,7 +69,7 @@ class _Later:
 
 def is_raw(kind: Any) -> bool:
     """Return True if a class's instances are sent with all their contents, as we have read them."""
-    return role_of(kind) is PLAIN and not contents.has_own_pickling(kind)
+    return ROLES[kind] is PLAIN and not contents.has_own_pickling(kind)
 
 
 class Writer:
@@ -138,7 +138,7 @@ class _ModulePickler(CloudPickler):
         return super().is_importable(definition) and not self.writer.is_new(definition)
 
     def address_of(self, part: Any) -> Address | None:
-        is_named = role_of(type(part)) is DEFINITION and self.is_importable(part)
+        is_named = ROLES[type(part)] is DEFINITION and self.is_importable(part)
         return None if is_named else self.writer.address_of(part)
 
     def reducer_override(self, obj: Any) -> Any:

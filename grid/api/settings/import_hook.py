@@ -7,6 +7,7 @@ imports must therefore be fast and must have no side effects on the script.
 from __future__ import annotations
 
 import builtins
+import functools
 import sys
 import types
 from collections.abc import Callable
@@ -31,6 +32,7 @@ _USED: Final = ("hashlib", "json", "pickle", "platform", "subprocess", "time")
 """
 
 
+@functools.cache
 def _own_modules() -> Modules:
     """Return the tracker of the job's own modules, which is loaded when the first one appears."""
     from grid.api.settings.modules import MODULES
@@ -48,13 +50,20 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
     execute = SourceFileLoader.exec_module
     copies: dict[str, types.ModuleType] = {}
 
-    def ended(module: types.ModuleType, is_fresh: bool = True, source: bytes | None = None) -> None:
+    def ended(
+        module: types.ModuleType,
+        is_fresh: bool = True,
+        source: bytes | None = None,
+        is_users: bool | None = None,
+    ) -> None:
         if module.__name__ in _USED:
             copy = copies[module.__name__] = types.ModuleType(module.__name__)
             vars(copy).update(vars(module))
         if on_import is not None:
             on_import(module)
-        if source is not None or is_own(getattr(module, "__file__", None)):
+        if is_users is None:
+            is_users = is_own(getattr(module, "__file__", None))
+        if is_users or source is not None:
             _own_modules().note(module, is_fresh, source)
         imported(module)
 
@@ -64,7 +73,8 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
         )
         if is_grid_module:
             vars(module)["__builtins__"] = OWN_BUILTINS
-        end_import = _own_modules().begin_import(module.__name__) if is_own(self.path) else None
+        is_users = is_own(self.path)
+        end_import = _own_modules().begin_import(module.__name__) if is_users else None
         try:
             if (source := SOURCES.source_for(module)) is None:
                 execute(self, module)
@@ -75,7 +85,7 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
                 vars(module).update(
                     {name: copy for name, copy in copies.items() if name in vars(module)}
                 )
-            ended(module, source=source)
+            ended(module, source=source, is_users=is_users)
         finally:
             if end_import is not None:
                 end_import()

@@ -26,7 +26,7 @@ from grid.api.settings.copies import Copy, Loader
 from grid.api.settings.diffs import Origin, Values
 from grid.api.settings.module_history import ImportLog
 from grid.api.settings.module_snapshot import Snapshot
-from grid.api.settings.object_graph import IMMUTABLE, PLAIN, Node, role_of
+from grid.api.settings.object_graph import IMMUTABLE, PLAIN, ROLES, Node
 from grid.api.settings.sources import SOURCES
 from grid.api.settings.update_format import Diff, History, Import, Update, View
 from grid.api.settings.watched_values import Target
@@ -132,7 +132,7 @@ def _follow(part: Any, path: _Path) -> Any:
         attributes: dict[str, Any] = {}
         if issubclass(kind, tuple):
             items = part.contents if is_node else tuple(part)
-        elif role_of(kind) is PLAIN:
+        elif ROLES[kind] is PLAIN:
             flat = part.contents if is_node else contents.read(part)
             _, attributes, slots, items = contents.split(kind, flat)
             attributes |= dict(zip(contents.slot_names(kind), slots, strict=True))

@@ -11,17 +11,19 @@ from __future__ import annotations
 import sys
 import types
 from collections.abc import Callable
+from functools import cache, partial
 from operator import is_
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from grid.api.call_types import SCALARS
 from grid.api.settings.object_graph import (
     CONSTANT,
     DEFINITION,
+    ROLES,
     Graph,
     is_constant,
     needs_node,
     original,
-    role_of,
 )
 from grid.api.settings.watched_values import (
     QUICK_BYTES_MAX,
@@ -46,6 +48,7 @@ else:
 MISSING: Final = type("_Missing", (), {"__module__": "grid.api.settings.modules"})
 """The value that represents a deleted name. It is a class, so that it is pickled by name."""
 NOT_REBOUND: Final = object()
+_WRAPPERS: Final = frozenset({property, classmethod, staticmethod, partial, type(cache(len))})
 _SNAPSHOT_BYTES: Final = 64
 _ATTRIBUTE_BYTES: Final = 2
 """Comparing a snapshot and each of its attributes takes as long as reading this much of a value."""
@@ -113,15 +116,24 @@ class Snapshot:
         self._rebound: dict[str, Any] = {}
         self._compared: list[Any] | None = list(self.values.values())
         """The attributes' values at the time when `_rebound` was computed."""
-        self.classes: list[tuple[str, Any]] = []
-        """The attributes that are classes, with their names."""
+        self.classes: dict[str, Any] = {}
+        """The attributes that are classes, by name."""
+        self.callables: dict[str, Any] = {}
+        """The attributes that may be or wrap functions with variables of their own, by name."""
+        # This loop is written for speed, because a large package has tens of thousands of names.
         for name, value in self.values.items():
-            role = role_of(type(value))
-            if role is DEFINITION:
-                if type(value) is not types.FunctionType:
-                    self.classes.append((name, value))
+            kind = type(value)
+            if kind is types.FunctionType:
+                defaults = value.__defaults__
+                has_mutable_default = defaults and not SCALARS.issuperset(map(type, defaults))
+                if has_mutable_default or value.__closure__ or value.__kwdefaults__ or vars(value):
+                    self.callables[name] = value
+            elif (role := ROLES[kind]) is DEFINITION:
+                self.classes[name] = value
             elif role is not CONSTANT and name[:2] != "__" and needs_node(value):
                 self.watch(name, value)
+            elif kind in _WRAPPERS:
+                self.callables[name] = value
 
     def watch(self, name: str, root: Any) -> None:
         """Make the objects in an attribute's value originals."""
@@ -236,7 +248,7 @@ def take_snapshots(module: types.ModuleType) -> list[Snapshot]:
     snapshots = [Snapshot(module.__name__, module)]
     for snapshot in snapshots:
         prefix = "" if snapshot.holder is module else f"{snapshot.holder.__qualname__}."
-        for name, kind in snapshot.classes:
+        for name, kind in snapshot.classes.items():
             is_local = kind.__module__ == module.__name__
             is_named = kind.__qualname__ == prefix + name
             # A class may refer to any other class, but only a nested one belongs to it.

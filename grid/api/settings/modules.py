@@ -28,11 +28,13 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import pickle
 import sys
 import types
 from collections import Counter
 from collections.abc import Callable, Mapping
+from operator import is_
 from typing import TYPE_CHECKING, Any, Final
 
 from grid.api.call_types import SCALARS
@@ -60,7 +62,7 @@ if TYPE_CHECKING:
     from grid.api.settings.applied_changes import AppliedChanges
     from grid.api.settings.diffs import Values
     from grid.api.settings.past_views import PastViews
-    from grid.api.settings.update_format import Update
+    from grid.api.settings.update_format import Import, Update
     from grid.api.settings.updates import Updates
 
 IMPORTS: Final = "module imports"
@@ -212,24 +214,16 @@ class Modules:
         ended, self._unrecorded = self._unrecorded, []
         if not ended:
             return
-        for module, values_at_end in ended:
-            name = module.__name__
-            for snapshot in self._by_module.get(name, ()):
-                snapshot.discard()
-                del self.snapshots[snapshot.owner]
-                self._orphans += snapshot.own
-            self._orphans = [value for value in self._orphans if value.names or value.borrowers]
-            snapshots = self._by_module[name] = take_snapshots(module)
-            self.snapshots |= {snapshot.owner: snapshot for snapshot in snapshots}
-            self.unsent.add(name, snapshots)
-            self._log.add(name, snapshots)
-            self._set_by_package |= {
-                (name, key): value
-                for key, value in snapshots[0].values.items()
-                if value is not values_at_end.get(key, MISSING)
-                and type(value) in SCALARS
-                and key[:2] != "__"
-            }
+        # Recording a large package allocates so much that the garbage collector would run many
+        # times, in vain.
+        was_collecting = gc.isenabled()
+        gc.disable()
+        try:
+            for module, values_at_end in ended:
+                self._record(module, values_at_end)
+        finally:
+            if was_collecting:
+                gc.enable()
         self._fresh = {module.__name__ for module, _ in ended}
         self._snapshot_count += 1
         if self._updates is not None:
@@ -237,12 +231,34 @@ class Modules:
         if self.applied is not None:
             # The changes may import a module that uses this one through its package, and Python
             # sets that attribute only after we return.
-            package, _, child = name.rpartition(".")
-            if package in sys.modules and sys.modules.get(name) is module:
+            package, _, child = module.__name__.rpartition(".")
+            if package in sys.modules and sys.modules.get(module.__name__) is module:
                 vars(sys.modules[package]).setdefault(child, module)
             self.applied.add([module.__name__ for module, _ in ended])
         if self.on_own_import is not None:
             self.on_own_import()
+
+    def _record(self, module: types.ModuleType, values_at_end: dict[str, Any]) -> None:
+        name = module.__name__
+        for snapshot in self._by_module.get(name, ()):
+            snapshot.discard()
+            del self.snapshots[snapshot.owner]
+            self._orphans += snapshot.own
+        self._orphans = [value for value in self._orphans if value.names or value.borrowers]
+        snapshots = self._by_module[name] = take_snapshots(module)
+        self.snapshots |= {snapshot.owner: snapshot for snapshot in snapshots}
+        self.unsent.add(name, snapshots)
+        self._log.add(name, snapshots)
+        is_same = all(map(is_, snapshots[0].values.values(), values_at_end.values()))
+        if is_same and len(snapshots[0].values) == len(values_at_end):
+            return
+        self._set_by_package |= {
+            (name, key): value
+            for key, value in snapshots[0].values.items()
+            if value is not values_at_end.get(key, MISSING)
+            and type(value) in SCALARS
+            and key[:2] != "__"
+        }
 
     def release(self) -> None:
         """Drop all references to the script's objects, so that they can be freed when it ends."""
@@ -430,10 +446,9 @@ class Modules:
         self._views = self._views or PastViews(self.snapshots, self._log)
         set_up = self._updates.set_up if self._updates else {}
         imports = self._views.imports(capture.all_changes, capture.undated, set_up)
-        doubtful = [module for module, entry in imports.items() if entry.after.doubtful]
         constants = {
             module: addresses.constants_in(self.snapshots, self._unchanged_in(module, capture))
-            for module in [*doubtful, *(sorted(self._early) if self._may_have_missed else ())]
+            for module in self._doubtful_modules(capture, imports)
         }
         targets = [target for update in capture.updates for target in update.copied]
         targets += [
@@ -441,7 +456,9 @@ class Modules:
         ]
         values = [value for target in targets if (value := value_at(self.snapshots, target))]
         signatures = {value.target: addresses.signature_of(value) for value in values}
-        history = History(imports, signatures, constants, tuple(sorted(self._early)))
+        history = History(
+            imports, signatures, constants, tuple(sorted(self._early)), self._may_have_missed
+        )
         legacy = legacy_history.dump(capture.updates, history, self.snapshots, self._log)
         # A task that makes calls of its own passes on its caller's history too.
         if self.applied is not None:
@@ -450,9 +467,22 @@ class Modules:
                 imports | received.imports,
                 received.signatures | signatures,
                 constants | received.constants,
-                received.early,
+                *received[3:],
             )
         return {IMPORTS: pickle.dumps(history, 5), HISTORY: legacy}
+
+    def _doubtful_modules(self, capture: _Capture, imports: dict[str, Import]) -> list[str]:
+        """Return the modules whose imports may compute other values in a worker."""
+        # A worker may have to show the present value of an early module's variable to any import.
+        edited = [module_of(owner) for (owner, _), each in capture.changes.items() if each.version]
+        packages = {module.partition(".")[0] for module in edited if module in self._early}
+        return [
+            module
+            for module, entry in imports.items()
+            if entry.after.doubtful
+            or packages - {module.partition(".")[0]}
+            or self._may_have_missed
+        ]
 
     def _unchanged_in(self, module: str, capture: _Capture) -> list[Target]:
         """Return the variables of a module and its classes that a worker gets from its import."""

@@ -61,9 +61,7 @@ _CONSTANT_CLASSES: Final = (
 _STANDARD_HOLDERS: Final = frozenset({"builtins", "collections", "types"})
 
 
-@contents.cached_by_class
-def role_of(kind: Any) -> str:
-    """Return the role of a class's instances."""
+def _find_role(kind: Any) -> str:
     module = kind.__module__
     if kind is types.FunctionType or issubclass(kind, type):
         return DEFINITION
@@ -82,13 +80,25 @@ def role_of(kind: Any) -> str:
     return PLAIN if is_readable and contents.is_plain_class(kind) else OPAQUE
 
 
+class _Roles(dict[Any, str]):
+    def __missing__(self, kind: Any) -> str:
+        if len(self) >= contents.CLASSES_MAX:
+            self.clear()
+        role = self[kind] = _find_role(kind)
+        return role
+
+
+ROLES: Final = _Roles()
+"""The role of each class's instances. A lookup here is several times faster than a cached call."""
+
+
 def is_constant(value: Any) -> bool:
     """Return True for a value that is immutable, or that is pickled by name."""
-    return role_of(type(value)) in (CONSTANT, DEFINITION) or is_library_function(value)
+    return ROLES[type(value)] in (CONSTANT, DEFINITION) or is_library_function(value)
 
 
 def _is_users_class(kind: Any) -> bool:
-    return role_of(kind) is PLAIN and is_user_code(kind.__module__)
+    return ROLES[kind] is PLAIN and is_user_code(kind.__module__)
 
 
 def checksum_of(value: Any, may_skip_parts: bool = True) -> tuple[Checksum, list[Any]]:
@@ -113,7 +123,6 @@ class Node:
     )
     contents: Contents
     """The object's contents, with a node in the place of each object that has one."""
-    has_nodes: bool
     checksum: Checksum
     may_skip_parts: bool
     """This and `checksum` are set only for an opaque object."""
@@ -126,6 +135,7 @@ class Node:
     def __init__(self, part: Any, role: str) -> None:
         self.kind = type(part)
         self.role = role
+        self.has_nodes = False
         self._held = ref(part) if self.kind.__weakrefoffset__ else part
 
     def get(self) -> Any:
@@ -162,7 +172,6 @@ class Node:
         return len(present) == len(self.contents) and all(map(is_, present, self.recorded()))
 
 
-_NOT_CODE: Final = SCALARS | {Node, tuple}
 ORIGINALS: Final[dict[int, Node]] = {}
 """The nodes of the *originals*, by id. Those are the objects that an import left in a module."""
 
@@ -177,52 +186,73 @@ def original(part: Any) -> Node | None:
 class Graph:
     """The nodes for some objects, and for all that those lead to without passing an original.
 
-    A library's object among the `variables`, which a module holds directly, is not read at all if
+    If `variable`, the object that a module holds directly, is a library's, it is not read at all if
     it has a part that can't be pickled, such as a connection. Each process is meant to have its own.
     """
 
-    __slots__ = ("borrowed", "nodes", "size", "watched")
+    __slots__ = ("borrowed", "code", "nodes", "size", "watched")
 
-    def __init__(self, objects: Iterable[Any], variables: Iterable[Any] = ()) -> None:
-        pending = [(part, Node(part, role_of(type(part)))) for part in objects]
-        found = {id(part): node for part, node in pending}
-        variable_ids = set(map(id, variables))
+    def __init__(self, objects: Iterable[Any], variable: Any = None) -> None:
         self.borrowed: dict[Node, None] = {}
         """The originals at which the search has stopped."""
+        self.watched: list[Node] = []
+        """The nodes of the objects whose changes can be detected."""
+        self.code: dict[int, Any] = {}
+        """The objects that may lead to code, such as classes, methods and partials, by id."""
         self.size = 0
+        found: dict[int, Node] = {}
+        pending = list(objects)
+        for part in pending:
+            found[id(part)] = Node(part, ROLES[type(part)])
         # This is a breadth-first search, and `pending` grows during the loop.
-        for part, node in pending:
-            children = self._read(part, node, id(part) in variable_ids)
+        for part in pending:
+            node = found[id(part)]
+            children = node.contents = self._read(part, node, part is variable)
             self.size += _OBJECT_BYTES + _REFERENCE_BYTES * len(children)
-            node.has_nodes = False
-            node.contents = children
-            if self.size > checksums.VALUE_BYTES_MAX or SCALARS.issuperset(map(type, children)):
-                continue
-            entries = list(children)
-            for position, child in enumerate(children):
-                kind = type(child)
-                if kind in SCALARS or (role := role_of(kind)) is CONSTANT:
-                    continue
-                child_node = found.get(id(child))
-                if child_node is None:
-                    if (child_node := original(child)) is not None:
-                        self.borrowed[child_node] = None
-                    elif needs_node(child):
-                        child_node = found[id(child)] = Node(child, role)
-                        pending.append((child, child_node))
-                    else:
-                        continue
-                entries[position] = child_node
-                node.has_nodes = True
-            node.contents = tuple(entries)
+            if self.size <= checksums.VALUE_BYTES_MAX and not SCALARS.issuperset(
+                map(type, children)
+            ):
+                self._add_children(node, found, pending)
         self.nodes = list(found.values())
         """The nodes, in the order in which they were found."""
-        self.watched = [node for node in self.nodes if node.is_watched()]
+
+    def _add_children(self, node: Node, found: dict[int, Node], pending: list[Any]) -> None:
+        """Put nodes into a node's contents, and add the new ones to `found` and `pending`."""
+        entries = list(node.contents)
+        for position, child in enumerate(entries):
+            kind = type(child)
+            if kind in SCALARS:
+                continue
+            role = ROLES[kind]
+            key = id(child)
+            if role is CONSTANT:
+                if callable(child) or issubclass(kind, types.ModuleType):
+                    self.code[key] = child
+                continue
+            child_node = found.get(key)
+            if child_node is None:
+                if role is DEFINITION or kind is types.MethodType:
+                    self.code[key] = child
+                elif role is not PLAIN and kind is not tuple:
+                    self.code[id(kind)] = kind
+                if key in ORIGINALS and (child_node := original(child)) is not None:
+                    self.borrowed[child_node] = None
+                elif needs_node(child):
+                    child_node = found[key] = Node(child, role)
+                    pending.append(child)
+                else:
+                    continue
+            entries[position] = child_node
+            node.has_nodes = True
+        node.contents = tuple(entries)
 
     def _read(self, part: Any, node: Node, is_variable: bool) -> Contents:
         """Return the objects that `part` refers to."""
         if node.role is PLAIN:
+            self.watched.append(node)
             return contents.read(part)
+        if node.kind is tuple:
+            return part  # type: ignore[no-any-return]
         if node.role is DEFINITION:
             return ()
         if node.kind is types.MethodType:
@@ -233,25 +263,13 @@ class Graph:
         node.may_skip_parts = not is_variable or is_container or is_user_code(node.kind.__module__)
         node.checksum, children = checksum_of(part, node.may_skip_parts)
         self.size += node.checksum.size
+        if node.is_watched():
+            self.watched.append(node)
         return tuple(children)
 
     def is_current(self) -> bool:
         """Return True if none of the objects has changed."""
         return all(map(Node.is_current, self.watched))
-
-    def code(self) -> list[Any]:
-        """Return the objects in the graph that may lead to code, such as classes and methods."""
-        found = {}
-        for node in (*self.nodes, *self.borrowed):
-            if node.role is DEFINITION or node.kind is types.MethodType:
-                found[id(node)] = node.get()
-            elif node.role is not PLAIN:
-                found[id(node.kind)] = node.kind
-        for node in self.nodes:
-            if not SCALARS.issuperset(map(type, node.contents)):
-                constants = [part for part in node.contents if type(part) not in _NOT_CODE]
-                found.update(zip(map(id, constants), constants, strict=True))
-        return list(found.values())
 
 
 def needs_node(part: Any) -> bool:
@@ -262,4 +280,4 @@ def needs_node(part: Any) -> bool:
     # Such a dictionary holds the globals of a module.
     if kind is dict:
         return "__builtins__" not in part
-    return not is_library_function(part)
+    return kind is not types.MethodType or not is_library_function(part)

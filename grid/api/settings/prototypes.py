@@ -59,6 +59,11 @@ def _loaded() -> list[type]:
     return base.__subclasses__() if base else []
 
 
+def _has_libraries() -> bool:
+    """Return True if a library was loaded, other than the one for Python's own API."""
+    return sum(kind.__name__ == "_FuncPtr" for kind in _loaded()) > 1
+
+
 def _is_a(value: Any, name: str) -> bool:
     """Return True if `value` is an instance of this class of ctypes. No user code runs."""
     return issubclass(type(value), getattr(sys.modules.get("ctypes"), name, ()))
@@ -198,7 +203,10 @@ class Prototypes:
         """
         self._modules[module.__name__] = module
         self._held.pop(module.__name__, None)
-        if ctypes_objects := _search(module):
+        # Many packages import ctypes and load nothing. `_read` finds any callback in them later.
+        if not _has_libraries():
+            self._searched = []
+        elif ctypes_objects := _search(module):
             self._held[module.__name__] = ctypes_objects
             if is_fresh:
                 self._baseline.update(

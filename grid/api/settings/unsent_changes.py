@@ -16,10 +16,13 @@ This file is loaded during the import of the user's modules, so its own imports 
 from __future__ import annotations
 
 import contextlib
+import gc
 import opcode
 import types
-from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from collections.abc import Iterable, Iterator
+from functools import lru_cache, partial
+from itertools import repeat
+from operator import is_
 from typing import Any, Final, TypeAlias
 
 from grid.api.cache_names import is_cache_name
@@ -28,120 +31,150 @@ from grid.api.errors import tell
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.settings import contents
 from grid.api.settings.module_snapshot import Snapshot
-from grid.api.settings.object_graph import OPAQUE, Graph, Node, is_constant, original
-from grid.api.settings.sources import functions_in
+from grid.api.settings.object_graph import IMMUTABLE, OPAQUE, PLAIN, ROLES, Graph, Node, is_constant
 from grid.api.settings.watched_values import QUICK_BYTES_MAX, module_of
 
 WARNINGS_MAX: Final = 3
 """A process gives only this many warnings, because one decorator can cause many."""
 QUICK_CHECKS_MAX: Final = 4
-"""Each further submit of a function checks this many variables, which take turns."""
-VARIABLE_BYTES_MAX: Final = 4 << 20
-"""For a larger value, only a new assignment to the variable counts as a change."""
+"""Each further submit of a function checks this many holders, which take turns."""
+HOLDER_BYTES_MAX: Final = 4 << 20
+"""If a holder's values are larger, only a new assignment to one of them counts as a change."""
+_MUTABLE_ROLES: Final = PLAIN, OPAQUE, IMMUTABLE
+"""An immutable object, such as a tuple, may hold mutable ones."""
+_DESCRIPTORS: Final = frozenset({property, classmethod, staticmethod, types.MethodType})
+_NAMESPACES: Final = type, types.ModuleType
+NAMES_MAX: Final = 1_024
 _STORE_DEREF: Final = opcode.opmap["STORE_DEREF"]
-_Getter: TypeAlias = Callable[[], Any]
-_Variables: TypeAlias = Iterator[tuple[str, Any, _Getter]]
-"""The kind and the name of each variable, and a function that returns its value."""
+_Variables: TypeAlias = dict[Any, Any]
+"""The values of variables. The key of an attribute is its name, and any other is (kind, name)."""
 
 
-class _Variable:
-    """A watched variable of a module, with the value that a worker is expected to have too."""
+class _Holder:
+    """A function or object in a module, with the variables that a worker is expected to have."""
 
-    def __init__(self, module: str, label: str, get: _Getter) -> None:
+    def __init__(self, module: str, name: str, holder: Any, variables: _Variables) -> None:
         self.module = module
-        self.label = label
-        self.get = get
-        self.is_reported = False
-        self.accept()
+        self.name = name
+        self._holder = holder
+        self._accept(variables)
 
-    def accept(self) -> None:
-        """Take the present value for the one that a worker has."""
-        self._value = self.get()
-        graph = Graph([(self._value,)])
-        self.size = graph.size
-        self._nodes = graph.watched if graph.size <= VARIABLE_BYTES_MAX else []
+    def _accept(self, variables: _Variables) -> None:
+        self._variables = variables
+        self._mutable = [
+            key
+            for key, value in variables.items()
+            if ROLES[type(value)] in _MUTABLE_ROLES and _is_setting(key)
+        ]
+        self._graph = Graph([tuple([variables[key] for key in self._mutable])])
+        self.size = self._graph.size
         self._lenders = {
-            node.value: node.value.state() for node in graph.borrowed if not self._is_sent(node)
+            node: node.value.state() for node in self._graph.borrowed if not self._is_sent(node)
         }
 
     def _is_sent(self, node: Node) -> bool:
-        """Return True if changes to an original also reach this variable in a worker."""
+        """Return True if changes to an original also reach this holder in a worker."""
         if node.value.is_received and module_of(node.value.target[0]) != self.module:
             return False
         return not node.is_watched() or contents.is_updatable(node.get())
 
-    def has_changed(self) -> bool:
-        value = self.get()
-        is_scalar = type(value) in SCALARS and type(value) is type(self._value)
-        if value is not self._value and not (is_scalar and value == self._value):
-            return True
-        has_lender_changed = any(each.state() is not old for each, old in self._lenders.items())
-        return has_lender_changed or not all(map(Node.is_current, self._nodes))
+    def take_changes(self) -> list[Any]:
+        """Return the keys of the variables that have changed since the last call."""
+        variables = _variables_of(self._holder)
+        old = self._variables
+        is_same = len(variables) == len(old) and all(map(is_, variables.values(), old.values()))
+        changed = [] if is_same else [key for key in old if _differ(variables.get(key), old[key])]
+        watched = self._graph.watched if self.size <= HOLDER_BYTES_MAX else ()
+        edited = {node for node in watched if not node.is_current()}
+        edited |= {node for node, state in self._lenders.items() if node.value.state() is not state}
+        if edited:
+            roots = zip(self._mutable, self._graph.nodes[0].contents, strict=True)
+            changed += [key for key, root in roots if _leads_to(root, edited)]
+        changed = [key for key in changed if _is_setting(key)]
+        if changed or edited:
+            self._accept({key: variables.get(key) for key in self._variables})
+        return changed
+
+
+def _kind_and_name(key: Any) -> tuple[str, Any]:
+    return key if type(key) is tuple else ("attribute", key)
+
+
+@lru_cache(NAMES_MAX)
+def _is_setting(key: Any) -> bool:
+    """Return False for a variable that is a cache, or that Python or a decorator has added."""
+    name = str(_kind_and_name(key)[1])
+    return name[:2] != "__" and not is_cache_name(name)
+
+
+def _differ(value: Any, old: Any) -> bool:
+    is_scalar = type(value) in SCALARS and type(value) is type(old)
+    return value is not old and not (is_scalar and value == old)
+
+
+def _leads_to(root: Any, targets: set[Node]) -> bool:
+    pending = [root] if type(root) is Node else []
+    seen = set(pending)
+    for node in pending:
+        children = [child for child in node.children() if child not in seen]
+        seen.update(children)
+        pending += children
+    return not seen.isdisjoint(targets)
 
 
 class UnsentChanges:
     """Watches the variables of the job's own modules that are never sent."""
 
     def __init__(self) -> None:
-        self._by_module: dict[str, list[_Variable]] = {}
-        self._watched: list[_Variable] = []
+        self._by_module: dict[str, list[_Holder]] = {}
+        self._holders: list[_Holder] = []
         self._turn = 0
-        self._changed: list[_Variable] = []
-        """The variables that the script has changed, and that have yet to be reported."""
-        self._warnings = 0
+        self._changed: dict[str, bool] = {}
+        """The first variables that the script has changed, each with whether it was reported."""
         self._listed_ids: set[int] = set()
-        """The ids of the objects whose variables are listed already."""
+        """The ids of the objects that were examined already."""
 
     def add(self, module: str, snapshots: list[Snapshot]) -> None:
         """Watch the variables of a module. `snapshots` are those of the module and its classes."""
-        # 1. Collect the `holders`, which are the (name, object) pairs that may have unsent
-        # variables. `values` has the objects in which to search for functions.
-        holders: list[tuple[str, Any]] = []
-        values = []
+        # `candidates` has each object that may have such variables or lead to some, with its name.
+        candidates: list[tuple[str, Any]] = []
         for snapshot in snapshots:
-            for name, value in snapshot.values.items():
-                if type(value) is partial or (
-                    type(value) is types.FunctionType and _may_have_variables(value)
+            candidates += snapshot.callables.items()
+            for name, value in snapshot.watched.items():
+                if value.target[0] != snapshot.owner:
+                    continue
+                if callable(value.root) or not value.baseline.watched:
+                    candidates.append((name, value.root))
+                if value.baseline.code:
+                    candidates += zip(repeat(""), value.baseline.code.values())
+        holders = self._by_module[module] = []
+        # The list grows during the loop, because a decorator holds the original function.
+        for name, candidate in candidates:
+            kind = type(candidate)
+            if kind is types.FunctionType:
+                wrappers = candidate.__closure__ or ()
+                if not (
+                    wrappers
+                    or candidate.__defaults__
+                    or candidate.__kwdefaults__
+                    or vars(candidate)
                 ):
-                    holders.append((name, value))
-            for name, watched in snapshot.watched.items():
-                node = original(watched.root)
-                if node and node.role is OPAQUE and not node.is_watched():
-                    holders.append((name, watched.root))
-                if watched.target == (snapshot.owner, name):
-                    values += watched.code()
-        values += snapshots[0].values.values()
-        holders += [
-            (function.__name__, function)
-            for function in functions_in(values, module)
-            if _may_have_variables(function) and not is_cache_name(function.__code__.co_qualname)
-        ]
-        # 2. Watch each variable of the holders.
-        variables = [
-            _Variable(module, f"{kind} {name!r} of {module}.{holder_name}", get)
-            for holder_name, holder in holders
-            for kind, name, get in self._variables_of(holder)
-            if not is_cache_name(str(name))
-        ]
-        self._by_module[module] = variables
-        self._watched += variables
-
-    def _variables_of(self, value: Any) -> _Variables:
-        """Yield the variables of a function, a partial or an object, unless they are listed."""
-        if id(value) in self._listed_ids:
-            return
-        self._listed_ids.add(id(value))
-        if type(value) is types.FunctionType:
-            if is_user_code(value.__globals__.get("__name__")):
-                yield from _variables_of_function(value)
-        elif type(value) is partial:
-            yield from _mutable({**dict(enumerate(value.args)), **value.keywords})
-        elif contents.is_plain_class(type(value)):
-            # Private attributes change in ordinary use, and so do the counters of a queue.
-            attributes = {} if type(value).__module__ == "queue" else contents.attributes_of(value)
-            for name, part in list(attributes.items()):
-                if name[:1] != "_" and (type(part) in SCALARS or type(part) in (dict, list, set)):
-                    yield "attribute", name, partial(attributes.get, name)
+                    continue
+            elif issubclass(kind, _NAMESPACES):
+                continue
+            else:
+                wrappers = (candidate,)
+            if id(candidate) in self._listed_ids:
+                continue
+            self._listed_ids.add(id(candidate))
+            if kind not in _DESCRIPTORS and (variables := _variables_of(candidate)):
+                own_name = candidate.__name__ if kind is types.FunctionType else kind.__name__
+                holders.append(_Holder(module, name or own_name, candidate, variables))
+            # `gc.get_referents` looks inside without running the user's code.
+            for part in gc.get_referents(*wrappers):
+                if callable(part):
+                    candidates.append(("", part))
+        self._holders += holders
 
     def cost(self, module: str) -> int:
         """Return the number of bytes that `compare` reads."""
@@ -149,85 +182,96 @@ class UnsentChanges:
 
     def compare(self, module: str, is_by_script: bool) -> None:
         """Look for changes to a module's small variables. Only the script's get a warning."""
-        variables = self._by_module.get(module, ())
-        self._compare([each for each in variables if each.size <= QUICK_BYTES_MAX], is_by_script)
+        holders = self._by_module.get(module, ())
+        self._compare([each for each in holders if each.size <= QUICK_BYTES_MAX], is_by_script)
 
-    def _compare(self, variables: Iterable[_Variable], is_by_script: bool) -> None:
-        for variable in variables:
-            if not variable.is_reported and variable.has_changed():
-                if is_by_script:
-                    variable.is_reported = True
-                    self._changed.append(variable)
-                else:
-                    variable.accept()
+    def _compare(self, holders: Iterable[_Holder], is_by_script: bool) -> None:
+        for holder in holders:
+            for kind, name in map(_kind_and_name, holder.take_changes()):
+                if is_by_script and len(self._changed) < WARNINGS_MAX:
+                    label = f"{kind} {name!r} of {holder.module}.{holder.name}"
+                    self._changed.setdefault(label, False)
 
     @contextlib.contextmanager
     def repeated_by_workers(self) -> Iterator[None]:
         """Give no warning for the block's changes. The block is a function passed to `grid.setup`,
         so each worker makes the same changes itself.
         """
-        self._compare(self._watched, is_by_script=True)
+        self._compare(self._holders, is_by_script=True)
         try:
             yield
         finally:
-            self._compare(self._watched, is_by_script=False)
+            self._compare(self._holders, is_by_script=False)
 
     def report(self, is_quick: bool) -> None:
         """Warn about the changed variables. A quick report checks only a few small ones."""
-        due = self._watched
-        if is_quick and due:
-            start = self._turn % len(due)
-            self._turn = start + QUICK_CHECKS_MAX if start + QUICK_CHECKS_MAX < len(due) else 0
-            due = [
-                each
-                for each in due[start : start + QUICK_CHECKS_MAX]
-                if each.size <= QUICK_BYTES_MAX
-            ]
+        due = self._holders
+        if is_quick:
+            start = self._turn if self._turn < len(due) else 0
+            self._turn = start + QUICK_CHECKS_MAX
+            due = [each for each in due[start : self._turn] if each.size <= QUICK_BYTES_MAX]
         self._compare(due, is_by_script=True)
-        while self._changed and self._warnings < WARNINGS_MAX:
-            variable = self._changed.pop(0)
-            self._warnings += 1
-            tell(
-                f"warning: tasks don't see the script's change to the {variable.label}. "
-                "If they need it, make it in a function passed to grid.setup"
-            )
+        for label, is_reported in list(self._changed.items()):
+            if not is_reported:
+                self._changed[label] = True
+                tell(
+                    f"warning: tasks don't see the script's change to the {label}. "
+                    "If they need it, make it in a function passed to grid.setup"
+                )
 
 
-def _may_have_variables(function: types.FunctionType) -> bool:
-    return bool(
-        function.__closure__ or function.__defaults__ or function.__kwdefaults__ or vars(function)
-    )
+def _variables_of(holder: Any) -> _Variables:
+    """Return the unsent variables of a function, a partial or a library's object."""
+    if type(holder) is types.FunctionType:
+        return _variables_of_function(holder)
+    if type(holder) is partial:
+        return _mutable([*enumerate(holder.args), *holder.keywords.items()])
+    # Private attributes change in ordinary use, and so do the counters of a queue.
+    if ROLES[type(holder)] is not OPAQUE or type(holder).__module__ == "queue":
+        return {}
+    attributes = contents.attributes_of(holder) if contents.is_plain_class(type(holder)) else {}
+    return {
+        name: part
+        for name, part in list(attributes.items())
+        if name[:1] != "_" and (type(part) in SCALARS or type(part) in (dict, list, set))
+    }
 
 
 def _variables_of_function(function: types.FunctionType) -> _Variables:
+    defaults = function.__defaults__ or ()
+    has_only_constants = SCALARS.issuperset(map(type, defaults))
+    attributes = vars(function)
     code = function.__code__
-    # The defaults belong to the last parameters.
-    parameters = reversed(code.co_varnames[: code.co_argcount])
-    defaults = dict(zip(parameters, reversed(function.__defaults__ or ()), strict=False))
-    yield from _mutable(defaults | (function.__kwdefaults__ or {}))
+    has_cells = code.co_freevars not in ((), ("__class__",))
+    if has_only_constants and not (has_cells or function.__kwdefaults__ or attributes):
+        return {}
+    if not is_user_code(function.__globals__.get("__name__")) or is_cache_name(code.co_qualname):
+        return {}
+    arguments = list(function.__kwdefaults__.items()) if function.__kwdefaults__ else []
+    if not has_only_constants:
+        # The defaults belong to the last parameters.
+        parameters = reversed(code.co_varnames[: code.co_argcount])
+        arguments += zip(parameters, reversed(defaults), strict=False)
+    variables = _mutable(arguments) if arguments else {}
+    # Each instruction has two bytes, of which the first is the operation.
+    assigns_cells = has_cells and _STORE_DEREF in code.co_code[::2]
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-        # The compiler adds cells such as `__classdict__`, which holds a class's attributes.
-        if name[:2] == "__":
-            continue
-        # A constant in a closure can change only through `nonlocal`. Each instruction has two
-        # bytes, of which the first is the operation.
-        if _is_mutable(_cell_value(cell)) or _STORE_DEREF in code.co_code[::2]:
-            yield "variable", name, partial(_cell_value, cell)
-    for name in vars(function):
-        if name[:2] != "__":
-            yield "attribute", name, partial(vars(function).get, name)
+        # The compiler adds cells such as `__classdict__`, which holds a class's attributes. A
+        # constant in a closure can change only through `nonlocal`.
+        value = _cell_value(cell)
+        if name[:2] != "__" and (assigns_cells or _is_mutable(value)):
+            variables["variable", name] = value
+    return variables | attributes
 
 
 def _is_mutable(value: Any) -> bool:
     if type(value) in (tuple, frozenset):
         return not all(map(is_constant, value))
-    return not is_constant(value)
+    return type(value) not in SCALARS and not is_constant(value)
 
 
-def _mutable(arguments: dict[Any, Any]) -> _Variables:
-    for name, value in arguments.items():
-        if _is_mutable(value):
-            yield "argument", name, partial(arguments.get, name)
+def _mutable(arguments: list[tuple[Any, Any]]) -> _Variables:
+    return {("argument", name): value for name, value in arguments if _is_mutable(value)}
 
 
 def _cell_value(cell: types.CellType) -> Any:

@@ -87,6 +87,8 @@ class History(NamedTuple):
     """Hashes of the values in each module that a worker may import differently."""
     early: tuple[str, ...] = ()
     """The modules that the caller imported before `grid`."""
+    may_have_missed: bool = False
+    """True if the caller may also have changed them before that, which no comparison can find."""
 
 
 def dump_state(updates: list[Update], sources: Sources) -> bytes:

@@ -66,33 +66,32 @@ class Version(NamedTuple):
 class WatchedValue:
     """The value of a variable, with all objects that were first found through it."""
 
+    version: Version | None = None
+    """The result of the latest check, or None if that found no difference."""
+    is_received = False
+    """True if it holds an object that the script had put into another module. A worker that doesn't
+    import this value's module has only a copy of that object.
+    """
+    signature: int | None = None
+    nodes_by_address: dict[int, Node] | None = None
+    """`addresses.py` sets these two when they are first needed."""
+    was_skipped = False
+    """True if rule 3 has skipped a check since the latest one."""
+    _held: list[Any] | None = None
+    _checks = _unchanged_checks = 0
+    _seconds = 0.0
+    _notes: tuple[str, ...] = ()
+
     def __init__(self, target: Target, root: Any) -> None:
         self.target = target
         self.root = root
-        self.baseline = Graph([(root,)], [root])
+        self.baseline = Graph([(root,)], root)
         """The objects as they were when this value was made. The first node is that of a tuple
         which stands for the variable.
         """
-        self.version: Version | None = None
-        """The result of the latest check, or None if that found no difference."""
         self.names = [target]
         """All variables to which an import has given this very value."""
         self.borrowers: list[WatchedValue] = []
-        self.is_received = False
-        """True if it holds an object that the script had put into another module. A worker that
-        doesn't import this value's module has only a copy of that object.
-        """
-        self.signature: int | None = None
-        self.nodes_by_address: dict[int, Node] | None = None
-        """`addresses.py` sets these two when they are first needed."""
-        self._held: list[Any] = []
-        self._code: tuple[object, list[Any]] = None, []
-        self._checks = 0
-        self._unchanged_checks = 0
-        self._seconds = 0.0
-        self.was_skipped = False
-        """True if rule 3 has skipped a check since the latest one."""
-        self._notes: tuple[str, ...] = ()
 
     def register(self) -> None:
         """Make the value's objects originals."""
@@ -101,7 +100,7 @@ class WatchedValue:
             # Nothing can tell a tuple from its copy, and unrelated values often share one.
             if node.role is not IMMUTABLE:
                 ORIGINALS[id(node.get())] = node
-        for lender in lenders_of(self.baseline):
+        for lender in lenders_of(self.baseline) if self.baseline.borrowed else ():
             lender.borrowers.append(self)
 
     def unregister(self) -> None:
@@ -142,9 +141,7 @@ class WatchedValue:
 
     def code(self) -> list[Any]:
         """Return the functions, classes and other objects in this value that can lead to code."""
-        if self._code[0] is not self.state():
-            self._code = self.state(), [part for graph in self.graphs() for part in graph.code()]
-        return self._code[1]
+        return [part for graph in self.graphs() for part in graph.code.values()]
 
     def refresh(self) -> None:
         """Bring `version` up to date. It remains the same object if nothing has changed."""
@@ -155,7 +152,7 @@ class WatchedValue:
                 return
         changed = [node for node in watched if not node.is_current()]
         objects = [node.get() for node in changed]
-        self.version = Version(changed, Graph(objects, [self.root])) if changed else None
+        self.version = Version(changed, Graph(objects, self.root)) if changed else None
 
     def check(self, is_reached: bool = True, may_be_reached: bool = True) -> None:
         """Refresh a large value for a call, unless the rules above skip this check."""
@@ -212,7 +209,7 @@ class AssignedValue(WatchedValue):
 
     def refresh(self) -> None:
         if not self.baseline.is_current():
-            self.baseline = Graph([(self.root,)], [self.root])
+            self.baseline = Graph([(self.root,)], self.root)
 
 
 def lenders_of(graph: Graph) -> dict[WatchedValue, None]:
