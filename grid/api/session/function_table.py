@@ -126,7 +126,8 @@ class Functions:
         is_fixed = type(function) is Fixed
         is_direct = _is_direct_call()
         standard_pool = getattr(function, "standard_pool", None) if is_fixed else None
-        states = _capture_states(function, given, None if is_fixed else uses.module_ids)
+        used_ids = uses.module_ids if uses.is_complete and not is_fixed else None
+        states = _capture_states(function, given, used_ids)
         # This is true if the script assigns an attribute of something that it imports: `a.b = 1`.
         if PROCESS.assigns_imported:
             attributes.warn_about_unsent(uses.codes)

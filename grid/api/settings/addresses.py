@@ -18,7 +18,7 @@ from __future__ import annotations
 import marshal
 from _blake2 import blake2b
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import Enum
 from typing import Any, Final, TypeAlias
 
@@ -41,6 +41,8 @@ Address: TypeAlias = tuple[Target, int]
 """The variable through which an original was first found, and the hash of its path from there."""
 AMBIGUOUS: Final = -1
 """The signature of a value with a set whose members can't be told apart. It matches no other."""
+COMPARED_BYTES_MAX: Final = 4 << 20
+"""`constants_in` leaves out larger values, whose signatures would take each worker a second."""
 _PRINTABLE: Final = frozenset({"datetime", "decimal", "fractions", "re", "uuid"})
 """The modules whose constants are described by their `repr`."""
 
@@ -76,14 +78,25 @@ def _is_set(node: Node) -> bool:
     return contents.native_base(node.kind) in (set, frozenset)
 
 
-def _combine(node: Node, parts: Iterable[Any]) -> int:
-    return _hash(sorted(map(_hash, parts)) if _is_set(node) else list(parts))
+def _combine(node: Node, describe: Callable[[Any], Any]) -> int:
+    """Return a hash of a node's contents, of which `describe` gives each part's stand-in.
+
+    The order of a set's members and of a mapping's keys doesn't count. Strings hash differently in
+    each process, and mappings are often made from sets.
+    """
+    parts = tuple(map(describe, node.contents))
+    if _is_set(node):
+        return sum(map(_hash, parts))
+    if node.role is PLAIN and contents.native_base(node.kind) in contents.MAPPINGS:
+        end = len(parts) - len(contents.split(node.kind, node.contents).items)
+        return _hash(parts[:end]) + sum(map(_hash, contents.pairs(parts[end:])))
+    return _hash(parts)
 
 
 def _own_summary(node: Node) -> int:
     """Return a hash of an object's class and constants."""
     if not hasattr(node, "summary"):
-        state: Any = _combine(node, map(_describe, node.contents))
+        state: Any = _combine(node, _describe)
         if node.role is DEFINITION:
             state = getattr(node.get(), "__qualname__", "")
         elif node.role is OPAQUE:
@@ -92,12 +105,16 @@ def _own_summary(node: Node) -> int:
     return node.summary
 
 
+def _child_summary(part: Any) -> Any:
+    return _own_summary(part) if type(part) is Node else _describe(part)
+
+
 def _summary(part: Any) -> Any:
     if type(part) is not Node:
         return _describe(part)
     if not part.has_nodes:
         return _own_summary(part)
-    return _own_summary(part), _combine(part, map(_own_summary, part.children()))
+    return _own_summary(part), _combine(part, _child_summary)
 
 
 def _steps(node: Node) -> Iterator[tuple[Any, Node]]:
@@ -147,13 +164,14 @@ def signature_of(value: WatchedValue) -> int:
                 if child.has_nodes:
                     (postponed if _is_set(child) else pending).append(child)
 
-    def identity(node: Node) -> int:
-        is_own = getattr(node, "value", value) is value
-        return node.address if is_own else _own_summary(node)
+    def identity(part: Any) -> Any:
+        is_own = type(part) is Node and getattr(part, "value", value) is value
+        return part.address if is_own and part.role is not DEFINITION else _child_summary(part)
 
     signature = sum(
-        _hash(node.address, _own_summary(node), _combine(node, map(identity, node.children())))
+        _hash(node.address, _own_summary(node), node.has_nodes and _combine(node, identity))
         for node in value.baseline.nodes
+        if node.role is not DEFINITION
     )
     value.signature = AMBIGUOUS if is_ambiguous else signature % (1 << 64)
     return value.signature
@@ -182,8 +200,13 @@ def hash_of_constant(constant: Any) -> int:
     return _hash(_describe(constant))
 
 
-def constants_in(snapshots: dict[str, Snapshot], targets: Iterable[Target]) -> dict[Target, int]:
-    """Return a hash of the value that the import gave each variable, if it can be compared."""
+def constants_in(
+    snapshots: dict[str, Snapshot], targets: Iterable[Target], is_data_only: bool = False
+) -> dict[Target, int]:
+    """Return a hash of the value that the import gave each variable, if it can be compared.
+
+    With `is_data_only`, values that hold any instances of classes are left out.
+    """
     hashes = {}
     for owner, name in targets:
         if (snapshot := snapshots.get(owner)) is None:
@@ -193,5 +216,6 @@ def constants_in(snapshots: dict[str, Snapshot], targets: Iterable[Target]) -> d
         if value is None and ROLES[type(part)] in (CONSTANT, IMMUTABLE):
             hashes[owner, name] = hash_of_constant(part)
         elif value is not None and value.target == (owner, name):
-            hashes[owner, name] = signature_of(value)
+            if value.size <= COMPARED_BYTES_MAX and not (is_data_only and value.baseline.code):
+                hashes[owner, name] = signature_of(value)
     return hashes

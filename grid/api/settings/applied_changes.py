@@ -165,13 +165,13 @@ class AppliedChanges:
     def _settle(self, sources: Iterable[_Source] = ()) -> None:
         """Add those of the `sources` that have become due, and load all that are due and shown."""
         for source in sources:
-            targets = *source.diff.changed, *source.diff.reset
+            targets = *source.diff.changed, *source.diff.values
             if targets and not any(map(self._is_imported, targets)):
                 for module in {module_of(owner): None for owner, _ in targets}:
                     self._waiting.setdefault(module, []).append(source)
             elif not source.is_begun:
                 is_early = any(module_of(owner) in self.history.early for owner, _ in targets)
-                source.is_undated = is_early and not self._agrees(source.diff.reset)
+                source.is_undated = is_early and not self._agrees(source.diff.values)
                 self._undated += [source] if source.is_undated else []
                 self._due[source] = None
         # Loading a source may import modules, and so call this method again.
@@ -182,7 +182,7 @@ class AppliedChanges:
     def _load(self, source: _Source) -> bool:
         """Apply a source. Return False if that must be tried again after the present import."""
         source.is_begun = True
-        for value in self._values(source.diff.reset):
+        for value in self._values(source.diff.values):
             value.hold()
         errors = []
         for attempt in self._attempts(source):
@@ -229,7 +229,7 @@ class AppliedChanges:
         if has_copy:
             yield self._apply_copy
         if source.is_undated:
-            self._warn_of_early_changes(diff.reset)
+            self._warn_of_early_changes(diff.values)
         if has_diff and not is_exact:
             yield self._apply_diff
 
@@ -248,7 +248,7 @@ class AppliedChanges:
         module may also have received the object from the script, as by `from config import ARGS`.
         """
         entry = self.history.imports.get(module_of(target[0]))
-        if target in diff.reset or entry is None:
+        if target in diff.values or entry is None:
             return True
         past = [each for earlier in entry.before.past for each in earlier.changed]
         return not {*entry.before.shown, *past}.isdisjoint(diff.changed)
@@ -302,8 +302,8 @@ class AppliedChanges:
         done = {
             target
             for each in others
-            if each.is_begun and (not unpaired or self._agrees(each.diff.reset))
-            for target in (*each.diff.changed, *each.diff.reset)
+            if each.is_begun and (not unpaired or self._agrees(each.diff.values))
+            for target in (*each.diff.changed, *each.diff.values)
         }
         # A module that is imported later keeps its own objects, unless their copies are in use.
         values = {
@@ -314,7 +314,7 @@ class AppliedChanges:
         }
         writable = {*(update.copied or loaded.targets())} - done
         if id(update) in self._copied:
-            writable = set(source.diff.reset)
+            writable = set(source.diff.values)
         edit = partial(self._edit, source)
         values = copies.merge(loaded._replace(values=values), writable, self._node_at, edit)
         source.changed |= {target for each in others for target in each.diff.changed}
@@ -424,7 +424,7 @@ class AppliedChanges:
         """Return True if the present view includes a source's change to a variable, or to any."""
         if source.view is not None or self._view is None:
             return source.view is self._view
-        if source.is_undated or not (source.changed or source.diff.reset):
+        if source.is_undated or not (source.changed or source.diff.values):
             return True
         if target in source.changed:
             return target in self._shown
@@ -451,13 +451,13 @@ class AppliedChanges:
     def _showing(self, entry: Import, module: str) -> Iterator[None]:
         # If the import begins as it did in the caller, it makes the later changes itself.
         is_repeated = module == entry.module and self._snapshots.keys().isdisjoint(entry.suspects)
-        view = entry.before if is_repeated else entry.after
+        view = self._choose(entry.before if is_repeated else entry.after)
         outer = self._import, self._view
         saved = {edit: edit.read() for edit in self._edits if edit.is_active}
         self._switch(entry, view, {})
         past = [_Source(diff, Update((diff,)), view) for diff in view.past]
         try:
-            self._settle(past if view is not outer[1] else ())
+            self._settle(past)
             yield
         finally:
             self._switch(*outer, saved)
@@ -465,6 +465,14 @@ class AppliedChanges:
                 source.is_begun = True
                 self._due.pop(source, None)
             self._discard(past)
+
+    def _choose(self, view: View) -> View:
+        """Return a view in which no variable is both shown and has an earlier value."""
+        shown = set(view.shown)
+        loaded = shown & self.targets
+        past = [diff for diff in view.past if not loaded.issuperset(diff.changed)]
+        shown -= {target for diff in past for target in diff.changed}
+        return View(tuple(shown), tuple(past), view.doubtful)
 
     def _switch(self, entry: Import | None, view: View | None, saved: dict[_Edit, Any]) -> None:
         """Apply only the edits of a view, or of the present for None. Some have `saved` states."""
@@ -481,7 +489,7 @@ class AppliedChanges:
         undated = [target for each in self._undated for target in each.diff.changed]
         doubtful = (*self._view.doubtful, *undated) if self._view else ()
         causes = [target for target in doubtful if module_of(target[0]) != module]
-        is_early = module in self.history.early and self.history.may_have_missed
+        is_early = module in self.history.unobserved
         expected = self.history.constants.get(module, {}) if causes or is_early else {}
         own = addresses.constants_in(self._snapshots, expected)
         differing = [target for target in own if own[target] != expected[target]]

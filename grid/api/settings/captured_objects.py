@@ -52,7 +52,11 @@ def link(function: Function, reach: Reach) -> Linked | None:
     """In the caller, return the entry `LINKED` for a function, or None if it needs none."""
     captured = {node.value: None for part in reach.sent if (node := original(part))}
     reached = _with_lenders(reach.values) if captured else {}
-    shared = {value for value in captured if not reached.keys().isdisjoint(_with_lenders([value]))}
+    shared = [
+        value
+        for value in captured
+        if reach.is_unbounded or not reached.keys().isdisjoint(_with_lenders([value]))
+    ]
     if not shared:
         return None
     linked = _with_lenders(shared)

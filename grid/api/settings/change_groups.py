@@ -14,12 +14,13 @@ from typing import Final, NamedTuple
 from grid.api.settings import contents
 from grid.api.settings.module_snapshot import NOT_REBOUND, Change, Changes, Snapshot, graphs_of
 from grid.api.settings.object_graph import DEFINITION, GONE, OPAQUE, PLAIN, Node, original
-from grid.api.settings.watched_values import QUICK_BYTES_MAX, Target, WatchedValue
+from grid.api.settings.watched_values import QUICK_BYTES_MAX, Target, WatchedValue, module_of
 
 UNCHANGED_BYTES_MAX: Final = 4 << 20
 """A copy includes an unchanged value that shares objects with it only up to this size."""
-UNCHANGED_VALUES_MAX: Final = 256
-"""The number of values that are sent only because their changes may have gone unnoticed."""
+UNOBSERVED_VALUES_MAX: Final = 256
+UNOBSERVED_BYTES_MAX: Final = 1 << 20
+"""The limits for the values that are sent only because their changes may have gone unnoticed."""
 _HIDDEN_OBJECTS: Final = "hidden objects"
 """This stands for the insides of all objects that we can't look into. Any two of those may share
 parts, as a model and its optimizer do.
@@ -78,13 +79,17 @@ def small_neighbours(snapshots: dict[str, Snapshot], changes: Changes) -> Iterat
                 yield value.target
 
 
-def plain_values(values: list[WatchedValue]) -> list[WatchedValue]:
-    """Return those values that hold no library's object, or none if they are too much to send."""
-    plain = [
-        value for value in values if all(node.role is PLAIN for node in value.baseline.watched)
-    ]
-    sizes = (_size_of(value, UNCHANGED_BYTES_MAX) for value in plain)
-    return plain if len(plain) <= UNCHANGED_VALUES_MAX and sum(sizes) <= UNCHANGED_BYTES_MAX else []
+def plain_values(snapshots: dict[str, Snapshot], modules: list[str]) -> Iterator[Target]:
+    """Yield the first values of these modules that hold no library's object, within the limits."""
+    wanted = set(modules)
+    chosen = [each for owner, each in list(snapshots.items()) if module_of(owner) in wanted]
+    values = [value for snapshot in chosen for value in snapshot.own]
+    bytes_left = UNOBSERVED_BYTES_MAX
+    for value in values[:UNOBSERVED_VALUES_MAX]:
+        size = _size_of(value, bytes_left)
+        if size <= bytes_left and all(node.role is PLAIN for node in value.baseline.watched):
+            bytes_left -= size
+            yield value.target
 
 
 def _is_within(value: WatchedValue, bytes_max: int) -> bool:

@@ -127,10 +127,10 @@ class Modules:
         """The modules whose package is still being imported, each with its globals at its end."""
         self._fresh: set[str] = set()
         """The modules whose snapshots were taken last."""
-        self._early: set[str] = set()
+        self._early: dict[str, None] = {}
         """The modules that were imported before `grid`. Their snapshots may include changes."""
-        self._may_have_missed = False
-        """True if the script may have changed those modules before it imported `grid`."""
+        self._has_acted = False
+        """True if the script has run other statements than imports before it imported `grid`."""
         self._orphans: list[WatchedValue] = []
         """The values from before a module's reload, to which other modules still refer."""
         self._set_by_package: dict[Target, Any] = {}
@@ -195,8 +195,8 @@ class Modules:
         earlier_names = [*SOURCES.versions[name].values] if name in SOURCES.versions else []
         SOURCES.note(module, source)
         if not is_fresh:
-            self._early.add(name)
-            self._may_have_missed = _has_script_acted()
+            self._early[name] = None
+            self._has_acted = _has_script_acted()
         self._unrecorded.append((module, dict(vars(module))))
         if is_reloaded or not self._is_inside_package(name):
             self._record_modules()
@@ -332,10 +332,11 @@ class Modules:
         """
         changes = self.survey()
         last = self._last
-        if not (
-            last.is_reusable and last.context == self._context() and are_same(changes, last.changes)
-        ):
+        is_same = last.context == self._context() and are_same(changes, last.changes)
+        if not (is_same and last.is_reusable):
             self._last = self._capture(changes)
+            if is_same and self._last.state == last.state:
+                self._last.history = last.history
         return self._last.state
 
     def _capture(self, changes: Changes) -> _Capture:
@@ -351,13 +352,13 @@ class Modules:
             changes |= self._lazily_imported(changes)
         # A task passes on its caller's changes to the modules that this worker has not imported.
         updates = self.applied.unapplied() if self.applied else []
-        if not (changes or updates or SOURCES.reloaded):
+        if not (changes or updates or SOURCES.reloaded or self._unobserved()):
             return capture
         from grid.api.settings.update_format import dump_state
         from grid.api.settings.updates import Updates
 
         self._updates = self._updates or Updates(self.snapshots, self._log.touched)
-        capture.updates = [*updates, *self._updates.make(changes)]
+        capture.updates = [*updates, *self._updates.make(changes, self._unobserved())]
         capture.is_reusable = self._updates.are_reusable and not SOURCES.reloaded
         self.changes_in_place |= any(change.version for change in changes.values())
         self.changes_compiled |= any(
@@ -376,8 +377,6 @@ class Modules:
             if (snapshot is not None and snapshot.read(target[1]) is value) or target in undated:
                 graph = None if is_constant(value) else AssignedValue(target, value).baseline
                 changes[target] = Change(value, graph)
-        for value in self._early_values() if self._may_have_missed else ():
-            changes.setdefault(value.target, Change())
         for (owner, name), nodes in self._log.touched.items():
             if snapshot := self.snapshots.get(owner):
                 is_edited = nodes and name in snapshot.watched
@@ -386,14 +385,12 @@ class Modules:
                 )
         return changes
 
-    def _early_values(self) -> list[WatchedValue]:
-        """Return the plain values of the early modules. A worker takes the copy of such a value if
-        its own import gives another one. For the others, it can only warn.
-        """
-        from grid.api.settings.change_groups import plain_values
-
-        snapshots = [each for module in sorted(self._early) for each in self._by_module[module]]
-        return plain_values([value for snapshot in snapshots for value in snapshot.own])
+    def _unobserved(self) -> list[str]:
+        """Return the modules that the script or a later import may have changed before `grid`."""
+        if self._has_acted or not self._early:
+            return list(self._early)
+        last_package = next(reversed(self._early)).partition(".")[0]
+        return [module for module in self._early if module.partition(".")[0] != last_package]
 
     def _lazily_imported(self, changes: Changes) -> Changes:
         """Return the lazy imports of the names that were rebound."""
@@ -433,7 +430,7 @@ class Modules:
         """
         capture = self._last
         if capture.history is None:
-            is_needed = capture.state is not None or self._log.has_changes or self._may_have_missed
+            is_needed = capture.state is not None or self._log.has_changes or self._unobserved()
             capture.history = self._history(capture) if is_needed else {}
         return capture.history
 
@@ -446,8 +443,12 @@ class Modules:
         self._views = self._views or PastViews(self.snapshots, self._log)
         set_up = self._updates.set_up if self._updates else {}
         imports = self._views.imports(capture.all_changes, capture.undated, set_up)
+        # The objects of a package that is too large to compare differ in too many harmless ways.
+        is_data_only = not self._log.is_complete
         constants = {
-            module: addresses.constants_in(self.snapshots, self._unchanged_in(module, capture))
+            module: addresses.constants_in(
+                self.snapshots, self._unchanged_in(module, capture), is_data_only
+            )
             for module in self._doubtful_modules(capture, imports)
         }
         targets = [target for update in capture.updates for target in update.copied]
@@ -457,7 +458,7 @@ class Modules:
         values = [value for target in targets if (value := value_at(self.snapshots, target))]
         signatures = {value.target: addresses.signature_of(value) for value in values}
         history = History(
-            imports, signatures, constants, tuple(sorted(self._early)), self._may_have_missed
+            imports, signatures, constants, tuple(self._early), tuple(self._unobserved())
         )
         legacy = legacy_history.dump(capture.updates, history, self.snapshots, self._log)
         # A task that makes calls of its own passes on its caller's history too.
@@ -476,21 +477,22 @@ class Modules:
         # A worker may have to show the present value of an early module's variable to any import.
         edited = [module_of(owner) for (owner, _), each in capture.changes.items() if each.version]
         packages = {module.partition(".")[0] for module in edited if module in self._early}
+        unobserved = self._unobserved()
         return [
             module
             for module, entry in imports.items()
-            if entry.after.doubtful
-            or packages - {module.partition(".")[0]}
-            or self._may_have_missed
+            if entry.after.doubtful or packages - {module.partition(".")[0]} or unobserved
         ]
 
     def _unchanged_in(self, module: str, capture: _Capture) -> list[Target]:
         """Return the variables of a module and its classes that a worker gets from its import."""
+        copied = {target for update in capture.updates if update.copy for target in update.copied}
+        sent = capture.all_changes.keys() | copied
         return [
             (snapshot.owner, name)
             for snapshot in self._by_module[module]
             for name in snapshot.values
-            if name[:2] != "__" and (snapshot.owner, name) not in capture.all_changes
+            if name[:2] != "__" and (snapshot.owner, name) not in sent
         ]
 
     def changed(self, state: bytes | None) -> bool:

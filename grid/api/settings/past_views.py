@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from grid.api.settings import contents
 from grid.api.settings.addresses import Address
-from grid.api.settings.change_groups import by_new_objects
+from grid.api.settings.change_groups import by_new_objects, lenders_to
 from grid.api.settings.diffs import Edit, Writer, is_raw
 from grid.api.settings.module_history import ImportLog, LoggedImport, Moment, is_unknown
 from grid.api.settings.module_snapshot import NOT_REBOUND, Change, Changes, Snapshot
@@ -111,15 +111,20 @@ class PastViews:
         }
         shown |= dict.fromkeys(target for target in moment.changes if target not in dated)
         for earlier in by_new_objects(dated):
-            if all(change.is_same(present.get(target)) for target, change in earlier.items()):
+            is_present = all(each.is_same(present.get(target)) for target, each in earlier.items())
+            if is_present:
                 shown |= dict.fromkeys(earlier)
-                continue
-            key = tuple(map(id, earlier.values()))
+                # The present diff may rely on the very module whose import needs these values.
+                if not any(
+                    value.is_received for each in earlier.values() for value in lenders_to(each)
+                ):
+                    continue
+            key = position, *map(id, earlier.values())
             if key not in self._diffs:
                 self._diffs[key] = self._pickle(earlier, position)
             if diff := self._diffs[key]:
                 past.append(diff)
-            else:
+            elif not is_present:
                 doubtful += earlier
         return View((*shown, *doubtful), tuple(past), tuple(doubtful))
 

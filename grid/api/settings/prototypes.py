@@ -109,6 +109,9 @@ def _members(value: Any, module: str) -> Iterator[tuple[Step, Any]]:
 def _search(module: types.ModuleType) -> _Held:
     """Return the libraries and the foreign functions that `module` holds, by place."""
     ctypes_objects: _Held = {}
+    # The search is slow in a large package, and needless while there is no library to be found.
+    if not _has_libraries() and vars(module).keys().isdisjoint({"ctypes", "pythonapi"}):
+        return ctypes_objects
     queue: list[tuple[tuple[Step, ...], Any]] = [
         ((("attribute", name),), value)
         for name, value in list(vars(module).items())
@@ -203,10 +206,7 @@ class Prototypes:
         """
         self._modules[module.__name__] = module
         self._held.pop(module.__name__, None)
-        # Many packages import ctypes and load nothing. `_read` finds any callback in them later.
-        if not _has_libraries():
-            self._searched = []
-        elif ctypes_objects := _search(module):
+        if ctypes_objects := _search(module):
             self._held[module.__name__] = ctypes_objects
             if is_fresh:
                 self._baseline.update(

@@ -27,7 +27,7 @@ from grid.api.settings.modules import MODULES
 from grid.api.settings.object_graph import original
 from grid.api.settings.watched_values import WatchedValue
 
-OBJECTS_MAX: Final = 20_000
+OBJECTS_MAX: Final = 5_000
 """A search that meets more objects ends, and the call then counts as reaching everything."""
 CODES_MAX: Final = 1_024
 """The number of code objects whose operands are remembered."""

@@ -37,8 +37,10 @@ class Diff(NamedTuple):
     """The pickle, or None if the worker must use the copy."""
     needed: tuple[Target, ...] = ()
     """The variables whose originals the pickle relies on."""
+    values: tuple[Target, ...] = ()
+    """The variables whose imported values the worker must bring into the caller's state."""
     reset: tuple[Target, ...] = ()
-    """The variables in whose values the worker undoes its tasks' changes."""
+    """Those of them in which it also undoes its tasks' changes."""
 
 
 class Update(NamedTuple):
@@ -58,7 +60,9 @@ class View(NamedTuple):
     shown: tuple[Target, ...]
     """The variables that were as they are at the call, or may have been."""
     past: tuple[Diff, ...] = ()
-    """The diffs of those that had other changes."""
+    """The diffs of those that had other changes. For a variable that is shown too, such a diff
+    serves until the worker has loaded the present value.
+    """
     doubtful: tuple[Target, ...] = ()
     """The variables for which this view may be wrong."""
 
@@ -87,8 +91,8 @@ class History(NamedTuple):
     """Hashes of the values in each module that a worker may import differently."""
     early: tuple[str, ...] = ()
     """The modules that the caller imported before `grid`."""
-    may_have_missed: bool = False
-    """True if the caller may also have changed them before that, which no comparison can find."""
+    unobserved: tuple[str, ...] = ()
+    """Those that it may also have changed before that, which no comparison can find."""
 
 
 def dump_state(updates: list[Update], sources: Sources) -> bytes:

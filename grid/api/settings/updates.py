@@ -106,6 +106,7 @@ class Updates:
         self._touched = touched
         self._reusable: dict[tuple[Target, ...], tuple[Group, Update]] = {}
         """The latest updates that stay valid while their groups are the same, by their variables."""
+        self._suspected: Changes = {}
         self.are_reusable = True
         """True if all of the latest updates are among those."""
         self.set_up: Values = {}
@@ -117,8 +118,12 @@ class Updates:
         """Reuse no earlier update, because an import may have turned its objects into originals."""
         self._reusable = {}
 
-    def make(self, changes: Changes) -> list[Update]:
-        """Return the updates for `changes`, and warn about those that can't be sent."""
+    def make(self, changes: Changes, unobserved: list[str]) -> list[Update]:
+        """Return the updates for `changes`, and warn about those that can't be sent.
+
+        The `unobserved` modules may have changed before their snapshots. Their plain values are
+        sent too, for a worker whose import gives other ones.
+        """
         self.set_up = {}
         updates = []
         for target in changes if own_variables.values else ():
@@ -129,6 +134,9 @@ class Updates:
                 updates.append(Update((Diff((target,), data),), data))
         neighbours = change_groups.small_neighbours(self._snapshots, changes)
         to_send = dict.fromkeys(neighbours, Change()) | changes
+        suspected = change_groups.plain_values(self._snapshots, unobserved) if unobserved else ()
+        self._suspected = {target: Change() for target in suspected if target not in to_send}
+        to_send |= self._suspected
         earlier, self._reusable = self._reusable, {}
         for group in self._divide(to_send, set(self.set_up)):
             known_group, update = earlier.get(_key_of(group), (None, None))
@@ -218,15 +226,22 @@ class Updates:
             for target, change in changes.items()
             if not change.is_same(Change()) or target in self._touched
         ]
-        reset = [target for target, change in changes.items() if is_in_place(change)]
+        values = [target for target, change in changes.items() if is_in_place(change)]
+        reset = [target for target in values if target not in self._suspected]
         lenders = [value.target for change in changes.values() for value in lenders_to(change)]
-        return Diff(tuple(changed), None, tuple(dict.fromkeys(reset + lenders)), tuple(reset))
+        return Diff(
+            tuple(changed),
+            None,
+            tuple(dict.fromkeys(values + lenders)),
+            tuple(values),
+            tuple(reset),
+        )
 
     def _fill(self, diff: Diff, changes: Changes, writer: Writer) -> Diff:
         """Return a diff with its data. This raises whatever pickling raises."""
         edits = [edit_of(part) for part in self._edited(changes)]
         data = writer.diff(_rebound(changes), edits)
-        needed = dict.fromkeys([*diff.reset, *(target for target, _ in writer.addresses.values())])
+        needed = dict.fromkeys([*diff.values, *(target for target, _ in writer.addresses.values())])
         return diff._replace(data=data, needed=tuple(needed))
 
     def _warn_unsent(self, target: Target, change: Change, reason: str) -> None:
