@@ -82,8 +82,14 @@ QUEUE: Final = "queue"
 """The peer answers `Reserve`, and obeys a job's `Placement`. See `grid.peer.queue`."""
 
 MODULE_OBJECTS: Final = "module-objects"
-"""The peer's workers update the objects in a job's modules in place. No job needs this feature, but
-one whose script changes such objects gets a warning about a helper without it.
+"""The peer's workers update the objects in a job's modules in place. A script asks for this feature
+when it has changed such an object, and a leader of 0.12.0 warns of a helper without it.
+"""
+
+MODULE_DIFFS: Final = "module-diffs"
+"""The peer's workers apply diffs to a job's modules, so all objects there keep their identity. No
+job needs this feature, but one that asks for `MODULE_OBJECTS` gets a warning about a helper without
+it.
 """
 
 PYTHON_315: Final = "python-3.15"
@@ -164,6 +170,7 @@ SUPPORTED: Final = (
     *(COMMANDS, TABLES, MODELS, GPUS, ACTORS, FUTURES, OUTPUTS, HISTORY, RECORDS, LATE_INPUTS),
     NOTEBOOKS,
     MODULE_OBJECTS,
+    MODULE_DIFFS,
     # The jobs and the peers of earlier releases still ask for these.
     *("after", "command-options", "compiled", "conda", "detach", "import-path", "in-place"),
     *("libraries", "reuse", "setup", "slurm-signal", "sql-guards", "warnings", "wheels"),

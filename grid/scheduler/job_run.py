@@ -1023,11 +1023,11 @@ class JobRun:
             )
 
     def report_outdated(self, peer: PeerId) -> None:
-        """Warn, once for the job, that a helper lacks the feature `MODULE_OBJECTS`."""
+        """Warn, once for the job, that a helper lacks the feature `MODULE_DIFFS`."""
         if self._recorder is not None:
             self._recorder.tell(
                 features.MODULE_OBJECTS,
-                f"warning: {self._services.name_of(peer)} runs a release before 0.12.0, whose "
+                f"warning: {self._services.name_of(peer)} runs a release before 0.13.0, whose "
                 "tasks may miss the script's changes to objects in its modules. Upgrade it",
             )
 

@@ -38,6 +38,7 @@ from grid.api.pickling.fingerprint import Policy, by_address, dump
 from grid.api.pickling.foreign import FIELD
 from grid.api.pickling.main_module import Namespace
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
+from grid.api.pickling.reducers import reduce_lazy_container
 from grid.ipc.phrases import format_size
 
 COMPARED_BYTES_WARN = 100 << 20
@@ -71,7 +72,13 @@ _ALWAYS_MISSING = repeat(_MISSING)
 """Supplies the default for each lookup in `map(namespace.get, names, _ALWAYS_MISSING)`."""
 
 
-_DATA = Policy(lambda obj: by_address(obj) if isinstance(obj, _DEFINITIONS) else NotImplemented)
+def _reduce_data(part: Any) -> Any:
+    if isinstance(part, _DEFINITIONS):
+        return by_address(part)
+    return reduce_lazy_container(part) or NotImplemented
+
+
+_DATA = Policy(_reduce_data)
 """The rules by which `dump_data` pickles. Functions and classes are watched separately, so only
 their addresses are written. `NotImplemented` means that an object is pickled as usual.
 """

@@ -267,10 +267,13 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if not isinstance(obj, type):
             if isinstance(obj, types.FunctionType) and self.is_importable(obj):
                 return NotImplemented
-            # The first two return None unless `obj` is an array or tensor that needs special
-            # treatment, or a function of Boost.Python.
+            # The first three return None unless `obj` is an array or tensor that needs special
+            # treatment, a function of Boost.Python, or a container that may load on demand.
             return (
-                self.arrays.reduce(obj) or reducers.reduce_compiled(obj) or self._reduce_named(obj)
+                self.arrays.reduce(obj)
+                or reducers.reduce_compiled(obj)
+                or (self._table is None and reducers.reduce_lazy_container(obj))
+                or self._reduce_named(obj)
             )
         # 3. Handle classes. Copying is the last resort, because a copy is a different class. A
         # metaclass of ctypes can't be imported, so it is written as `type(ctypes.Structure)`, say.

@@ -29,13 +29,14 @@ import threading
 import types
 import typing
 import weakref
+from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeAlias
 
 from cloudpickle import cloudpickle
 
 from grid.api.call_types import Args, Function, Kwargs
-from grid.api.pickling.module_origin import is_own_module
+from grid.api.pickling.module_origin import is_own_module, is_user_code
 
 Reduced = str | tuple[Any, ...]
 _Reducer: TypeAlias = Callable[[Any], Reduced]
@@ -380,6 +381,35 @@ def reduce_constant(value: Any) -> Reduced | None:
         return None
     import_name = constant_name(value)
     return None if import_name is None else (_find_constant, import_name)
+
+
+def reduce_lazy_container(value: Any) -> Reduced | None:
+    """Reduce a container from one of the user's modules to the items that it has stored, if it has
+    its own `items` or `__iter__`. Return None for any other value.
+
+    Pickle would call that method, which may load all data on demand. The receiver has the module,
+    and loads only what it needs.
+    """
+    kind: Any = type(value)
+    if (
+        not issubclass(kind, (dict, list))
+        or kind.__module__ == "__main__"
+        or not is_user_code(kind.__module__)
+    ):
+        return None
+    base: Any = next(
+        each for each in kind.__mro__ if each.__module__ in ("builtins", "collections")
+    )
+    method = "__iter__" if base is list else "items"
+    has_own_pickling = kind in copyreg.dispatch_table or any(
+        getattr(kind, name) is not getattr(base, name)
+        for name in ("__reduce__", "__reduce_ex__", "__getstate__")
+    )
+    is_lazy = getattr(kind, method, None) is not getattr(base, method, None)
+    if base not in (dict, list, OrderedDict) or has_own_pickling or not is_lazy:
+        return None
+    stored = list(getattr(base, method)(value))
+    return copyreg._reconstructor, (kind, base, stored), object.__getstate__(value)  # type: ignore[attr-defined]
 
 
 def reduce_compiled(value: Any) -> Reduced | None:

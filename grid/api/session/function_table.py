@@ -174,7 +174,7 @@ class Functions:
             # Earlier releases have run such scripts, and often rightly, so the job goes on.
             except GridError as error:
                 warn(f"tasks may miss changes to your modules, as {error}", about="module-objects")
-        if len(data) > CAPTURED_BYTES_WARN:
+        if len(data) - MODULES.spare_bytes() > CAPTURED_BYTES_WARN:
             warn(
                 f"{name} captures {format_size(len(data))}, which are sent to every worker: "
                 "pass large data through grid.put(...) and give the function the Ref as an "

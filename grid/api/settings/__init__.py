@@ -16,15 +16,30 @@ therefore sent with each function, and a worker applies them before it runs the 
 - `attributes.py` covers the script's assignments to attributes of installed modules.
 - `assignments.py` finds those assignments in the script's source code.
 - `modules.py` covers changes to the job's own modules. It works independently of `process.py`.
-- `import_hook.py` tells it when such a module is imported.
-- `module_snapshot.py` compares one of those modules with its state after the import.
-- `module_history.py` records which objects were changed in place, and before which imports.
-- `applied_changes.py` applies the changes in a worker, and `contents.py` updates one object.
-- `script_aliases.py` lets the script's functions share the objects that they import.
-- `unsent_changes.py` warns about changes to closures and other state that tasks don't get.
-- `tracked_values.py` detects changes to the large values of those modules.
-- `pristine.py` finds out whether tasks have left state in those modules.
 - `sources.py` makes workers run the same version of those modules as their caller.
 - `compiled.py` tells `modules.py` when a module in C or Cython has been imported.
 - `prototypes.py` covers the ctypes functions that the job's own modules hold.
+
+These files find the changes for `modules.py`:
+
+- `import_hook.py` tells it when one of the job's modules is imported.
+- `module_snapshot.py` compares a module with its state after the import.
+- `watched_values.py` detects changes within one value, and `reach.py` says which a call can use.
+- `object_graph.py` records a value's objects. It reads them with `contents.py` or `checksums.py`.
+- `module_history.py` records which changes had been made before each import.
+- `unsent_changes.py` warns about changes to closures and other state that tasks don't get.
+
+These files send them. Start with `updates.py`:
+
+- `updates.py` turns the changes into diffs and copies, which `diffs.py` pickles.
+- `addresses.py` gives each of a module's objects a name that is the same in every process.
+- `change_groups.py` finds the changes that must be pickled together.
+- `past_views.py` describes the modules as they were at the time of each import.
+- `update_format.py` defines what is sent, and `legacy_history.py` converts that for 0.12.0.
+
+These files apply them in a worker:
+
+- `applied_changes.py` applies and undoes the changes, and `copies.py` handles a copy.
+- `captured_objects.py` and `script_aliases.py` give the script's functions the modules' objects.
+- `pristine.py` finds out whether tasks have left state in the modules.
 """

@@ -20,6 +20,7 @@ from _blake2 import blake2b
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from enum import Enum
+from functools import cached_property
 from typing import Any, Final, TypeAlias
 
 from grid.api.call_types import SCALARS
@@ -78,17 +79,41 @@ def _is_set(node: Node) -> bool:
     return contents.native_base(node.kind) in (set, frozenset)
 
 
+@contents.cached_by_class
+def _cached_properties(kind: Any) -> set[str]:
+    members = [member for base in kind.__mro__ for member in vars(base).items()]
+    return {name for name, member in members if isinstance(member, cached_property)}
+
+
+def _without_caches(node: Node) -> contents.Contents:
+    """Return a node's contents without the numbers and strings that cached properties have stored.
+
+    Those depend on which modules have used the object so far.
+    """
+    caches = _cached_properties(node.kind)
+    if not caches or node.role is not PLAIN:
+        return node.contents
+    sections = contents.split(node.kind, node.contents)
+    attributes = {
+        name: part
+        for name, part in sections.attributes.items()
+        if name not in caches or type(part) is Node
+    }
+    return contents.join(sections._replace(attributes=attributes))
+
+
 def _combine(node: Node, describe: Callable[[Any], Any]) -> int:
     """Return a hash of a node's contents, of which `describe` gives each part's stand-in.
 
     The order of a set's members and of a mapping's keys doesn't count. Strings hash differently in
     each process, and mappings are often made from sets.
     """
-    parts = tuple(map(describe, node.contents))
+    state = _without_caches(node)
+    parts = tuple(map(describe, state))
     if _is_set(node):
         return sum(map(_hash, parts))
     if node.role is PLAIN and contents.native_base(node.kind) in contents.MAPPINGS:
-        end = len(parts) - len(contents.split(node.kind, node.contents).items)
+        end = len(parts) - len(contents.split(node.kind, state).items)
         return _hash(parts[:end]) + sum(map(_hash, contents.pairs(parts[end:])))
     return _hash(parts)
 
@@ -135,65 +160,63 @@ def _steps(node: Node) -> Iterator[tuple[Any, Node]]:
         yield ("item", _summary(part) if len(children) > 1 else None), part
 
 
-def signature_of(value: WatchedValue) -> int:
-    """Return a value's signature, and give its nodes their addresses if they have none yet."""
-    if value.signature is not None:
-        return value.signature
+def nodes_by_address(value: WatchedValue) -> dict[int, Node]:
+    """Return the nodes of a value, by the second parts of their addresses."""
+    if value.nodes_by_address is not None:
+        return value.nodes_by_address
     variable, *others = value.baseline.nodes
-    unaddressed = set(others)
-    variable.address = 0
-    # The root is identified by the variable's name alone.
-    for root in variable.children():
-        if root in unaddressed:
-            root.address = 1
-            unaddressed.remove(root)
+    unaddressed = set(others[1:])
+    # The variable's own object is identified by the variable's name alone.
+    for number, node in enumerate([variable, *others[:1]]):
+        node.address = number
     # Sets come last, because a member may also lie on a path that tells more about it.
     pending = deque(node for node in others[:1] if node.has_nodes)
     postponed: deque[Node] = deque()
-    is_ambiguous = False
     while pending or postponed:
         node = (pending or postponed).popleft()
-        counts: Counter[Any] = Counter()
+        counts: Counter[int] = Counter()
         for step, child in _steps(node):
             if child in unaddressed:
                 unaddressed.remove(child)
                 step_hash = _hash(step)
                 counts[step_hash] += 1
-                is_ambiguous |= counts[step_hash] > 1 and _is_set(node)
+                if counts[step_hash] > 1 and _is_set(node):
+                    value.signature = AMBIGUOUS
                 child.address = _hash(node.address, step_hash, counts[step_hash])
                 if child.has_nodes:
                     (postponed if _is_set(child) else pending).append(child)
+    value.nodes_by_address = {node.address: node for node in value.baseline.nodes}
+    return value.nodes_by_address
 
-    def identity(part: Any) -> Any:
-        is_own = type(part) is Node and getattr(part, "value", value) is value
-        return part.address if is_own and part.role is not DEFINITION else _child_summary(part)
 
-    signature = sum(
-        _hash(node.address, _own_summary(node), node.has_nodes and _combine(node, identity))
-        for node in value.baseline.nodes
-        if node.role is not DEFINITION
-    )
-    value.signature = AMBIGUOUS if is_ambiguous else signature % (1 << 64)
+def address_of(node: Node) -> Address:
+    """Return the address of an original."""
+    nodes_by_address(node.value)
+    return node.value.target, node.address
+
+
+def _identity(part: Any) -> Any:
+    if type(part) is Node and part.role is not DEFINITION:
+        return address_of(part)
+    return _child_summary(part)
+
+
+def signature_of(value: WatchedValue) -> int:
+    """Return a hash of the contents that the import gave a value, and of the objects it shares."""
+    nodes = nodes_by_address(value).values()
+    if value.signature is None:
+        hashes = [
+            _hash(node.address, _own_summary(node), node.has_nodes and _combine(node, _identity))
+            for node in nodes
+            if node.role is not DEFINITION
+        ]
+        value.signature = sum(hashes) % (1 << 64)
     return value.signature
 
 
 def agrees(value: WatchedValue, signature: int | None) -> bool:
     """Return True if this process's import gave a value the same contents as another process's."""
     return signature != AMBIGUOUS and signature == signature_of(value)
-
-
-def address_of(node: Node) -> Address:
-    """Return the address of an original."""
-    signature_of(node.value)
-    return node.value.target, node.address
-
-
-def nodes_by_address(value: WatchedValue) -> dict[int, Node]:
-    """Return the nodes of a value, by the second parts of their addresses."""
-    if value.nodes_by_address is None:
-        signature_of(value)
-        value.nodes_by_address = {node.address: node for node in value.baseline.nodes}
-    return value.nodes_by_address
 
 
 def hash_of_constant(constant: Any) -> int:
@@ -216,6 +239,7 @@ def constants_in(
         if value is None and ROLES[type(part)] in (CONSTANT, IMMUTABLE):
             hashes[owner, name] = hash_of_constant(part)
         elif value is not None and value.target == (owner, name):
-            if value.size <= COMPARED_BYTES_MAX and not (is_data_only and value.baseline.code):
+            is_skipped = is_data_only and value.baseline.code
+            if value.size <= COMPARED_BYTES_MAX and not is_skipped:
                 hashes[owner, name] = signature_of(value)
     return hashes

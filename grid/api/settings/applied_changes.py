@@ -8,9 +8,9 @@ updates, each with diffs and a copy (see `updates.py`). The rules are:
 - If the diff doesn't suit this worker's modules, the update's copy is used (see `copies.py`).
 - If neither can be loaded, the variables stay as they were imported, and the user is told.
 - A module's top level must see what it saw in the caller. For the time of its import, the other
-  modules are therefore switched to the caller's *view* of that time (see `past_views.py`). Switching
-  back discards what the import did to the changed values. The caller has run the same import, so its
-  values already include that effect, which must not count twice.
+  modules are therefore switched to the caller's *view* of that time (see `past_views.py`).
+  Switching back discards what the import did to the changed values. The caller has run the same
+  import, so its values already include that effect, which must not count twice.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from typing import Any, Final, TypeAlias
 from grid.api.cache_names import is_cache_name
 from grid.api.settings import addresses, contents, copies, diffs
 from grid.api.settings.addresses import Address
-from grid.api.settings.change_groups import value_at
+from grid.api.settings.change_groups import value_named
 from grid.api.settings.contents import Contents, Kept
 from grid.api.settings.diffs import Values
 from grid.api.settings.module_history import ImportLog
@@ -43,8 +43,8 @@ class _Edit:
     """One change that can be undone: to the value of a name, or to the contents of an object.
 
     `subject` is that name or object. `access` has the functions `read` and `write` for it: it is a
-    `Snapshot` for a name, and the module `contents` for an object. `target` is the variable to which
-    it belongs.
+    `Snapshot` for a name, and the module `contents` for an object. `target` is the variable to
+    which it belongs.
     """
 
     def __init__(
@@ -176,7 +176,7 @@ class AppliedChanges:
                 self._due[source] = None
         # Loading a source may import modules, and so call this method again.
         for source in list(self._due):
-            if not source.is_begun and self._is_shown(source, None) and self._load(source):
+            if not source.is_begun and self._is_shown(source) and self._load(source):
                 self._due.pop(source, None)
 
     def _load(self, source: _Source) -> bool:
@@ -254,12 +254,12 @@ class AppliedChanges:
         return not {*entry.before.shown, *past}.isdisjoint(diff.changed)
 
     def _values(self, targets: Iterable[Target]) -> list[WatchedValue]:
-        return [value for target in targets if (value := value_at(self._snapshots, target))]
+        return [value for target in targets if (value := value_named(self._snapshots, target))]
 
     def _agrees(self, targets: Iterable[Target]) -> bool:
         """Return True if the import gave this worker the caller's values for these variables."""
         return all(
-            (value := value_at(self._snapshots, target)) is not None
+            (value := value_named(self._snapshots, target)) is not None
             and addresses.agrees(value, self.history.signatures.get(target))
             for target in targets
             if self._is_imported(target)
@@ -272,7 +272,7 @@ class AppliedChanges:
 
     def _node_at(self, address: Address) -> Node | None:
         target, number = address
-        value = value_at(self._snapshots, target)
+        value = value_named(self._snapshots, target)
         node = addresses.nodes_by_address(value).get(number) if value else None
         return node if node is not None and node.get() is not GONE else None
 
@@ -370,7 +370,7 @@ class AppliedChanges:
     def _add_edit(self, edit: _Edit, keep: Any = None) -> None:
         edit.keep = keep
         self._edits.append(edit)
-        if self._is_shown(edit.source, edit.target):
+        if self._is_shown(edit.source, edit):
             edit.apply(edit.new)
 
     def _finish(self, source: _Source) -> None:
@@ -420,14 +420,14 @@ class AppliedChanges:
 
     # ---- imports ----
 
-    def _is_shown(self, source: _Source, target: Target | None) -> bool:
-        """Return True if the present view includes a source's change to a variable, or to any."""
+    def _is_shown(self, source: _Source, edit: _Edit | None = None) -> bool:
+        """Return True if the present view includes this edit of a source, or any of its edits."""
         if source.view is not None or self._view is None:
             return source.view is self._view
+        if edit and edit.target in source.changed and (edit.is_name or not source.is_undated):
+            return edit.target in self._shown
         if source.is_undated or not (source.changed or source.diff.values):
             return True
-        if target in source.changed:
-            return target in self._shown
         return not self._shown.isdisjoint(source.changed)
 
     @contextlib.contextmanager
@@ -481,7 +481,7 @@ class AppliedChanges:
         self._import, self._view = entry, view
         self._shown = set(view.shown if view else ())
         for edit in self._edits:
-            if self._is_shown(edit.source, edit.target):
+            if self._is_shown(edit.source, edit):
                 edit.apply(saved.get(edit, edit.new))
 
     def _check_constants(self, module: str) -> None:

@@ -8,9 +8,8 @@ So if a function both captures originals and reaches them through a module, it i
 time, as a diff that refers to the originals by their addresses. A worker prefers that form. Other
 functions keep their copies, because a task's change to a module's object outlasts the function.
 
-`script_aliases.py` covers the script's variables that hold a value which was assigned to a module
-after its import. Any other object stays a copy, and so does every argument. If that can change a
-result, the user is told.
+The same goes for a whole value that was assigned to a module after its import. A new part of a
+value stays a copy, and so does every argument. If that can change a result, the user is told.
 """
 
 from __future__ import annotations
@@ -36,6 +35,8 @@ LINKED: Final = "linked function"
 Linked: TypeAlias = tuple[bytes, dict[Target, int]]
 """The second pickle of a function, and the signatures of the values that it refers to."""
 _FUNCTION: Final = "", ""
+_ASSIGNED: Final = -1
+"""In an address, this number stands for the object that the caller has assigned to the variable."""
 
 
 def _with_lenders(values: Iterable[WatchedValue]) -> dict[WatchedValue, None]:
@@ -50,20 +51,31 @@ def _with_lenders(values: Iterable[WatchedValue]) -> dict[WatchedValue, None]:
 
 def link(function: Function, reach: Reach) -> Linked | None:
     """In the caller, return the entry `LINKED` for a function, or None if it needs none."""
+    sent_ids = set(map(id, reach.sent))
     captured = {node.value: None for part in reach.sent if (node := original(part))}
+    # If the function also holds a part of an assigned value, both remain parts of one copy.
+    assigned = {
+        id(value.root): value
+        for value in MODULES.assigned()
+        if id(value.root) in sent_ids
+        and not original(value.root)
+        and not _is_taken_apart(value, sent_ids)
+    }
+    captured |= dict.fromkeys(assigned.values())
     reached = _with_lenders(reach.values) if captured else {}
-    shared = [
+    linked = _with_lenders(
         value
         for value in captured
         if reach.is_unbounded or not reached.keys().isdisjoint(_with_lenders([value]))
-    ]
-    if not shared:
+    )
+    if not linked:
         return None
-    linked = _with_lenders(shared)
 
     def address_of(part: Any) -> Address | None:
-        node = original(part)
-        return shared_address(part) if node is not None and node.value in linked else None
+        if (node := original(part)) is not None:
+            return shared_address(part) if node.value in linked else None
+        value = assigned.get(id(part))
+        return (value.target, _ASSIGNED) if value is not None and value in linked else None
 
     writer = Writer(address_of, lambda part: is_new(MODULES.snapshots, part))
     try:
@@ -71,31 +83,40 @@ def link(function: Function, reach: Reach) -> Linked | None:
     # The first pickle fails too, and explains why.
     except Exception:
         return None
-    targets = {target for target, _ in writer.addresses.values()}
-    values = [value for value in linked if value.target in targets]
-    return data, {value.target: addresses.signature_of(value) for value in values}
+    signatures: dict[Target, int] = {}
+    for target, number in writer.addresses.values():
+        value = value_at(MODULES.snapshots, target)
+        if value is not None and number != _ASSIGNED:
+            signatures[target] = addresses.signature_of(value)
+        signatures.setdefault(target, addresses.AMBIGUOUS)
+    return data, signatures
+
+
+def _is_taken_apart(value: WatchedValue, sent_ids: set[int]) -> bool:
+    parts = (node.get() for node in value.baseline.watched)
+    return any(id(part) in sent_ids and part is not value.root for part in parts)
 
 
 def load(linked: Linked) -> Function | None:
     """In a worker, load the second pickle of a function. Return None if the first must be used."""
     data, signatures = linked
 
-    def original_at(address: Address) -> Any:
-        return addresses.nodes_by_address(values[address[0]])[address[1]].get()
+    def object_at(address: Address) -> Any:
+        (owner, name), number = address
+        if number == _ASSIGNED:
+            return MODULES.snapshots[owner].read(name)
+        value = MODULES.snapshots[owner].watched[name]
+        value.hold()
+        return addresses.nodes_by_address(value)[number].get()
 
-    values = {}
     # The first pickle reports whatever is wrong with the function itself.
     try:
         for target, signature in signatures.items():
             importlib.import_module(module_of(target[0]))
             value = value_at(MODULES.snapshots, target)
-            if value is None or not (
-                MODULES.is_applied(target) or addresses.agrees(value, signature)
-            ):
+            if not (MODULES.is_applied(target) or (value and addresses.agrees(value, signature))):
                 return None
-            value.hold()
-            values[target] = value
-        function: Function = diffs.load_diff(data, original_at, NotImplemented)[_FUNCTION]
+        function: Function = diffs.load_diff(data, object_at, NotImplemented)[_FUNCTION]
     except Exception:
         return None
     return function

@@ -7,13 +7,12 @@ so it also includes the unchanged values that share any of them. See `updates.py
 
 from __future__ import annotations
 
-import types
 from collections.abc import Container, Hashable, Iterator
 from typing import Final, NamedTuple
 
 from grid.api.settings import contents
 from grid.api.settings.module_snapshot import NOT_REBOUND, Change, Changes, Snapshot, graphs_of
-from grid.api.settings.object_graph import DEFINITION, GONE, OPAQUE, PLAIN, Node, original
+from grid.api.settings.object_graph import DEFINITION, GONE, OPAQUE, PLAIN, original
 from grid.api.settings.watched_values import QUICK_BYTES_MAX, Target, WatchedValue, module_of
 
 UNCHANGED_BYTES_MAX: Final = 4 << 20
@@ -56,9 +55,17 @@ class _Partition:
 
 def value_at(snapshots: dict[str, Snapshot], target: Target) -> WatchedValue | None:
     """Return the value that was first found through a variable, if there is one."""
-    snapshot = snapshots.get(target[0])
-    value = snapshot.watched.get(target[1]) if snapshot else None
+    value = value_named(snapshots, target)
     return value if value is not None and value.target == target else None
+
+
+def value_named(snapshots: dict[str, Snapshot], target: Target) -> WatchedValue | None:
+    """Return the value that the import gave a variable, even if another variable had it first.
+
+    Which variable comes first depends on the order of imports, which may differ in a worker.
+    """
+    snapshot = snapshots.get(target[0])
+    return snapshot.watched.get(target[1]) if snapshot else None
 
 
 def is_in_place(change: Change) -> bool:
@@ -87,7 +94,9 @@ def plain_values(snapshots: dict[str, Snapshot], modules: list[str]) -> Iterator
     bytes_left = UNOBSERVED_BYTES_MAX
     for value in values[:UNOBSERVED_VALUES_MAX]:
         size = _size_of(value, bytes_left)
-        if size <= bytes_left and all(node.role is PLAIN for node in value.baseline.watched):
+        # A part that can't be read, such as a lock, doesn't count.
+        opaque = [node for node in value.baseline.watched if node.role is OPAQUE]
+        if size <= bytes_left and not any(node.checksum.is_complete for node in opaque):
             bytes_left -= size
             yield value.target
 
@@ -106,12 +115,6 @@ def _size_of(value: WatchedValue, bytes_max: int) -> int:
     return size
 
 
-def _hides_objects(node: Node) -> bool:
-    if node.kind is types.FunctionType:
-        return bool(getattr(node.get(), "__closure__", None))
-    return node.role is OPAQUE
-
-
 def _sharers(value: WatchedValue) -> Iterator[tuple[WatchedValue, bool]]:
     """Yield the values that a copy of `value` should include, each with whether it must."""
     for lender in value.lenders():
@@ -122,7 +125,8 @@ def _sharers(value: WatchedValue) -> Iterator[tuple[WatchedValue, bool]]:
     for borrower in value.borrowers:
         borrowed = [node for node in borrower.baseline.borrowed if node.value is value]
         # A worker always finds a variable's own object, so a value that holds only that is safe.
-        if changed or any(node.get() is not value.root for node in borrowed):
+        is_safe = all(node.get() is value.root for node in borrowed) and not value.is_received
+        if changed or not is_safe:
             yield borrower, not replaced.isdisjoint(borrowed)
 
 
@@ -134,7 +138,7 @@ def by_new_objects(changes: Changes) -> list[Changes]:
         for node in nodes:
             if node.role in (PLAIN, OPAQUE) and (part := node.get()) is not GONE:
                 partition.join(id(part), target)
-        if any(map(_hides_objects, nodes)):
+        if any(node.role is OPAQUE for node in nodes):
             partition.join(_HIDDEN_OBJECTS, target)
     groups: dict[Hashable, Changes] = {}
     for target, change in changes.items():

@@ -11,12 +11,10 @@ release can load.
 
 from __future__ import annotations
 
-import copyreg
 import io
 import pickle
 import sys
 import types
-from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeAlias
 
@@ -140,18 +138,6 @@ class _ModulePickler(CloudPickler):
     def address_of(self, part: Any) -> Address | None:
         is_named = ROLES[type(part)] is DEFINITION and self.is_importable(part)
         return None if is_named else self.writer.address_of(part)
-
-    def reducer_override(self, obj: Any) -> Any:
-        kind: Any = type(obj)
-        if issubclass(kind, (dict, list)) and is_raw(kind):
-            # Pickle would call the container's own `items` or `__iter__`, which may load data on
-            # demand. Like a forked process, the receiver gets only what is stored.
-            base = contents.native_base(kind)
-            method = "__iter__" if base is list else "items"
-            if base in (dict, OrderedDict, list) and getattr(kind, method) != getattr(base, method):
-                stored = list(getattr(base, method)(obj))
-                return copyreg._reconstructor, (kind, base, stored), object.__getstate__(obj)  # type: ignore[attr-defined]
-        return super().reducer_override(obj)
 
     def _dynamic_function_reduce(self, func: Any) -> Any:
         """Reduce a function by value. If a module has made it, it uses that module's globals."""

@@ -16,7 +16,7 @@ This file is loaded during the import of the user's modules, so its own imports 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from grid.api.settings.module_snapshot import Changes, Snapshot, are_same, graphs_of
 from grid.api.settings.object_graph import Node, original
@@ -82,6 +82,7 @@ class ImportLog:
         self._latest = Moment({})
         self._before = self._latest
         self._position = 0
+        self._new_ids: set[int] | None = None
         self._loaded: list[str] = []
         """The modules of the import that is under way."""
         self._small_bytes_left = SMALL_BYTES_MAX
@@ -96,6 +97,13 @@ class ImportLog:
         self.positions.setdefault(module, len(self.positions))
         self._loaded.append(module)
 
+    def has_made(self, part: Any) -> bool:
+        """Return True for a new object that was put into a module before the present import."""
+        if self._new_ids is None:
+            graphs = [graph for each in self._before.changes.values() for graph in graphs_of(each)]
+            self._new_ids = {id(node.get()) for graph in graphs for node in graph.watched}
+        return id(part) in self._new_ids and original(part) is None
+
     def _mark_received(self, loaded: list[str]) -> None:
         """Mark the values of new modules that hold an object which the script has made."""
         for change in self._before.changes.values():
@@ -107,6 +115,7 @@ class ImportLog:
     def begin(self) -> None:
         """Record the script's changes, because an outermost import is about to begin."""
         self._before = self._compare(is_by_script=True, fresh=set())
+        self._new_ids = None
 
     def end(self, fresh: set[str], is_observed: bool = True) -> None:
         """Record an outermost import. The snapshots of the `fresh` modules were only just taken.

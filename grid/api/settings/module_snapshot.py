@@ -118,6 +118,7 @@ class Snapshot:
         """The attributes' values at the time when `_rebound` was computed."""
         self.classes: dict[str, Any] = {}
         """The attributes that are classes, by name."""
+        self.modules: list[types.ModuleType] = []
         self.callables: dict[str, Any] = {}
         """The attributes that may be or wrap functions with variables of their own, by name."""
         # This loop is written for speed, because a large package has tens of thousands of names.
@@ -134,6 +135,8 @@ class Snapshot:
                 self.watch(name, value)
             elif kind in _WRAPPERS:
                 self.callables[name] = value
+            elif kind is types.ModuleType:
+                self.modules.append(value)
 
     def watch(self, name: str, root: Any) -> None:
         """Make the objects in an attribute's value originals."""
@@ -204,7 +207,7 @@ class Snapshot:
         self.assigned = {
             name: self._assigned_value(name, value)
             for name, value in rebound.items()
-            if not is_constant(value)
+            if type(value) is types.FunctionType or not is_constant(value)
         }
         self._rebound = rebound
         self._compared = list(attributes.values())

@@ -52,7 +52,7 @@ from grid.api.settings.module_snapshot import (
     peek,
     take_snapshots,
 )
-from grid.api.settings.object_graph import ORIGINALS, is_constant
+from grid.api.settings.object_graph import ORIGINALS, is_constant, original
 from grid.api.settings.prototypes import PROTOTYPES
 from grid.api.settings.sources import SOURCES, is_outdated
 from grid.api.settings.unsent_changes import UnsentChanges
@@ -131,6 +131,8 @@ class Modules:
         """The modules that were imported before `grid`. Their snapshots may include changes."""
         self._has_acted = False
         """True if the script has run other statements than imports before it imported `grid`."""
+        self._received: list[Target] = []
+        """The variables of functions for which `_is_received` was true."""
         self._orphans: list[WatchedValue] = []
         """The values from before a module's reload, to which other modules still refer."""
         self._set_by_package: dict[Target, Any] = {}
@@ -247,7 +249,7 @@ class Modules:
         self._orphans = [value for value in self._orphans if value.names or value.borrowers]
         snapshots = self._by_module[name] = take_snapshots(module)
         self.snapshots |= {snapshot.owner: snapshot for snapshot in snapshots}
-        self.unsent.add(name, snapshots)
+        self.unsent.add(name, snapshots, self._is_received)
         self._log.add(name, snapshots)
         is_same = all(map(is_, snapshots[0].values.values(), values_at_end.values()))
         if is_same and len(snapshots[0].values) == len(values_at_end):
@@ -259,6 +261,27 @@ class Modules:
             and type(value) in SCALARS
             and key[:2] != "__"
         }
+
+    def _is_received(self, target: Target, value: Any) -> bool:
+        """Return True if a function's variable holds an object that the script has made.
+
+        That variable then counts as one of the module's, so that changes to the object reach it.
+        """
+        if self.applied is not None:
+            return target in self.applied.history.received
+        if not self._importing or not (
+            self._log.has_made(value) or self._is_assigned(target, value)
+        ):
+            return False
+        self._received.append(target)
+        return True
+
+    def _is_assigned(self, target: Target, value: Any) -> bool:
+        """Return True if a module's import has assigned `value` to a module that it refers to."""
+        module = self.snapshots[target[0]]
+        used = [self.snapshots.get(each.__name__) for each in module.modules]
+        rebound = [part for snapshot in used if snapshot for part in snapshot.rebound().values()]
+        return id(value) in map(id, rebound) and original(value) is None
 
     def release(self) -> None:
         """Drop all references to the script's objects, so that they can be freed when it ends."""
@@ -328,7 +351,8 @@ class Modules:
     def capture(self) -> bytes | None:
         """Return the state with all changes to the job's modules, or None if there are no changes.
 
-        Call `check_all` or `reach.check_large_values` first, because this doesn't read the large values.
+        Call `check_all` or `reach.check_large_values` first, because this doesn't read the large
+        values.
         """
         changes = self.survey()
         last = self._last
@@ -422,6 +446,14 @@ class Modules:
                 constants[name, key] = values[key]
         return constants
 
+    def spare_bytes(self) -> int:
+        """Return the size of the copies in the last `capture` that workers normally don't load."""
+        return sum(
+            len(update.copy or b"")
+            for update in self._last.updates
+            if all(diff.data not in (None, update.copy) for diff in update.diffs)
+        )
+
     def history(self) -> dict[str, Any]:
         """Return the entries `IMPORTS` and `HISTORY` of the process state, for the last `capture`.
 
@@ -443,22 +475,27 @@ class Modules:
         self._views = self._views or PastViews(self.snapshots, self._log)
         set_up = self._updates.set_up if self._updates else {}
         imports = self._views.imports(capture.all_changes, capture.undated, set_up)
+        diffs = [diff for update in capture.updates for diff in update.diffs]
+        sent = {target for diff in diffs for target in (*diff.changed, *diff.values)}
         # The objects of a package that is too large to compare differ in too many harmless ways.
         is_data_only = not self._log.is_complete
         constants = {
             module: addresses.constants_in(
-                self.snapshots, self._unchanged_in(module, capture), is_data_only
+                self.snapshots, self._unchanged_in(module, sent), is_data_only
             )
             for module in self._doubtful_modules(capture, imports)
         }
         targets = [target for update in capture.updates for target in update.copied]
-        targets += [
-            target for update in capture.updates for diff in update.diffs for target in diff.needed
-        ]
+        targets += [target for diff in diffs for target in diff.needed]
         values = [value for target in targets if (value := value_at(self.snapshots, target))]
         signatures = {value.target: addresses.signature_of(value) for value in values}
         history = History(
-            imports, signatures, constants, tuple(self._early), tuple(self._unobserved())
+            imports,
+            signatures,
+            constants,
+            tuple(self._early),
+            tuple(self._unobserved()),
+            tuple(self._received),
         )
         legacy = legacy_history.dump(capture.updates, history, self.snapshots, self._log)
         # A task that makes calls of its own passes on its caller's history too.
@@ -484,10 +521,8 @@ class Modules:
             if entry.after.doubtful or packages - {module.partition(".")[0]} or unobserved
         ]
 
-    def _unchanged_in(self, module: str, capture: _Capture) -> list[Target]:
+    def _unchanged_in(self, module: str, sent: set[Target]) -> list[Target]:
         """Return the variables of a module and its classes that a worker gets from its import."""
-        copied = {target for update in capture.updates if update.copy for target in update.copied}
-        sent = capture.all_changes.keys() | copied
         return [
             (snapshot.owner, name)
             for snapshot in self._by_module[module]

@@ -19,6 +19,7 @@ This file is loaded during the import of the user's modules, so its own imports 
 
 from __future__ import annotations
 
+import gc
 import types
 from _weakref import ref
 from collections.abc import Iterable
@@ -187,12 +188,18 @@ class Graph:
     """The nodes for some objects, and for all that those lead to without passing an original.
 
     If `variable`, the object that a module holds directly, is a library's, it is not read at all if
-    it has a part that can't be pickled, such as a connection. Each process is meant to have its own.
+    it has a part that can't be pickled, such as a connection. Each process is meant to have its
+    own.
+
+    With `enters_functions`, the search includes what a local function or a lambda has captured.
     """
 
-    __slots__ = ("borrowed", "code", "nodes", "size", "watched")
+    __slots__ = ("_enters_functions", "borrowed", "code", "nodes", "size", "watched")
 
-    def __init__(self, objects: Iterable[Any], variable: Any = None) -> None:
+    def __init__(
+        self, objects: Iterable[Any], variable: Any = None, enters_functions: bool = False
+    ) -> None:
+        self._enters_functions = enters_functions
         self.borrowed: dict[Node, None] = {}
         """The originals at which the search has stopped."""
         self.watched: list[Node] = []
@@ -254,7 +261,7 @@ class Graph:
         if node.kind is tuple:
             return part  # type: ignore[no-any-return]
         if node.role is DEFINITION:
-            return ()
+            return _captured_by(part) if self._enters_functions else ()
         if node.kind is types.MethodType:
             return (part.__self__,)
         if node.role is IMMUTABLE:
@@ -270,6 +277,16 @@ class Graph:
     def is_current(self) -> bool:
         """Return True if none of the objects has changed."""
         return all(map(Node.is_current, self.watched))
+
+
+def _captured_by(definition: Any) -> Contents:
+    """Return the defaults and the closure's values of a function that is pickled with its code."""
+    if type(definition) is not types.FunctionType:
+        return ()
+    if "<" not in definition.__qualname__ and definition.__module__ != "__main__":
+        return ()
+    cells = gc.get_referents(*definition.__closure__ or ())
+    return *cells, *(definition.__defaults__ or ()), *(definition.__kwdefaults__ or {}).values()
 
 
 def needs_node(part: Any) -> bool:

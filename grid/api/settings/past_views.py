@@ -12,7 +12,7 @@ and warns if they differ.
 from __future__ import annotations
 
 import functools
-from collections.abc import Container
+from collections.abc import Callable, Container
 from typing import Any, Final
 
 from grid.api.settings import contents
@@ -48,8 +48,8 @@ class PastViews:
     ) -> dict[str, Import]:
         """Return the value of `History.imports`.
 
-        The `undated` changes count as made before all imports. The `set_up` variables have values of
-        which each worker has its own, so their earlier values are not sent.
+        The `undated` changes count as made before all imports. The `set_up` variables have values
+        of which each worker has its own, so their earlier values are not sent.
         """
         self._set_up = set_up
         always = [target for target in present if target in undated]
@@ -139,7 +139,7 @@ class PastViews:
             return address if existed else None
 
         writer = Writer(address_of, functools.partial(is_new, self._snapshots))
-        rebuilt = _Rebuilt()
+        rebuilt = _Rebuilt(address_of)
         values = {}
         edits = []
         try:
@@ -163,7 +163,8 @@ class _Rebuilt:
     has changed since, and can't be rebuilt.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, address_of: Callable[[Any], Address | None]) -> None:
+        self._address_of = address_of
         self._objects: dict[Node, Any] = {}
 
     def bound(self, change: Change) -> Any:
@@ -193,8 +194,7 @@ class _Rebuilt:
     def _object(self, node: Node) -> Any:
         if node in self._objects:
             return self._objects[node]
-        is_original = hasattr(node, "value")
-        if is_original or node.role is DEFINITION:
+        if node.role is DEFINITION or hasattr(node, "value") or self._address_of(node.get()):
             return _alive(node)
         if node.kind in (tuple, frozenset):
             return node.kind(self._contents(node))

@@ -6,8 +6,8 @@ caller therefore says which of the script's variables are such aliases, and the 
 their copies with the modules' own objects. (The caller is the process that sends the task.)
 
 The variables are the script's globals, and the defaults of its global functions. This matters for a
-value that was assigned to the module after its import, and for callers and workers of 0.12.0.
-`captured_objects.py` covers the objects that the import has made, wherever a function holds them.
+pool, whose later functions may reach the object through the module, and for callers and workers of
+0.12.0. `captured_objects.py` covers the other cases.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ import contextlib
 import gc
 import opcode
 import types
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache, partial
 from itertools import repeat
 from operator import is_
@@ -32,7 +32,7 @@ from grid.api.pickling.module_origin import is_user_code
 from grid.api.settings import contents
 from grid.api.settings.module_snapshot import Snapshot
 from grid.api.settings.object_graph import IMMUTABLE, OPAQUE, PLAIN, ROLES, Graph, Node, is_constant
-from grid.api.settings.watched_values import QUICK_BYTES_MAX, module_of
+from grid.api.settings.watched_values import QUICK_BYTES_MAX, Target, module_of
 
 WARNINGS_MAX: Final = 3
 """A process gives only this many warnings, because one decorator can cause many."""
@@ -71,6 +71,18 @@ class _Holder:
         self._lenders = {
             node: node.value.state() for node in self._graph.borrowed if not self._is_sent(node)
         }
+
+    def share_received(
+        self, snapshot: Snapshot, is_received: Callable[[Target, Any], bool]
+    ) -> None:
+        """Have a snapshot watch each variable that `is_received`, under a name such as "f.rate"."""
+        for key in self._mutable:
+            name = f"{self.name}.{_kind_and_name(key)[1]}"
+            if name not in snapshot.watched and is_received(
+                (self.module, name), self._variables[key]
+            ):
+                snapshot.watch(name, self._variables[key])
+                self._accept(self._variables)
 
     def _is_sent(self, node: Node) -> bool:
         """Return True if changes to an original also reach this holder in a worker."""
@@ -134,8 +146,13 @@ class UnsentChanges:
         self._listed_ids: set[int] = set()
         """The ids of the objects that were examined already."""
 
-    def add(self, module: str, snapshots: list[Snapshot]) -> None:
-        """Watch the variables of a module. `snapshots` are those of the module and its classes."""
+    def add(
+        self, module: str, snapshots: list[Snapshot], is_received: Callable[[Target, Any], bool]
+    ) -> None:
+        """Watch the variables of a module. `snapshots` are those of the module and its classes.
+
+        A variable that `is_received` is added to the module's snapshot, so its changes are sent.
+        """
         # `candidates` has each object that may have such variables or lead to some, with its name.
         candidates: list[tuple[str, Any]] = []
         for snapshot in snapshots:
@@ -169,7 +186,9 @@ class UnsentChanges:
             self._listed_ids.add(id(candidate))
             if kind not in _DESCRIPTORS and (variables := _variables_of(candidate)):
                 own_name = candidate.__name__ if kind is types.FunctionType else kind.__name__
-                holders.append(_Holder(module, name or own_name, candidate, variables))
+                holder = _Holder(module, name or own_name, candidate, variables)
+                holder.share_received(snapshots[0], is_received)
+                holders.append(holder)
             # `gc.get_referents` looks inside without running the user's code.
             for part in gc.get_referents(*wrappers):
                 if callable(part):

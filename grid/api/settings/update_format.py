@@ -93,6 +93,8 @@ class History(NamedTuple):
     """The modules that the caller imported before `grid`."""
     unobserved: tuple[str, ...] = ()
     """Those that it may also have changed before that, which no comparison can find."""
+    received: tuple[Target, ...] = ()
+    """The defaults and closure variables that an import has given an object of the script's."""
 
 
 def dump_state(updates: list[Update], sources: Sources) -> bytes:

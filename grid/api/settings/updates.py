@@ -5,9 +5,9 @@ which is an object that an import left in a module. Anything may refer to those:
 closure, a default argument, the keys of a table. If a changed value arrived as a copy, its objects
 would no longer be those of the other values.
 
-The approach. A change is sent as a *diff*, with the new contents of each changed original and the new
-values of rebound names. It refers to originals by their addresses, so the worker uses its own and
-no object is duplicated. Unchanged objects don't travel, and need not even be picklable.
+The approach. A change is sent as a *diff*, with the new contents of each changed original and the
+new values of rebound names. It refers to originals by their addresses, so the worker uses its own
+and no object is duplicated. Unchanged objects don't travel, and need not even be picklable.
 
 For example, `roads.py` has `CITIES` and a `TOLL` whose keys are pairs of those cities. After
 `TOLL[paris, rome] = 3`, the diff has the new items of `TOLL`, with the address of each city.
@@ -105,13 +105,14 @@ class Updates:
         self._snapshots = snapshots
         self._touched = touched
         self._reusable: dict[tuple[Target, ...], tuple[Group, Update]] = {}
-        """The latest updates that stay valid while their groups are the same, by their variables."""
+        """The latest updates that stay valid while their groups are the same, by their variables.
+        """
         self._suspected: Changes = {}
         self.are_reusable = True
         """True if all of the latest updates are among those."""
         self.set_up: Values = {}
-        """The changed variables whose values `grid.setup` has made, so that each worker has its own.
-        Each has the stand-in that is sent for it.
+        """The changed variables whose values `grid.setup` has made, so that each worker has its
+        own. Each has the stand-in that is sent for it.
         """
 
     def forget(self) -> None:

@@ -9,9 +9,9 @@ quadratic time, although no task needs `ROWS`. The rules for a large value are t
 
 1. It is checked at each call that can reach it (see `reach.py`).
 2. It is not checked at a call that can't, and that uses no library either.
-3. A library may call code that we don't know of. At a call that uses one, the value is checked until
-   it has been found unchanged a number of times in a row. If it changes after that, the user is told
-   at the next check, or at the script's end.
+3. A library may call code that we don't know of. At a call that uses one, the value is checked
+   until it has been found unchanged a number of times in a row. If it changes after that, the user
+   is told at the next check, or at the script's end.
 4. A value above `VALUE_BYTES_MAX` is never checked, and the user is told.
 
 The rules count bytes and not seconds, so that a replay of the script makes the same decisions.
@@ -77,6 +77,7 @@ class WatchedValue:
     """`addresses.py` sets these two when they are first needed."""
     was_skipped = False
     """True if rule 3 has skipped a check since the latest one."""
+    _enters_functions = False
     _held: list[Any] | None = None
     _checks = _unchanged_checks = 0
     _seconds = 0.0
@@ -85,7 +86,7 @@ class WatchedValue:
     def __init__(self, target: Target, root: Any) -> None:
         self.target = target
         self.root = root
-        self.baseline = Graph([(root,)], root)
+        self.baseline = Graph([(root,)], root, self._enters_functions)
         """The objects as they were when this value was made. The first node is that of a tuple
         which stands for the variable.
         """
@@ -152,7 +153,9 @@ class WatchedValue:
                 return
         changed = [node for node in watched if not node.is_current()]
         objects = [node.get() for node in changed]
-        self.version = Version(changed, Graph(objects, self.root)) if changed else None
+        self.version = (
+            Version(changed, Graph(objects, self.root, enters_functions=True)) if changed else None
+        )
 
     def check(self, is_reached: bool = True, may_be_reached: bool = True) -> None:
         """Refresh a large value for a call, unless the rules above skip this check."""
@@ -207,9 +210,11 @@ class AssignedValue(WatchedValue):
     it is sent whole, and `baseline` always has its latest state.
     """
 
+    _enters_functions = True
+
     def refresh(self) -> None:
         if not self.baseline.is_current():
-            self.baseline = Graph([(self.root,)], self.root)
+            self.baseline = Graph([(self.root,)], self.root, self._enters_functions)
 
 
 def lenders_of(graph: Graph) -> dict[WatchedValue, None]:

@@ -242,10 +242,10 @@ class LedJobs:
         """Warn if a helper's results come from a release that may have computed them wrongly.
 
         That is so if the script has changed an object of one of its modules in place, and the
-        helper lacks `MODULE_OBJECTS`, the feature that repeats such changes in its workers.
+        helper lacks `MODULE_DIFFS`, the feature that repeats such changes in its workers.
         """
         helper_features = self.access.features_of(peer) if run.changes_modules else None
-        if helper_features is not None and features.MODULE_OBJECTS not in helper_features:
+        if helper_features is not None and features.MODULE_DIFFS not in helper_features:
             run.report_outdated(peer)
 
     async def _answer_feature_request(self, run: JobRun, request: wire.Need, post: Post) -> None:

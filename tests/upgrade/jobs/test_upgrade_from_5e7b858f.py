@@ -83,4 +83,4 @@ while ("0.11.0", 7) not in list(grid.map(read, range(20))):
     pass
 """
     done = machines[0].job(script)
-    assert (done.status, done.err.count("runs a release before 0.12.0")) == (0, 1), done.err
+    assert (done.status, done.err.count("runs a release before 0.13.0")) == (0, 1), done.err
