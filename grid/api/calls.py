@@ -417,7 +417,7 @@ class _Entry:
             is_self_contained = is_self_contained and type(value) in SCALARS
         # `process_state.changed` doesn't read the large values in the script's own modules, so it
         # notices an edit in place only after a check has.
-        if MODULES.large and not is_self_contained and type(function) is not Fixed:
+        if MODULES.imported.large and not is_self_contained and type(function) is not Fixed:
             self._check_large_values(function, args, kwargs)
         return captures.changed(function) or process_state.changed(self.states, is_self_contained)
 

@@ -17,9 +17,8 @@ def no_earlier_modules(monkeypatch: pytest.MonkeyPatch) -> None:
 
     Each call would otherwise take milliseconds to scan them, and would depend on earlier tests.
     """
-    for name, value in vars(Modules()).items():
-        if name != "warn":
-            monkeypatch.setattr(MODULES, name, value)
+    monkeypatch.setattr(MODULES, "imported", Modules().imported)
+    monkeypatch.setattr(MODULES, "_capture", None)
     monkeypatch.setattr("grid.api.settings.sources.SOURCES.versions", {})
 
 

@@ -254,7 +254,7 @@ def _capture_states(
     if linked := captured_objects.link(function, function_reach):
         states[captured_objects.LINKED] = linked
     captured_objects.warn_about_copies(function_reach, arguments_reach)
-    MODULES.unsent.report(is_quick=False)
+    MODULES.imported.unsent.report(is_quick=False)
     return states
 
 

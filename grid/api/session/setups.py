@@ -217,7 +217,7 @@ class Setups:
             # `setting_up` records the changed settings as this set-up's effect.
             # `repeated_by_workers` silences the warning that a changed variable won't reach the
             # workers.
-            with PROCESS.setting_up(key), MODULES.unsent.repeated_by_workers():
+            with PROCESS.setting_up(key), MODULES.imported.unsent.repeated_by_workers():
                 function()
         finally:
             self._thread.is_running = False
@@ -349,7 +349,7 @@ class _Globals:
             if variable[1] in mentioned_names
         }
         # The set-up may also change a large value without naming it, as `lib.load_model()` does.
-        self._large_states = {value: value.state() for value in MODULES.large}
+        self._large_states = {value: value.state() for value in MODULES.imported.large}
         # An assignment may leave the script's value as it was, and still differ in a worker.
         self._assigned = {
             (getattr(function, "__module__", ""), name)

@@ -23,6 +23,7 @@ therefore sent with each function, and a worker applies them before it runs the 
 These files find the changes for `modules.py`:
 
 - `import_hook.py` tells it when one of the job's modules is imported.
+- `imported_modules.py` keeps the snapshots of all modules.
 - `module_snapshot.py` compares a module with its state after the import.
 - `watched_values.py` detects changes within one value, and `reach.py` says which a call can use.
 - `object_graph.py` records a value's objects. It reads them with `contents.py` or `checksums.py`.
@@ -31,6 +32,7 @@ These files find the changes for `modules.py`:
 
 These files send them. Start with `updates.py`:
 
+- `module_capture.py` makes all that is sent about the modules.
 - `updates.py` turns the changes into diffs and copies, which `diffs.py` pickles.
 - `addresses.py` gives each of a module's objects a name that is the same in every process.
 - `change_groups.py` finds the changes that must be pickled together.

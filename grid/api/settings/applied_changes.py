@@ -59,7 +59,6 @@ class _Edit:
         self.old = old
         self.new = new
         self.is_active = False
-        self.keep: Any = None
 
     def apply(self, state: Any) -> None:
         self.is_active = True
@@ -124,6 +123,8 @@ class AppliedChanges:
         self._copied: set[int] = set()
         """The ids of the updates whose names have copies, because some originals were lacking."""
         self._edits: list[_Edit] = []
+        self._copies_alive: list[Any] = []
+        """The copies whose contents originals have taken. A finalizer could close those."""
         self._reset: dict[WatchedValue, None] = {}
         """The values in which `undo` also undoes the changes of tasks."""
         self.targets: set[Target] = set()
@@ -141,7 +142,7 @@ class AppliedChanges:
 
     @contextlib.contextmanager
     def tentatively(self) -> Iterator[None]:
-        """Apply the changes for the time of a block. Those that can't be loaded yet are left out."""
+        """Apply those changes that can be loaded already, for the time of a block."""
         self._import_depth += 1
         try:
             self.begin()
@@ -184,6 +185,8 @@ class AppliedChanges:
         source.is_begun = True
         for value in self._values(source.diff.values):
             value.hold()
+        # A pickle may fail only because it needs a class of the module that is being imported.
+        may_retry = self._import_depth > 0 and source.view is None
         errors = []
         for attempt in self._attempts(source):
             try:
@@ -192,13 +195,15 @@ class AppliedChanges:
             except Exception as error:
                 errors.append(f"{type(error).__name__}: {error}")
                 self._discard([source])
-                # The pickle may need a class of the module that is being imported.
-                if self._import_depth and source.view is None:
-                    source.is_begun = False
-                    return False
+                # A diff that doesn't suit this worker is the last resort, so it waits for a retry.
+                if may_retry and not self._agrees(source.diff.needed):
+                    break
             else:
                 self._finish(source)
                 return True
+        if may_retry:
+            source.is_begun = False
+            return False
         if source.changed and not (source.view and source.view.doubtful):
             self._warn(
                 f"tasks see {_names(source.diff.changed)} as imported, because the script's "
@@ -288,7 +293,7 @@ class AppliedChanges:
 
     def _apply_copy(self, source: _Source) -> None:
         update = source.update
-        loaded = self._load_copy(update.copy or b"", self._snapshots)
+        copy = self._load_copy(update.copy or b"", self._snapshots)
         # Loading the copy may have imported the modules that the diff was lacking.
         needed = source.diff.needed
         if source.diff.data is not None and needed and self._is_exact(source.diff):
@@ -296,7 +301,9 @@ class AppliedChanges:
                 self._apply_diff(source)
                 return
         others = [each for each in self._sources if each.update is update and each is not source]
-        absent = {id(part): at[0] for part, at, _ in loaded.origins if not self._node_at(at)}
+        # An object without an original here remains a copy. That is harmless only if its module is
+        # not imported yet, and no change refers to it. That module then keeps its own object.
+        absent = {id(part): at[0] for part, at, _ in copy.origins if not self._node_at(at)}
         unpaired = [each for each in absent.values() if self._is_imported(each) or each in needed]
         # The variables of an earlier diff are right already, and tasks may be using them.
         done = {
@@ -305,36 +312,39 @@ class AppliedChanges:
             if each.is_begun and (not unpaired or self._agrees(each.diff.values))
             for target in (*each.diff.changed, *each.diff.values)
         }
-        # A module that is imported later keeps its own objects, unless their copies are in use.
-        values = {
-            target: value
-            for target, value in loaded.values.items()
-            if (unpaired or (id(value) not in absent and target not in done))
-            and id(update) not in self._copied
-        }
-        writable = {*(update.copied or loaded.targets())} - done
+        values = copy.values
+        writable = {*(update.copied or copy.targets())} - done
         if id(update) in self._copied:
-            writable = set(source.diff.values)
+            # The names have an earlier copy, which must stay. Only the originals are left to
+            # update.
+            values, writable = {}, set(source.diff.values)
+        elif not unpaired:
+            values = {
+                target: value
+                for target, value in values.items()
+                if id(value) not in absent and target not in done
+            }
         edit = partial(self._edit, source)
-        values = copies.merge(loaded._replace(values=values), writable, self._node_at, edit)
+        values = copies.merge(copy._replace(values=values), writable, self._node_at, edit)
         source.changed |= {target for each in others for target in each.diff.changed}
+        # An earlier release doesn't say beforehand which variables it has changed.
         if not update.copied:
             source.changed |= values.keys()
             self._changed |= values.keys()
         self._bind(source, values)
         self._record([*writable, *values])
-        if unpaired:
-            self._copied.add(id(update))
         for each in others:
             targets = *each.diff.changed, *each.diff.needed
             if not each.is_begun and all(map(self._is_imported, targets)):
                 each.is_begun = True
                 self._finish(each)
-        if not update.is_whole and unpaired:
+        if unpaired:
+            self._copied.add(id(update))
+        if unpaired and not update.is_whole:
             self._warn(
                 f"in tasks, the objects in {_names(source.diff.changed)} may be copies of those in "
-                f"{_names(unpaired)}, since a worker's import doesn't give it the script's objects. "
-                "If tasks compare them by identity, use names or numbers as keys instead"
+                f"{_names(unpaired)}, since a worker's import gives it other objects than the "
+                "script has. If tasks compare them by identity, use names or numbers as keys"
             )
 
     def _edit(self, source: _Source, address: Address, state: Any, kept: Kept | None) -> None:
@@ -352,8 +362,9 @@ class AppliedChanges:
                 f"the {type(state).__name__} in {label_of(address[0])} has another form"
             )
         new = state if kept is None else contents.read_keeping(state, old, kept)
-        # A copy's finalizer could close what the original now holds, so the edit keeps it alive.
-        self._add_edit(_Edit(source, address[0], original, contents, old, new), keep=state)
+        self._add_edit(_Edit(source, address[0], original, contents, old, new))
+        if kept is not None:
+            self._copies_alive.append(state)
 
     def _bind(self, source: _Source, values: Values) -> None:
         """Assign the caller's values to names, or keep them until their modules are imported."""
@@ -367,8 +378,7 @@ class AppliedChanges:
             elif not self._is_imported(target):
                 self._unbound.setdefault(module_of(owner), []).append((source, target, value))
 
-    def _add_edit(self, edit: _Edit, keep: Any = None) -> None:
-        edit.keep = keep
+    def _add_edit(self, edit: _Edit) -> None:
         self._edits.append(edit)
         if self._is_shown(edit.source, edit):
             edit.apply(edit.new)

@@ -56,7 +56,7 @@ def link(function: Function, reach: Reach) -> Linked | None:
     # If the function also holds a part of an assigned value, both remain parts of one copy.
     assigned = {
         id(value.root): value
-        for value in MODULES.assigned()
+        for value in MODULES.imported.assigned()
         if id(value.root) in sent_ids
         and not original(value.root)
         and not _is_taken_apart(value, sent_ids)
@@ -127,7 +127,7 @@ def _is_compared_by_identity(kind: Any) -> bool:
 
 
 def _keys_in(value: WatchedValue) -> set[int]:
-    """Return the ids of the objects that are keys or members of sets in a value, or parts of such."""
+    """Return the ids of the objects in a value's keys and in the members of its sets."""
     pending: list[Any] = []
     for graph in value.graphs():
         for node in graph.nodes:

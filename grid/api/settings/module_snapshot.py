@@ -207,7 +207,7 @@ class Snapshot:
         self.assigned = {
             name: self._assigned_value(name, value)
             for name, value in rebound.items()
-            if type(value) is types.FunctionType or not is_constant(value)
+            if issubclass(type(value), types.FunctionType) or not is_constant(value)
         }
         self._rebound = rebound
         self._compared = list(attributes.values())

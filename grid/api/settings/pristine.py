@@ -67,7 +67,7 @@ def is_changed_by_tasks(target: Target) -> bool:
 
 def small_states() -> Changes:
     """Return the `Change` of each value that was small after its import, or an empty one."""
-    changes = MODULES.survey()
+    changes = MODULES.imported.survey()
     return {
         value.target: changes.get(value.target, Change())
         for snapshot in list(MODULES.snapshots.values())

@@ -62,7 +62,7 @@ class Reach:
         """True if the call may reach any value."""
         self.uses_libraries = False
         """True if it uses an installed package, and so may reach more than was found."""
-        self._assigned = {id(value.root): value for value in MODULES.assigned()}
+        self._assigned = {id(value.root): value for value in MODULES.imported.assigned()}
         """The values that were assigned to the modules' names after their imports, by id."""
         self._names = {"__getattr__"}
         self._namespaces: dict[int, dict[str, Any]] = {}
@@ -203,7 +203,7 @@ class Reach:
 
 def check_large_values(*reaches: Reach) -> None:
     """Look for changes to the large values that a call can reach."""
-    for value in MODULES.large:
+    for value in MODULES.imported.large:
         is_reached = any(reach.includes(value) for reach in reaches)
         value.check(is_reached, any(reach.uses_libraries for reach in reaches))
 

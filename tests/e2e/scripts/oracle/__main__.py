@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tests.e2e.grids import tree
 from tests.e2e.scripts.oracle.comparison import VERDICTS
-from tests.e2e.scripts.oracle.generator import generate
+from tests.e2e.scripts.oracle.generator import COPIES, generate
 from tests.e2e.scripts.oracle.programs import write
 from tests.e2e.scripts.oracle.runs import CURRENT, MODES, installed
 from tests.e2e.scripts.oracle.search import PROGRAMS_PER_JOB, WARNED_SHARE_MAX, Result, Search
@@ -38,9 +38,13 @@ def parse_arguments() -> argparse.Namespace:
     add("--verbose", action="store_true", help="explain every program that isn't plainly right")
     add("--shrink", action="store_true", help="shorten and print the programs that are explained")
     add("--without", nargs="+", default=[], metavar="KIND", help="drop these kinds of call")
+    add("--with-copies", action="store_true", help="test the identity of arguments and results")
     add("--per-job", type=int, default=PROGRAMS_PER_JOB, metavar="N", help="programs in one job")
     add("--parallel", type=int, default=2, metavar="N", help="run N jobs at once")
-    return parser.parse_args()
+    arguments = parser.parse_args()
+    if not arguments.with_copies:
+        arguments.without += COPIES
+    return arguments
 
 
 def check(arguments: argparse.Namespace, search: Search) -> tuple[str, bool]:

@@ -35,6 +35,11 @@ READ_ONLY_EVERY = 5
 that sent nothing would get such a script right, so it shows the harm that sending can do.
 """
 
+COPIES = "identity of an argument", "identity of a result"
+"""These kinds of call test whether an argument or a result `is` a module's object. Those are
+copies, as in any process pool, so they are left out unless the command is given `--with-copies`.
+"""
+
 VIEWS = {
     "attribute": "def <f>(i):\n    return <read>(<T>, i)",
     "from import": "<borrow>\n\ndef <f>(i):\n    return <read>(<V>, i)",

@@ -7,7 +7,7 @@ import zlib
 
 import pytest
 
-from tests.e2e.scripts.oracle.generator import generate
+from tests.e2e.scripts.oracle.generator import COPIES, generate
 from tests.e2e.scripts.oracle.runs import CURRENT, MODES, installed, run_serially
 from tests.e2e.scripts.oracle.search import WARNED_SHARE_MAX, Search
 
@@ -52,7 +52,7 @@ def test_both_peers_run_tasks_of_a_program() -> None:
 @pytest.mark.parametrize("mode", MODES)
 def test_random_scripts_mean_the_same_as_in_a_serial_run(mode: str) -> None:
     right, warned = [], []
-    programs = [generate(seed) for seed in SEEDS]
+    programs = [generate(seed).without(COPIES) for seed in SEEDS]
     with (
         installed(CURRENT) as installation,
         contextlib.closing(Search(installation, mode).check(programs)) as results,
