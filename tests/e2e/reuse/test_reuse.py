@@ -353,3 +353,29 @@ for config.OPTIONS["n"] in (2, 3):
     home.job(script)
     done = home.job(script, *AGAIN)
     assert (done.out, summary(done)) == ("2\n3\n", "2 of 2")
+
+
+@pytest.mark.parametrize(
+    "change",
+    ["config.rate = {}", "config.OPTIONS['n'] = {}", "config.ROWS[-1].n = {}"],
+    ids=["rebound", "small", "large"],
+)
+def test_another_change_to_a_module_is_not_reused(grid: Grid, change: str) -> None:
+    home = grid.found()
+    module = """
+class Row:
+    n = 0
+rate, OPTIONS, ROWS = 0, {"n": 0}, [Row() for _ in range(2_000)]
+def read(): return rate + OPTIONS["n"] + ROWS[-1].n
+"""
+    home.script(module, "config.py")
+    # The number comes from an argument, so that the code is the same in each job.
+    script = f"""
+import sys, grid, config
+{change.format("int(sys.argv[1])")}
+print(grid.submit(config.read).result())
+"""
+    runs(home.job(script, arguments=["2"]), "2\n")
+    same = home.job(script, *AGAIN, arguments=["2"])
+    assert (same.out, summary(same)) == ("2\n", "1 of 1")
+    runs(home.job(script, *AGAIN, arguments=["3"]), "3\n")

@@ -95,3 +95,41 @@ with multiprocessing.get_context("fork").Pool(2) as pool:
     until(lambda: gate.seen(*(machine.id for machine in pair)), "each machine runs a call")
     gate.open()
     runs(submitter("result", job), "1330\n")
+
+
+CONFIG = """
+rate = 1
+TABLE = {"n": 1}
+def look_up(table=TABLE):
+    return table["n"]
+"""
+CHANGES = f"""{GATE}
+import grid, config
+config.rate = 2
+import model
+config.rate = 3
+config.TABLE["n"] = 7
+def read(_):
+    gate()
+    return config.rate, config.look_up(), model.STEP
+print(set(grid.map(read, range(20))))
+"""
+"""A serial run prints {(3, 7, 20)}, because `model` computes `STEP` while the rate is 2."""
+
+
+def run_on_both(machines, gate, script):
+    """Run a script whose tasks wait until each machine has one, and return its logs."""
+    submitter = machines[0]
+    submitter.script(CONFIG, "config.py")
+    submitter.script("import config\nSTEP = 10 * config.rate", "model.py")
+    job = queue(submitter, *gate.options, "--script-on", "here", submitter.script(script))
+    until(lambda: gate.seen(*(machine.id for machine in machines)), "each machine runs a task")
+    gate.open()
+    return submitter("logs", "-f", job)
+
+
+def test_tasks_of_both_releases_see_the_modules_of_a_serial_run(pair, gate):
+    done = run_on_both(pair, gate, CHANGES)
+    runs(done, "{(3, 7, 20)}\n")
+    is_helper_old = pair[1].python is not None
+    assert done.err.count("runs a release before 0.13.0") == int(is_helper_old), done.err
