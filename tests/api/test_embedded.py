@@ -39,10 +39,13 @@ def run(folder: Path, text: str, *args: str) -> subprocess.CompletedProcess[str]
 
 
 def test_globals_of_a_package_installed_with_target_are_not_pickled(tmp_path: Path) -> None:
-    """Pickling some of torch's globals would crash the process."""
+    """Pickling some of torch's globals would crash the process.
+
+    Of the user's own objects, only those with a base class in C are compared by their pickles.
+    """
     for name in ("library", "own"):
         (tmp_path / f"{name}.py").write_text(
-            "class Thing:\n    def __reduce__(self): print(__name__)\nthing = Thing()"
+            "class Thing(Exception):\n    def __reduce__(self): print(__name__)\nthing = Thing()"
         )
     (tmp_path / "library-1.dist-info").mkdir()
     (tmp_path / "library-1.dist-info/RECORD").write_text("library.py,,\n")

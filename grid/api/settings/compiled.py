@@ -12,6 +12,7 @@ import sys
 import types
 from collections.abc import Callable, Sequence
 from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, ModuleSpec, PathFinder
+from itertools import pairwise
 
 from grid.api.pickling.module_origin import is_installed, is_own
 
@@ -40,9 +41,10 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
             spec = PathFinder.find_spec(name, path, target)
             if spec and type(spec.loader) is ExtensionFileLoader and is_own(spec.origin):
                 spec.loader = Loader(name, str(spec.origin))
-            # Python's own finder comes next, and would only find the same again.
-            is_next = sys.meta_path[sys.meta_path.index(Finder) + 1 :][:1] == [PathFinder]
-            return spec if is_next or (spec and type(spec.loader) is Loader) else None
+                return spec
+            # Within a package, Python's own finder would only repeat this search if it comes next.
+            is_next = (Finder, PathFinder) in pairwise(sys.meta_path)
+            return spec if path is not None and is_next else None
 
     if PathFinder in sys.meta_path:
         sys.meta_path.insert(sys.meta_path.index(PathFinder), Finder)

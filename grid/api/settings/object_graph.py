@@ -9,7 +9,8 @@ The program must not be able to tell that it is watched:
 
 - Containers and the user's own objects are read directly (see `contents.py`), so none of their
   methods run. Only a library's object is pickled (see `checksums.py`).
-- A node refers to its object weakly where Python allows that, so the object is finalized as usual.
+- A node refers to its object weakly where Python allows that, so an object that the script
+  removes from a value is finalized as usual. Only a variable's own object is kept until the end.
 
 The search stops at objects that have a node already, so recording all values takes linear time
 however many objects they share.

@@ -130,7 +130,10 @@ def pickles_in(state: bytes | None, history: bytes | None) -> list[bytes | None]
 
     `history` is a pickle of a `History`.
     """
-    updates, sources = (load_state(state) if state else None) or ([], {})
+    loaded = load_state(state) if state else ([], {})
+    if loaded is None:
+        return [state]
+    updates, sources = loaded
     imports: dict[str, Import] = pickle.loads(history).imports if history else {}
     views = {id(view): view for each in imports.values() for view in (each.before, each.after)}
     diffs = [diff for update in updates for diff in update.diffs]
