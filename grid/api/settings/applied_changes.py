@@ -236,7 +236,17 @@ class AppliedChanges:
         if source.is_undated:
             self._warn_of_early_changes(diff.values)
         if has_diff and not is_exact:
-            yield self._apply_diff
+            yield self._apply_unsuited_diff
+
+    def _apply_unsuited_diff(self, source: _Source) -> None:
+        self._apply_diff(source)
+        differing = [target for target in source.diff.needed if not self._agrees([target])]
+        if differing and source.changed and source.view is None and not source.is_undated:
+            self._warn(
+                f"tasks may see another {_names(source.diff.changed)} than the script, because "
+                f"a worker's import gives {_names(differing)} other contents, and no copy can "
+                "take its place. If that matters, assign it in a function passed to grid.setup"
+            )
 
     def _is_exact(self, diff: Diff) -> bool:
         """Return True if a diff will give this worker the caller's values."""
@@ -341,10 +351,11 @@ class AppliedChanges:
         if unpaired:
             self._copied.add(id(update))
         if unpaired and not update.is_whole:
+            subject = _names(source.diff.changed or source.diff.values)
             self._warn(
-                f"in tasks, the objects in {_names(source.diff.changed)} may be copies of those in "
-                f"{_names(unpaired)}, since a worker's import gives it other objects than the "
-                "script has. If tasks compare them by identity, use names or numbers as keys"
+                f"in tasks, the objects in {subject} may be copies of those in {_names(unpaired)}, "
+                "since a worker's import gives it other objects than the script has. If tasks "
+                "compare them by identity, use names or numbers as keys"
             )
 
     def _edit(self, source: _Source, address: Address, state: Any, kept: Kept | None) -> None:
@@ -436,7 +447,12 @@ class AppliedChanges:
             return source.view is self._view
         if edit and edit.target in source.changed and (edit.is_name or not source.is_undated):
             return edit.target in self._shown
-        if source.is_undated or not (source.changed or source.diff.values):
+        if source.is_undated:
+            # A change that went unnoticed may have come after the import of an early module.
+            is_early = self._import is not None and self._import.module in self.history.early
+            is_noticed = edit.target in source.diff.reset if edit else bool(source.diff.reset)
+            return is_noticed or not is_early
+        if not (source.changed or source.diff.values):
             return True
         return not self._shown.isdisjoint(source.changed)
 

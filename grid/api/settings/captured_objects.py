@@ -27,7 +27,7 @@ from grid.api.settings.diffs import Writer
 from grid.api.settings.modules import MODULES
 from grid.api.settings.object_graph import GONE, PLAIN, ROLES, Node, original
 from grid.api.settings.reach import Reach
-from grid.api.settings.updates import is_new, shared_address
+from grid.api.settings.updates import shared_address
 from grid.api.settings.watched_values import Target, WatchedValue, label_of, module_of
 
 LINKED: Final = "linked function"
@@ -77,7 +77,7 @@ def link(function: Function, reach: Reach) -> Linked | None:
         value = assigned.get(id(part))
         return (value.target, _ASSIGNED) if value is not None and value in linked else None
 
-    writer = Writer(address_of, lambda part: is_new(MODULES.snapshots, part))
+    writer = Writer(address_of, MODULES.snapshots)
     try:
         data = writer.diff({_FUNCTION: function}, [])
     # The first pickle fails too, and explains why.

@@ -157,13 +157,19 @@ def lenders_to(change: Change) -> dict[WatchedValue, None]:
 
 
 def divide(
-    snapshots: dict[str, Snapshot], changes: Changes, excluded: Container[Target]
+    snapshots: dict[str, Snapshot],
+    changes: Changes,
+    required: Container[Target],
+    excluded: Container[Target],
 ) -> list[Group]:
-    """Return the groups for `changes`. None of them includes the values of `excluded` variables."""
+    """Return the groups for `changes`.
+
+    They include the imported values of the `required` variables, and never those of the `excluded`.
+    """
     # 1. Find the values that the changes use. Each entry is (its user, the value, is it required).
     pending: list[tuple[Hashable, WatchedValue, bool]] = []
     for target, change in changes.items():
-        if is_in_place(change) and (value := value_at(snapshots, target)):
+        if (is_in_place(change) or target in required) and (value := value_at(snapshots, target)):
             pending.append((target, value, True))
         pending += [(target, lender, False) for lender in lenders_to(change)]
     # 2. Join the changes and the values that share anything. `pending` grows during the loop.

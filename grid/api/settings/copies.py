@@ -22,7 +22,6 @@ from grid.api.settings.contents import Kept
 from grid.api.settings.diffs import Edit, Origin, Values, Writer
 from grid.api.settings.module_snapshot import Snapshot
 from grid.api.settings.object_graph import DEFINITION, OPAQUE, Node, checksum_of
-from grid.api.settings.updates import is_new
 from grid.api.settings.watched_values import Target
 
 
@@ -70,7 +69,10 @@ def merge(
         node = node_at(address)
         if node is None:
             continue
-        if node.role is DEFINITION or (node.role is OPAQUE and _is_equal(node, part)):
+        if node.role is DEFINITION:
+            if node.get().__qualname__ == part.__qualname__:
+                paired[id(part)] = address
+        elif node.role is OPAQUE and _is_equal(node, part):
             paired[id(part)] = address
         elif contents.fits(node.get(), part):
             paired[id(part)] = address
@@ -90,6 +92,6 @@ def merge(
             edit(each.address, state, None)
         else:
             nested.append(each)
-    writer = Writer(lambda part: paired.get(id(part)), lambda part: is_new(copy.snapshots, part))
+    writer = Writer(lambda part: paired.get(id(part)), copy.snapshots)
     data = writer.diff(copy.values, nested)
     return diffs.load_diff(data, lambda address: node_at(address).get(), edit)  # type: ignore[union-attr]

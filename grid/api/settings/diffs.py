@@ -21,12 +21,13 @@ from typing import Any, NamedTuple, TypeAlias
 from cloudpickle import cloudpickle
 
 from grid.api.call_types import Reduced
-from grid.api.pickling import function_state
+from grid.api.pickling import function_state, reducers
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 from grid.api.settings import contents
 from grid.api.settings.addresses import Address
 from grid.api.settings.contents import Contents, Kept
+from grid.api.settings.module_snapshot import Snapshot
 from grid.api.settings.object_graph import DEFINITION, ORIGINALS, PLAIN, ROLES
 from grid.api.settings.watched_values import Target
 
@@ -73,16 +74,15 @@ def is_raw(kind: Any) -> bool:
 class Writer:
     """Makes diffs and copies.
 
-    `address_of` returns the address of an object that the receiver has too, or None. `is_new` is
-    true for a function or class that has got its name since its module's import, so that the
-    receiver can't find it under that name.
+    `address_of` returns the address of an object that the receiver has too, or None. `snapshots`
+    are those of this process, by owner.
     """
 
     def __init__(
-        self, address_of: Callable[[Any], Address | None], is_new: Callable[[Any], bool]
+        self, address_of: Callable[[Any], Address | None], snapshots: dict[str, Snapshot]
     ) -> None:
         self.address_of = address_of
-        self.is_new = is_new
+        self._snapshots = snapshots
         self.addresses: dict[int, Address] = {}
         """The addresses in the latest diff, by the ids of their objects."""
         self.origins: list[Origin] = []
@@ -90,6 +90,16 @@ class Writer:
         self.has_code = False
         """True once a function or class was pickled by value, with state that we don't watch."""
         self._pickler: _ModulePickler
+
+    def is_rebound(self, module: str, dotted_name: str) -> bool:
+        """Return True if a name has got its object since the import, so a receiver lacks it."""
+        owner = module
+        for name in dotted_name.split("."):
+            snapshot = self._snapshots.get(owner)
+            if snapshot is not None and snapshot.read(name) is not snapshot.original(name):
+                return True
+            owner = f"{owner}:{name}"
+        return False
 
     def diff(self, values: Values, edits: list[Edit]) -> bytes:
         """Return a diff. This raises whatever pickling raises."""
@@ -133,7 +143,14 @@ class _ModulePickler(CloudPickler):
     writer: Writer
 
     def is_importable(self, definition: Any) -> bool:
-        return super().is_importable(definition) and not self.writer.is_new(definition)
+        name = getattr(definition, "__module__", ""), getattr(definition, "__qualname__", "")
+        return super().is_importable(definition) and not self.writer.is_rebound(*name)
+
+    def _reduce_named(self, obj: Any) -> Any:
+        reduced = super()._reduce_named(obj)
+        # An object without state is pickled as a module's name for it, like a sentinel.
+        is_by_name = type(reduced) is tuple and reduced[0] is reducers._find_constant
+        return NotImplemented if is_by_name and self.writer.is_rebound(*reduced[1]) else reduced
 
     def address_of(self, part: Any) -> Address | None:
         is_named = ROLES[type(part)] is DEFINITION and self.is_importable(part)

@@ -111,6 +111,8 @@ class ImportLog:
                 owned = original(node.get())
                 if owned is not None and module_of(owned.value.target[0]) in loaded:
                     owned.value.is_received = True
+                    # Later imports need a view of their own, which refers to the new original.
+                    self._latest = Moment({}, compared=frozenset())
 
     def begin(self) -> None:
         """Record the script's changes, because an outermost import is about to begin."""

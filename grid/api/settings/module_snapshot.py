@@ -16,6 +16,7 @@ from operator import is_
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.call_types import SCALARS
+from grid.api.pickling.module_origin import is_user_code
 from grid.api.settings.object_graph import (
     CONSTANT,
     DEFINITION,
@@ -260,4 +261,25 @@ def take_snapshots(module: types.ModuleType) -> list[Snapshot]:
             # Pickle can't find such a class by its name, but it can be found as an original.
             if not prefix and ((is_local and not is_named) or "<" in kind.__qualname__):
                 snapshot.watch(name, kind)
+        for kind in _anonymous_classes(snapshot, module):
+            owner = f"{module.__name__}:{kind.__qualname__}"
+            if all(each.holder is not kind for each in snapshots):
+                namesakes = sum(each.owner.partition("#")[0] == owner for each in snapshots)
+                snapshots.append(Snapshot(f"{owner}#{namesakes}" if namesakes else owner, kind))
     return snapshots
+
+
+def _anonymous_classes(snapshot: Snapshot, module: types.ModuleType) -> list[type]:
+    """Return the user's classes that were first found inside a snapshot's values, and that have no
+    name in a module. A function has made them during the import.
+    """
+    return [
+        kind
+        for value in snapshot.own
+        for kind in value.baseline.code.values()
+        if issubclass(type(kind), type)
+        and kind.__name__ not in vars(sys.modules.get(kind.__module__, module))
+        and ("<" in kind.__qualname__ or "." not in kind.__qualname__)
+        and is_user_code(kind.__module__)
+        and getattr(original(kind), "value", None) is value
+    ]

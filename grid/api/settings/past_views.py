@@ -11,7 +11,6 @@ and warns if they differ.
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Container
 from typing import Any, Final
 
@@ -23,7 +22,7 @@ from grid.api.settings.module_history import ImportLog, LoggedImport, Moment, is
 from grid.api.settings.module_snapshot import NOT_REBOUND, Change, Changes, Snapshot
 from grid.api.settings.object_graph import DEFINITION, GONE, Graph, Node
 from grid.api.settings.update_format import Diff, Import, View
-from grid.api.settings.updates import edit_of, is_new, shared_address
+from grid.api.settings.updates import edit_of, shared_address
 from grid.api.settings.watched_values import Target, module_of
 
 PAST_DIFFS_MAX: Final = 64
@@ -138,7 +137,7 @@ class PastViews:
             existed = address and self._log.positions[module_of(address[0][0])] < position
             return address if existed else None
 
-        writer = Writer(address_of, functools.partial(is_new, self._snapshots))
+        writer = Writer(address_of, self._snapshots)
         rebuilt = _Rebuilt(address_of)
         values = {}
         edits = []

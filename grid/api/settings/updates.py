@@ -52,17 +52,6 @@ DOUBLED_BYTES_MAX: Final = 256 << 10
 """Beside a copy above this size, the diffs are left out if they would merely repeat most of it."""
 
 
-def is_new(snapshots: dict[str, Snapshot], definition: Any) -> bool:
-    """Return True if a function or class has got its name since its module's import."""
-    owner = getattr(definition, "__module__", "")
-    for name in getattr(definition, "__qualname__", "").split("."):
-        snapshot = snapshots.get(owner)
-        if snapshot is not None and snapshot.read(name) is not snapshot.original(name):
-            return True
-        owner = f"{owner}:{name}"
-    return False
-
-
 @functools.lru_cache(1)
 def _held_by_libraries(_modules: int, _originals: int) -> set[int]:
     """Return the ids of the originals that are also globals of libraries, such as `sys.path`.
@@ -107,7 +96,8 @@ class Updates:
         self._reusable: dict[tuple[Target, ...], tuple[Group, Update]] = {}
         """The latest updates that stay valid while their groups are the same, by their variables.
         """
-        self._suspected: Changes = {}
+        self._suspected: dict[Target, None] = {}
+        """The variables whose imported values are sent only because they are unobserved."""
         self.are_reusable = True
         """True if all of the latest updates are among those."""
         self.set_up: Values = {}
@@ -136,8 +126,12 @@ class Updates:
         neighbours = change_groups.small_neighbours(self._snapshots, changes)
         to_send = dict.fromkeys(neighbours, Change()) | changes
         suspected = change_groups.plain_values(self._snapshots, unobserved) if unobserved else ()
-        self._suspected = {target: Change() for target in suspected if target not in to_send}
-        to_send |= self._suspected
+        self._suspected = {
+            target: None
+            for target in suspected
+            if target not in to_send or not is_in_place(to_send[target])
+        }
+        to_send = dict.fromkeys(self._suspected, Change()) | to_send
         earlier, self._reusable = self._reusable, {}
         for group in self._divide(to_send, set(self.set_up)):
             known_group, update = earlier.get(_key_of(group), (None, None))
@@ -151,10 +145,10 @@ class Updates:
 
     def _divide(self, changes: Changes, excluded: set[Target]) -> list[Group]:
         others = {target: change for target, change in changes.items() if target not in excluded}
-        return change_groups.divide(self._snapshots, others, excluded)
+        return change_groups.divide(self._snapshots, others, self._suspected, excluded)
 
     def _writer(self) -> Writer:
-        return Writer(shared_address, functools.partial(is_new, self._snapshots))
+        return Writer(shared_address, self._snapshots)
 
     def _pickle_what_can_be(self, group: Group, excluded: set[Target]) -> list[Update]:
         """Return a group's update, or the updates for those of its changes that can be pickled."""
@@ -227,7 +221,11 @@ class Updates:
             for target, change in changes.items()
             if not change.is_same(Change()) or target in self._touched
         ]
-        values = [target for target, change in changes.items() if is_in_place(change)]
+        values = [
+            target
+            for target, change in changes.items()
+            if is_in_place(change) or target in self._suspected
+        ]
         reset = [target for target in values if target not in self._suspected]
         lenders = [value.target for change in changes.values() for value in lenders_to(change)]
         return Diff(
