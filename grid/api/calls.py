@@ -425,12 +425,12 @@ class _Entry:
         # Most scripts have no modules of their own, and should not wait for this import.
         from grid.api.settings.reach import Reach, check_large_values
 
-        self.reach = self.reach or Reach([function], is_function=True).without_objects()
+        self.reach = self.reach or Reach([function]).without_objects()
         arguments = [*args, *kwargs.values()]
         if SCALARS.issuperset(map(type, arguments)):
             check_large_values(self.reach)
         else:
-            check_large_values(self.reach, Reach(arguments))
+            check_large_values(self.reach, Reach(arguments, self.reach))
 
 
 class OpenFunctions:

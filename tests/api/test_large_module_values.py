@@ -137,8 +137,9 @@ def test_value_that_the_task_cannot_reach_is_not_read_at_each_call(tmp_path, fun
         ("import lib as own; return own.USED[0]", "0"),
         ("from lib import USED; return USED[0]", "0"),
         ("return argument.first()", "lib.Reader()"),
+        ("return argument.USED[0]", "lib"),
     ],
-    ids=["name", "function", "getattr", "import", "from-import", "method"],
+    ids=["name", "function", "getattr", "import", "from-import", "method", "module-as-argument"],
 )
 def test_value_that_the_task_can_reach_stays_checked(tmp_path, body, argument):
     script = f"""

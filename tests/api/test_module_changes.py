@@ -752,3 +752,68 @@ def test_value_that_tasks_compute_from_a_later_value_gets_a_warning(tmp_path, va
     (tmp_path / "both.py").write_text("import config, model\nconfig.OPTIONS['n'] = 7")
     script = "import grid, config, both, model\ngrid.submit(lambda: model.STEP).result()"
     assert "model.STEP has one value in the script" in run(tmp_path, script).stderr
+
+
+def test_class_that_only_a_value_holds_gets_its_new_attributes(tmp_path):
+    library = """
+        def make(factor): return type("Shape", (), {"factor": factor})
+        SHAPES = [make(1)(), make(2)()]
+        def read(): return [shape.factor for shape in SHAPES]
+        """
+    script = (
+        "import grid, lib\ntype(lib.SHAPES[1]).factor = 7\nprint(grid.submit(lib.read).result())"
+    )
+    assert output(tmp_path, script, lib=library) == "[1, 7]\n"
+
+
+def test_new_object_without_state_is_not_taken_for_the_imported_one(tmp_path):
+    library = "class Box: pass\nBOX = Box()\ndef read(old=BOX): return vars(BOX), vars(old)"
+    script = """
+        import grid, lib
+        lib.BOX.n = 1
+        lib.BOX = lib.Box()
+        print(grid.submit(lib.read).result())
+        """
+    assert output(tmp_path, script, lib=library) == "({}, {'n': 1})\n"
+
+
+def test_default_that_has_received_an_object_of_the_script_sees_its_changes(tmp_path):
+    script = """
+        import grid, config
+        config.OPTIONS = {"n": 1}
+        import model
+        for config.OPTIONS["n"] in (2, 3):
+            print(*set(grid.map(model.read, range(4))), end="")
+        """
+    model = "import config\ndef read(_, options=config.OPTIONS): return options['n']"
+    assert output(tmp_path, script, config="", model=model) == "23"
+
+
+def test_change_by_a_module_from_before_grid_reaches_tasks_that_do_not_import_it(tmp_path):
+    script = "import config, plugin, grid\nprint(grid.submit(config.read).result())"
+    config = "NAMES = []\ndef read(): return NAMES"
+    plugin = "import config\nconfig.NAMES.append('plugin')"
+    assert output(tmp_path, script, config=config, plugin=plugin) == "['plugin']\n"
+
+
+ROADS = """
+class City: pass
+CITIES = {name: City() for name in "ab"}
+TOLL = {CITIES["a"]: 10}
+def toll(city): return TOLL.get(city, 1)
+"""
+
+
+def test_object_that_the_script_holds_is_found_in_a_table_of_its_module(tmp_path):
+    script = """
+        import grid, roads
+        route = list(roads.CITIES.values())
+        print(list(grid.map(lambda n: roads.toll(route[n]), range(2))))
+        """
+    assert output(tmp_path, script, roads=ROADS) == "[10, 1]\n"
+
+
+def test_argument_that_is_a_key_by_identity_gets_a_warning(tmp_path):
+    (tmp_path / "roads.py").write_text(ROADS)
+    script = "import grid, roads\nlist(grid.map(roads.toll, roads.CITIES.values()))"
+    assert "a copy of a City that is in roads.TOLL" in run(tmp_path, script).stderr

@@ -242,8 +242,8 @@ def _capture_states(
     from grid.api.settings import captured_objects, script_aliases
     from grid.api.settings.reach import Reach, check_large_values
 
-    function_reach = Reach([function], is_function=True)
-    arguments_reach = Reach(given)
+    function_reach = Reach([function])
+    arguments_reach = Reach(given, function_reach)
     check_large_values(function_reach, arguments_reach)
     states = {**process_state.capture(), **MODULES.history()}
     # After `from config import OPTIONS`, a pool's tasks share `OPTIONS` with the module, as in a

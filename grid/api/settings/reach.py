@@ -31,13 +31,8 @@ OBJECTS_MAX: Final = 5_000
 """A search that meets more objects ends, and the call then counts as reaching everything."""
 CODES_MAX: Final = 1_024
 """The number of code objects whose operands are remembered."""
-_ANY_ATTRIBUTE: Final = LOOKUPS | {
-    "getattr",
-    "attrgetter",
-    "methodcaller",
-    "getmembers",
-    "__dict__",
-}
+_GETTERS: Final = "getattr", "attrgetter", "methodcaller", "getmembers", "__dict__"
+_ANY_ATTRIBUTE: Final = LOOKUPS.union(_GETTERS)
 """Code with one of these names can use any global of the modules that it has."""
 _ANY_MODULE: Final = frozenset({"import_module", "__import__", "modules", "pickle", SUBCLASSES})
 """Code with one of these names can use any module."""
@@ -50,14 +45,20 @@ for a value that we don't have.
 
 
 class Reach:
-    """The objects that a call can use, starting from its function or from its arguments."""
+    """The objects that a call can use.
 
-    def __init__(self, roots: Iterable[Any], is_function: bool = False) -> None:
+    The `roots` are its function, or else its arguments. In that case, `function` is the function's
+    reach, because the code of either may use a module that only the other holds.
+    """
+
+    def __init__(self, roots: Iterable[Any], function: Reach | None = None) -> None:
         self.sent: list[Any] = []
         """The data that is pickled with the call, and not found through a module. For a function,
         this omits the insides of the modules' values, for which workers usually use their own.
         """
-        self._is_function = is_function
+        self._function = function
+        self._captured: set[WatchedValue] = set()
+        """The values of which the function holds a part."""
         self.is_unbounded = False
         """True if the call may reach any value."""
         self.uses_libraries = False
@@ -70,6 +71,8 @@ class Reach:
         self._in_modules: list[Any] = []
         """The functions and classes that a worker finds in its modules."""
         self._values: dict[WatchedValue, None] = {}
+        self._named_ids: set[int] = set()
+        """The ids of the modules' globals that the code names."""
         self._seen: dict[int, Any] = {}
         self._search(list(roots), is_sent=True)
 
@@ -77,6 +80,12 @@ class Reach:
     def values(self) -> dict[WatchedValue, None]:
         """The values that the call can reach through the modules."""
         self._seen = {}
+        function = self._function
+        if function is not None and (self._in_modules or self._namespaces or len(self._names) > 1):
+            self._values |= function.values
+            self._names |= function._names
+            self._namespaces |= function._namespaces
+            self._seen = dict.fromkeys(function._named_ids)
         pending = self._in_modules
         while len(self._seen) <= OBJECTS_MAX:
             self._search(pending, is_sent=False)
@@ -88,13 +97,14 @@ class Reach:
                 if name in self._names or (has_any_name and name[:2] != "__")
             ]
             pending = [part for part in _without_scalars(named) if id(part) not in self._seen]
+            self._named_ids.update(map(id, pending))
             if not pending:
                 break
         return self._values
 
     def includes(self, value: WatchedValue) -> bool:
         """Return True if the call can reach a value."""
-        return value in self.values or self.is_unbounded
+        return value in self.values or value in self._captured or self.is_unbounded
 
     def without_objects(self) -> Reach:
         """Finish the search, and drop its references to the script's objects. Return `self`."""
@@ -116,7 +126,8 @@ class Reach:
                 pending += _without_scalars(self._inside_code(part, is_sent))
             elif is_sent:
                 self.sent.append(part)
-                value = self._value_of(part) if self._is_function else None
+                value = self._value_of(part) if self._function is None else None
+                self._captured.update([value] if value else [])
                 inside = self._inside_data(part) if value is None else _leads_from(value)
                 pending += _without_scalars(inside)
             else:
@@ -192,6 +203,8 @@ class Reach:
         if name in sys.modules:
             for package in sys.modules.keys() & {name.partition(".")[0], name}:
                 self._inside_code(sys.modules[package], is_sent=False)
+            # `from package import module` may load code that the script has not imported.
+            self.is_unbounded |= is_user_code(name) and "__path__" in vars(sys.modules[name])
         elif name.partition(".")[0] not in sys.stdlib_module_names:
             self.is_unbounded = True
 
