@@ -817,3 +817,35 @@ def test_argument_that_is_a_key_by_identity_gets_a_warning(tmp_path):
     (tmp_path / "roads.py").write_text(ROADS)
     script = "import grid, roads\nlist(grid.map(roads.toll, roads.CITIES.values()))"
     assert "a copy of a City that is in roads.TOLL" in run(tmp_path, script).stderr
+
+
+def test_class_that_an_import_makes_is_the_same_for_arguments_and_results(tmp_path):
+    library = """
+        def make():
+            class Local: pass
+            return Local
+        Named, KINDS = make(), {name: type(name, (), {}) for name in "AB"}
+        """
+    script = """
+        import grid, lib
+        def kinds(): return [lib.Named, *lib.KINDS.values()]
+        print(*grid.map(lambda each: kinds().index(type(each)), [kind() for kind in kinds()]))
+        print(*[kinds().index(type(each)) for each in grid.map(lambda n: kinds()[n](), range(3))])
+        """
+    assert output(tmp_path, script, lib=library) == "0 1 2\n" * 2
+
+
+@pytest.mark.parametrize("stamp", ["0", "time.time()"])
+def test_table_with_very_many_rows_keeps_its_shared_rows(tmp_path, stamp):
+    library = f"""
+        import time
+        ROWS = [{{"n": n, "at": {stamp}}} for n in range(25_000)]
+        CHOSEN = {{"row": ROWS[7]}}
+        def read(): return ROWS[7], ROWS[8], CHOSEN["row"] is ROWS[7]
+        """
+    script = """
+        import grid, lib
+        for lib.ROWS[7]["n"] in (1, 2):
+            print(grid.submit(lib.read).result() == lib.read())
+        """
+    assert output(tmp_path, script, lib=library) == "True\n" * 2

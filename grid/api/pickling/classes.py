@@ -9,7 +9,8 @@ has the identifier.
 cloudpickle has the same mechanism, and we use its lookup tables. However, cloudpickle's identifiers
 are random. Each of ours is a hash of the job, the class's module, its qualified name, and the
 number of earlier classes with that name. A restarted script therefore produces the same pickles as
-its first run.
+its first run. A class that a function makes during a module's import exists in every process that
+imports the module, so its place there serves as its identifier.
 
 A pickle builds a class in two steps. `find_class` looks it up or creates it empty, and
 `settle_class` then sets its attributes. Loading a pickle never modifies a class in the process that
@@ -21,7 +22,9 @@ from __future__ import annotations
 import contextlib
 import copyreg
 import hashlib
+import importlib
 import pickle
+import sys
 import threading
 import types
 import weakref
@@ -32,6 +35,7 @@ from cloudpickle import cloudpickle
 
 from grid.api.call_types import Args
 from grid.api.pickling import foreign, main_module
+from grid.api.pickling.module_origin import MADE_BY_IMPORTS
 
 _namespace = ""
 _occurrences: dict[str, int] = {}
@@ -62,6 +66,9 @@ def identify(thing: Any) -> str:
     """Return the identifier of a class or type variable that is pickled by value. Assign one if it
     has none yet.
     """
+    if thing not in cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS:
+        for key in [key for key, class_ in list(MADE_BY_IMPORTS.items()) if class_ is thing]:
+            _adopt(key)
     with _names_lock:
         with cloudpickle._DYNAMIC_CLASS_TRACKER_LOCK:
             identifier: str | None = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS.get(thing)
@@ -75,6 +82,20 @@ def identify(thing: Any) -> str:
                 cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID[identifier] = thing
                 _own.add(thing)
         return identifier or str(cloudpickle._get_or_create_tracker_id(thing))
+
+
+def _adopt(identifier: str) -> None:
+    """If an import makes the class with this identifier, have pickles use this process's own."""
+    module, colon, _ = identifier.partition(":")
+    if colon and module not in sys.modules:
+        # The pickle has a copy of the class, which serves if the import fails.
+        with contextlib.suppress(Exception):
+            importlib.import_module(module)
+    if (class_ := MADE_BY_IMPORTS.get(identifier)) is not None:
+        with cloudpickle._DYNAMIC_CLASS_TRACKER_LOCK:
+            cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS[class_] = identifier
+            cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID[identifier] = class_
+            _own.add(class_)
 
 
 # ---- called by pickles ----
@@ -131,6 +152,7 @@ def find_class(identity: str, make: Any, arguments: Args, name: str = "") -> Any
 
     `name` is the class's name in the `__main__` module, or "" if it has none there.
     """
+    _adopt(identity)
     existing = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(identity)
     class_ = _create(make, arguments) if existing is None else existing
     # Bind the name in a worker's `__main__`. The last argument lets `must_keep_state` protect a

@@ -22,6 +22,10 @@ _GRID = tuple(
     for name in ("cli", "dht", "grid")
 )
 _PACKAGES = ("site-packages", "dist-packages")
+MADE_BY_IMPORTS: dict[str, type] = {}
+"""The classes that the imports of the user's modules have made, and that pickle can't find by their
+names. A key, such as "shapes:Square", begins with the module and is the same in every process.
+"""
 _LIBRARY = os.path.dirname(os.__file__) + os.sep
 
 

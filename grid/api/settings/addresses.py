@@ -42,6 +42,8 @@ Address: TypeAlias = tuple[Target, int]
 """The variable through which an original was first found, and the hash of its path from there."""
 AMBIGUOUS: Final = -1
 """The signature of a value with a set whose members can't be told apart. It matches no other."""
+PATHS_MAX: Final = 20_000
+"""A value with more objects is *bulk*. Finding each one's path would take over half a second."""
 COMPARED_BYTES_MAX: Final = 4 << 20
 """`constants_in` leaves out larger values, whose signatures would take each worker a second."""
 _PRINTABLE: Final = frozenset({"datetime", "decimal", "fractions", "re", "uuid"})
@@ -160,10 +162,52 @@ def _steps(node: Node) -> Iterator[tuple[Any, Node]]:
         yield ("item", _summary(part) if len(children) > 1 else None), part
 
 
+def is_bulk(value: WatchedValue) -> bool:
+    """Return True if a value has too many objects for paths, and they have a definite order."""
+    nodes = value.baseline.nodes
+    if value.is_bulk is None:
+        value.is_bulk = len(nodes) > PATHS_MAX and not any(
+            node.has_nodes and _is_set(node) for node in nodes
+        )
+    return value.is_bulk
+
+
+def _number_in_order(value: WatchedValue) -> dict[int, Node]:
+    """Do the work of `nodes_by_address` and `signature_of` for a bulk value.
+
+    An address is the object's position plus the signature, so it is found only in an equal value.
+    """
+    nodes = value.baseline.nodes
+    positions = {node: position for position, node in enumerate(nodes)}
+    hasher = blake2b(digest_size=8)
+    for node in nodes:
+        state: Any = node.contents
+        if node.role in (DEFINITION, OPAQUE) or node.kind in (set, frozenset):
+            state = _own_summary(node)
+        elif not SCALARS.issuperset(map(type, state)):
+            state = [
+                part if type(part) in SCALARS else _position_of(part, positions) for part in state
+            ]
+        hasher.update(marshal.dumps(state, 2))
+    value.signature = int.from_bytes(hasher.digest())
+    for position, node in enumerate(nodes):
+        node.address = position if position < 2 else value.signature + position
+    value.nodes_by_address = {node.address: node for node in nodes}
+    return value.nodes_by_address
+
+
+def _position_of(part: Any, positions: dict[Node, int]) -> Any:
+    if type(part) is Node and part.role is not DEFINITION and part in positions:
+        return [positions[part]]
+    return [_child_summary(part)]
+
+
 def nodes_by_address(value: WatchedValue) -> dict[int, Node]:
     """Return the nodes of a value, by the second parts of their addresses."""
     if value.nodes_by_address is not None:
         return value.nodes_by_address
+    if is_bulk(value):
+        return _number_in_order(value)
     variable, *others = value.baseline.nodes
     unaddressed = set(others[1:])
     # The variable's own object is identified by the variable's name alone.

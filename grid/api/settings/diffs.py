@@ -15,7 +15,7 @@ import io
 import pickle
 import sys
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Any, NamedTuple, TypeAlias
 
 from cloudpickle import cloudpickle
@@ -25,10 +25,10 @@ from grid.api.pickling import function_state, reducers
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 from grid.api.settings import contents
-from grid.api.settings.addresses import Address
+from grid.api.settings.addresses import Address, is_bulk
 from grid.api.settings.contents import Contents, Kept
 from grid.api.settings.module_snapshot import Snapshot
-from grid.api.settings.object_graph import DEFINITION, ORIGINALS, PLAIN, ROLES
+from grid.api.settings.object_graph import DEFINITION, ORIGINALS, PLAIN, ROLES, Node
 from grid.api.settings.watched_values import Target
 
 Origin: TypeAlias = tuple[Any, Address, Kept]
@@ -106,13 +106,28 @@ class Writer:
         self.addresses = {}
         return self._dump((values, edits), _DiffPickler)
 
-    def copy(self, values: Values, others: list[Any], kept_of: Callable[[Any], Kept]) -> bytes:
-        """Return a copy. This raises whatever pickling raises."""
+    def copy(
+        self,
+        values: Values,
+        others: list[Any],
+        kept_of: Callable[[Any], Kept],
+        shared: Container[Node] = (),
+    ) -> bytes:
+        """Return a copy. This raises whatever pickling raises.
+
+        Within a bulk value, only the `shared` objects get an origin.
+        """
+
+        def has_origin(key: int) -> bool:
+            node = ORIGINALS[key]
+            return not is_bulk(node.value) or node in shared or node.get() is node.value.root
 
         def find_origins() -> list[Origin]:
             # The memo has each object that was written so far, as (its number, the object).
             written = [
-                entry for key, entry in self._pickler.memo.copy().items() if key in ORIGINALS
+                entry
+                for key, entry in self._pickler.memo.copy().items()
+                if key in ORIGINALS and has_origin(key)
             ]
             written.sort(key=lambda entry: entry[0])
             self.origins = [

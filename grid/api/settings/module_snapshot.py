@@ -16,7 +16,7 @@ from operator import is_
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.call_types import SCALARS
-from grid.api.pickling.module_origin import is_user_code
+from grid.api.pickling.module_origin import MADE_BY_IMPORTS, is_user_code
 from grid.api.settings.object_graph import (
     CONSTANT,
     DEFINITION,
@@ -261,11 +261,14 @@ def take_snapshots(module: types.ModuleType) -> list[Snapshot]:
             # Pickle can't find such a class by its name, but it can be found as an original.
             if not prefix and ((is_local and not is_named) or "<" in kind.__qualname__):
                 snapshot.watch(name, kind)
+                if snapshot.watched[name].target == (snapshot.owner, name):
+                    MADE_BY_IMPORTS[f"{snapshot.owner}:{name}"] = kind
         for kind in _anonymous_classes(snapshot, module):
             owner = f"{module.__name__}:{kind.__qualname__}"
             if all(each.holder is not kind for each in snapshots):
                 namesakes = sum(each.owner.partition("#")[0] == owner for each in snapshots)
                 snapshots.append(Snapshot(f"{owner}#{namesakes}" if namesakes else owner, kind))
+                MADE_BY_IMPORTS[snapshots[-1].owner] = kind
     return snapshots
 
 

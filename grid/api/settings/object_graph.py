@@ -162,16 +162,17 @@ class Node:
 
     def is_current(self) -> bool:
         """Return True if a watched object still has the recorded contents, or is gone."""
-        part = self.get()
+        part = self._held if self.kind is dict or self.kind is list else self.get()
         if part is GONE:
             return True
         if self.role is PLAIN:
-            present: Any = contents.read(part)
+            present: Any = part if self.kind is list else contents.read(part)
         else:
             checksum, present = checksum_of(part, self.may_skip_parts)
             if checksum != self.checksum:
                 return False
-        return len(present) == len(self.contents) and all(map(is_, present, self.recorded()))
+        recorded = self.recorded() if self.has_nodes else self.contents
+        return len(present) == len(recorded) and all(map(is_, present, recorded))
 
 
 ORIGINALS: Final[dict[int, Node]] = {}

@@ -187,7 +187,7 @@ class Updates:
             names |= _rebound(changes)
         copy = copy_error = None
         try:
-            copy = writer.copy(names, edited, kept_of)
+            copy = writer.copy(names, edited, kept_of, _shared_in(group))
         except Exception as error:
             copy_error = error
         diffs = [self._empty_diff(changes) for changes in group.diffs]
@@ -271,6 +271,18 @@ def _rebound(changes: Changes) -> Values:
         for target, change in changes.items()
         if change.bound is not NOT_REBOUND
     }
+
+
+def _shared_in(group: Group) -> set[Node]:
+    """Return the originals that a group's changes or several values refer to."""
+    values = [each for value in group.values for each in (value, *value.borrowers)]
+    graphs = [value.baseline for value in values]
+    graphs += [graph for diff in group.diffs for each in diff.values() for graph in graphs_of(each)]
+    changed = {node for value in group.values if value.version for node in value.version.changed}
+    # A changed table refers to all its own rows, which doesn't make those shared.
+    owners = {node.value for node in changed}
+    borrowed = {node for graph in graphs for node in graph.borrowed if node.value not in owners}
+    return changed | borrowed | {node for value in values for node in value.baseline.borrowed}
 
 
 def _key_of(group: Group) -> tuple[Target, ...]:

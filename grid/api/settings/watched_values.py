@@ -22,6 +22,7 @@ This file is loaded during the import of the user's modules, so its own imports 
 from __future__ import annotations
 
 import time
+from itertools import filterfalse
 from typing import Any, Final, NamedTuple
 
 from grid.api.errors import tell
@@ -74,7 +75,8 @@ class WatchedValue:
     """
     signature: int | None = None
     nodes_by_address: dict[int, Node] | None = None
-    """`addresses.py` sets these two when they are first needed."""
+    is_bulk: bool | None = None
+    """`addresses.py` sets these three when they are first needed."""
     was_skipped = False
     """True if rule 3 has skipped a check since the latest one."""
     _enters_functions = False
@@ -125,7 +127,7 @@ class WatchedValue:
         return self.baseline.size + (self.version.graph.size if self.version else 0)
 
     def is_small(self) -> bool:
-        return self.size <= QUICK_BYTES_MAX
+        return (self.size if self.version else self.baseline.size) <= QUICK_BYTES_MAX
 
     def is_complete(self) -> bool:
         """Return True if a check finds any change, since no part of the value is unreadable."""
@@ -151,11 +153,12 @@ class WatchedValue:
             known = set(self.version.changed)
             if all(node.is_current() for node in watched if node not in known):
                 return
-        changed = [node for node in watched if not node.is_current()]
+        changed = list(filterfalse(Node.is_current, watched))
+        if not changed:
+            self.version = None
+            return
         objects = [node.get() for node in changed]
-        self.version = (
-            Version(changed, Graph(objects, self.root, enters_functions=True)) if changed else None
-        )
+        self.version = Version(changed, Graph(objects, self.root, enters_functions=True))
 
     def check(self, is_reached: bool = True, may_be_reached: bool = True) -> None:
         """Refresh a large value for a call, unless the rules above skip this check."""
