@@ -122,6 +122,8 @@ class AppliedChanges:
         """The loaded values of names in each module that is not imported yet."""
         self._copied: set[int] = set()
         """The ids of the updates whose names have copies, because some originals were lacking."""
+        self._lacking: dict[str, list[_Source]] = {}
+        """The sources whose copies stand in for the objects of each module that is not imported."""
         self._edits: list[_Edit] = []
         self._copies_alive: list[Any] = []
         """The copies whose contents originals have taken. A finalizer could close those."""
@@ -153,10 +155,33 @@ class AppliedChanges:
     def add(self, modules: list[str]) -> None:
         """Apply the changes to modules whose imports have just ended."""
         for module in modules:
+            for source in self._lacking.pop(module, ()):
+                if self._view is not None and not self._shown.issuperset(source.diff.changed):
+                    self._start_again(source.update)
             for source, target, value in self._unbound.pop(module, ()):
                 self._bind(source, {target: value})
             self._check_constants(module)
         self._settle([source for module in modules for source in self._waiting.pop(module, ())])
+
+    def _start_again(self, update: Update) -> None:
+        """Replace an update's copy, because a module has just got other objects than the copy's.
+
+        The copy stood in for that module's objects. Its diffs can now refer to the real ones.
+        """
+        for source in self._withdraw(update):
+            if source.is_begun:
+                source.is_begun = False
+                self._due[source] = None
+                self.targets -= set(source.diff.changed)
+
+    def _withdraw(self, update: Update) -> list[_Source]:
+        """Undo and forget all that was applied of an update, and return its sources."""
+        sources = [source for source in self._sources if source.update is update]
+        self._discard(sources)
+        self._copied.discard(id(update))
+        for waiting in self._unbound.values():
+            waiting[:] = [entry for entry in waiting if entry[0] not in sources]
+        return sources
 
     # ---- loading ----
 
@@ -322,13 +347,13 @@ class AppliedChanges:
             if each.is_begun and (not unpaired or self._agrees(each.diff.values))
             for target in (*each.diff.changed, *each.diff.values)
         }
+        # The objects of two copies must not be mixed, so this one replaces an earlier one.
+        if id(update) in self._copied:
+            self._withdraw(update)
+            done = set()
         values = copy.values
         writable = {*(update.copied or copy.targets())} - done
-        if id(update) in self._copied:
-            # The names have an earlier copy, which must stay. Only the originals are left to
-            # update.
-            values, writable = {}, set(source.diff.values)
-        elif not unpaired:
+        if not unpaired:
             values = {
                 target: value
                 for target, value in values.items()
@@ -350,6 +375,8 @@ class AppliedChanges:
                 self._finish(each)
         if unpaired:
             self._copied.add(id(update))
+        for module in {module_of(each[0]) for each in unpaired if not self._is_imported(each)}:
+            self._lacking.setdefault(module, []).append(source)
         if unpaired and not update.is_whole:
             subject = _names(source.diff.changed or source.diff.values)
             self._warn(

@@ -107,7 +107,14 @@ def load(linked: Linked) -> Function | None:
             return MODULES.snapshots[owner].read(name)
         value = MODULES.snapshots[owner].watched[name]
         value.hold()
-        return addresses.nodes_by_address(value)[number].get()
+        nodes = addresses.nodes_by_address(value)
+        if number not in nodes:
+            MODULES.warn(
+                f"tasks get a copy of an object in {label_of((owner, name))} that their function "
+                "holds, since a worker's import gives it other objects than the script has. If "
+                "they compare it by identity, look it up inside the task"
+            )
+        return nodes[number].get()
 
     # The first pickle reports whatever is wrong with the function itself.
     try:

@@ -183,11 +183,16 @@ class Updates:
             if self._snapshots[owner].read(name) is value.root
         }
         edited = [part for changes in group.diffs for part in self._edited(changes)]
+        # A closure or the script may still hold an object that was removed from a value.
+        small = [value for value in group.values if value.version and value.is_small()]
+        removed = [node.get() for value in small for node in value.baseline.watched]
+        others = [value.root for value in group.values if value.target in self._suspected]
+        others += [*edited, *(part for part in removed if part is not GONE)]
         for changes in group.diffs:
             names |= _rebound(changes)
         copy = copy_error = None
         try:
-            copy = writer.copy(names, edited, kept_of, _shared_in(group))
+            copy = writer.copy(names, others, kept_of, _shared_in(group))
         except Exception as error:
             copy_error = error
         diffs = [self._empty_diff(changes) for changes in group.diffs]
