@@ -283,7 +283,7 @@ def constants_in(
         if value is None and ROLES[type(part)] in (CONSTANT, IMMUTABLE):
             hashes[owner, name] = hash_of_constant(part)
         elif value is not None and value.target == (owner, name):
-            is_skipped = is_data_only and value.baseline.code
+            is_skipped = is_data_only and (value.baseline.code or value.baseline.borrowed)
             if value.size <= COMPARED_BYTES_MAX and not is_skipped:
                 hashes[owner, name] = signature_of(value)
     return hashes

@@ -35,6 +35,11 @@ from grid.api.settings.object_graph import GONE, PLAIN, Node
 from grid.api.settings.update_format import Diff, History, Import, Update, View
 from grid.api.settings.watched_values import Target, WatchedValue, label_of, module_of
 
+COPIED_VALUES_MAX: Final = 200
+"""If a copy has more variables, a worker tries the diff first even if its import gave other values.
+Such a group comes from a large library, whose objects differ in cached hashes and the like, and
+copying all of them would take seconds.
+"""
 NAMED_MAX: Final = 5
 """A warning names at most this many variables."""
 
@@ -80,6 +85,8 @@ class _Source:
         self.changed = set(diff.changed)
         """The variables whose edits are shown one by one. Any other is shown if one of these is."""
         self.is_begun = False
+        self.has_failed = False
+        """True if loading it has failed during an import. It is tried again after all imports."""
         self.is_undated = False
         """True if the caller may have made some of these changes before it imported `grid`."""
 
@@ -118,6 +125,8 @@ class AppliedChanges:
         self._due: dict[_Source, None] = {}
         """The sources whose modules are imported, and that are not applied yet."""
         self._undated: list[_Source] = []
+        self._missed: list[Target] = []
+        """The variables whose earlier values could not be loaded for some import."""
         self._unbound: dict[str, list[tuple[_Source, Target, Any]]] = {}
         """The loaded values of names in each module that is not imported yet."""
         self._copied: set[int] = set()
@@ -202,7 +211,8 @@ class AppliedChanges:
                 self._due[source] = None
         # Loading a source may import modules, and so call this method again.
         for source in list(self._due):
-            if not source.is_begun and self._is_shown(source) and self._load(source):
+            must_wait = source.is_begun or (source.has_failed and self._import_depth > 0)
+            if not must_wait and self._is_shown(source) and self._load(source):
                 self._due.pop(source, None)
 
     def _load(self, source: _Source) -> bool:
@@ -227,9 +237,12 @@ class AppliedChanges:
                 self._finish(source)
                 return True
         if may_retry:
-            source.is_begun = False
+            source.is_begun, source.has_failed = False, True
             return False
-        if source.changed and not (source.view and source.view.doubtful):
+        if source.view is not None:
+            # The import may well not use these values, which `_check_constants` finds out.
+            self._missed += source.diff.changed
+        elif source.changed:
             self._warn(
                 f"tasks see {_names(source.diff.changed)} as imported, because the script's "
                 f"changes can't be loaded in a worker ({errors[0]}). If tasks need them, make "
@@ -253,7 +266,7 @@ class AppliedChanges:
             # The attempt that needs such a module reports its error.
             with contextlib.suppress(Exception):
                 self._import_needed(source)
-        is_exact = self._is_exact(diff)
+        is_exact = len(source.update.copied) > COPIED_VALUES_MAX or self._is_exact(diff)
         if has_diff and is_exact:
             yield self._apply_diff
         if has_copy:
@@ -540,7 +553,7 @@ class AppliedChanges:
     def _check_constants(self, module: str) -> None:
         """Warn if a doubtful view has given a module other values than it has in the caller."""
         undated = [target for each in self._undated for target in each.diff.changed]
-        doubtful = (*self._view.doubtful, *undated) if self._view else ()
+        doubtful = (*self._view.doubtful, *undated, *self._missed) if self._view else ()
         causes = [target for target in doubtful if module_of(target[0]) != module]
         is_early = module in self.history.unobserved
         expected = self.history.constants.get(module, {}) if causes or is_early else {}

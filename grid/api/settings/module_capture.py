@@ -9,6 +9,7 @@ from __future__ import annotations
 import pickle
 import sys
 import types
+from typing import Final
 
 from grid.api.settings import addresses, compiled, legacy_history
 from grid.api.settings.applied_changes import AppliedChanges
@@ -33,6 +34,11 @@ from grid.api.settings.sources import SOURCES, is_outdated
 from grid.api.settings.update_format import History, Import, Update, dump_state
 from grid.api.settings.updates import Updates
 from grid.api.settings.watched_values import AssignedValue, Target, module_of
+
+MODULES_WITH_INSTANCES_MAX: Final = 200
+"""With more modules, workers don't compare the instances that their imports make. In a large
+library, those differ in many harmless ways, such as cached hashes.
+"""
 
 
 class _Capture:
@@ -190,8 +196,7 @@ class ModuleCapture:
         imports = self._views.imports(capture.all_changes, capture.undated, self._updates.set_up)
         diffs = [diff for update in capture.updates for diff in update.diffs]
         sent = {target for diff in diffs for target in (*diff.changed, *diff.values)}
-        # The objects of a package that is too large to compare differ in too many harmless ways.
-        is_data_only = not self._modules.log.is_complete
+        is_data_only = len(self._modules.by_module) > MODULES_WITH_INSTANCES_MAX
         constants = {
             module: addresses.constants_in(
                 self._modules.snapshots, self._unchanged_in(module, sent), is_data_only
@@ -237,7 +242,10 @@ class ModuleCapture:
         return [
             module
             for module, entry in imports.items()
-            if entry.after.doubtful or packages - {module.partition(".")[0]} or unobserved
+            if entry.after.doubtful
+            or entry.after.past
+            or packages - {module.partition(".")[0]}
+            or unobserved
         ]
 
     def _unchanged_in(self, module: str, sent: set[Target]) -> list[Target]:

@@ -73,8 +73,6 @@ class ImportLog:
         """
         self.has_changes = False
         """True if any comparison has found a change."""
-        self.is_complete = True
-        """False once the allowance has not covered all modules."""
         self._unsent = unsent
         self._by_depth: list[dict[str, list[Snapshot]]] = []
         """The snapshots of each module, for each number of dots in the modules' names."""
@@ -166,7 +164,6 @@ class ImportLog:
         changes = {target: change for target, change in changes.items() if target not in unread}
         self.has_changes |= bool(changes)
         is_complete = len(compared) == len(self.positions)
-        self.is_complete &= is_complete
         moment = Moment(changes, frozenset(unread), None if is_complete else frozenset(compared))
         # Imports that share a moment also share the view that is sent for it.
         if moment[1:] != self._latest[1:] or not are_same(changes, self._latest.changes):
