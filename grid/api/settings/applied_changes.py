@@ -503,15 +503,15 @@ class AppliedChanges:
         # because the other threads go on using the modules.
         entry = self.history.imports.get(module)
         is_present = module in self._snapshots or get_ident() != self._thread
-        with contextlib.ExitStack() as stack:
-            stack.callback(self._settle)
-            if entry is not None and entry is not self._import and not is_present:
-                stack.enter_context(self._showing(entry, module))
-            self._import_depth += 1
-            try:
+        has_view = entry is not None and entry is not self._import and not is_present
+        # The module is in `sys.modules` already, and empty, while its view is being loaded.
+        self._import_depth += 1
+        try:
+            with self._showing(entry, module) if entry and has_view else contextlib.nullcontext():
                 yield
-            finally:
-                self._import_depth -= 1
+        finally:
+            self._import_depth -= 1
+            self._settle()
 
     @contextlib.contextmanager
     def _showing(self, entry: Import, module: str) -> Iterator[None]:
