@@ -49,6 +49,7 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
     """
     execute = SourceFileLoader.exec_module
     copies: dict[str, types.ModuleType] = {}
+    own_folders: set[str] = set()
 
     def ended(
         module: types.ModuleType,
@@ -73,7 +74,11 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
         )
         if is_grid_module:
             vars(module)["__builtins__"] = OWN_BUILTINS
-        is_users = is_own(self.path)
+        # All modules of a package's folder have one owner, and a large package has hundreds.
+        package_folder = str(self.path).rpartition("/")[0] if "." in module.__name__ else None
+        is_users = package_folder in own_folders or is_own(self.path)
+        if is_users and package_folder is not None:
+            own_folders.add(package_folder)
         end_import = _own_modules().begin_import(module.__name__) if is_users else None
         try:
             if (source := SOURCES.source_for(module)) is None:
