@@ -54,7 +54,7 @@ class _Capture:
         """The variables for which we can't tell which imports came before their changes."""
         self.updates: list[Update] = []
         self.state: bytes | None = None
-        self.is_reusable = True
+        self.is_cached = True
         self.history: tuple[bytes, legacy_history.Entry] | None = None
 
 
@@ -83,7 +83,7 @@ class ModuleCapture:
         self._applied = applied
         last = self._last
         is_same = last.context == self._context() and are_same(changes, last.changes)
-        if is_same and (last.is_reusable or is_quick):
+        if is_same and (last.is_cached or is_quick):
             return last.state
         if last.context != self._context():
             self._updates.forget()
@@ -123,7 +123,7 @@ class ModuleCapture:
         if not (changes or updates or SOURCES.reloaded or self._modules.unobserved()):
             return capture
         capture.updates = [*updates, *self._updates.make(changes, self._modules.unobserved())]
-        capture.is_reusable = self._updates.are_reusable and not SOURCES.reloaded
+        capture.is_cached = self._updates.are_cached and not SOURCES.reloaded
         self.changes_in_place |= any(change.version for change in changes.values())
         self.changes_compiled |= any(
             compiled.is_compiled(sys.modules.get(module_of(owner))) for owner, _ in changes

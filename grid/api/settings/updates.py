@@ -93,12 +93,12 @@ class Updates:
     ) -> None:
         self._snapshots = snapshots
         self._touched = touched
-        self._reusable: dict[tuple[Target, ...], tuple[Group, Update]] = {}
+        self._cache: dict[tuple[Target, ...], tuple[Group, Update]] = {}
         """The latest updates that stay valid while their groups are the same, by their variables.
         """
         self._suspected: dict[Target, None] = {}
         """The variables whose imported values are sent only because they are unobserved."""
-        self.are_reusable = True
+        self.are_cached = True
         """True if all of the latest updates are among those."""
         self.set_up: Values = {}
         """The changed variables whose values `grid.setup` has made, so that each worker has its
@@ -107,7 +107,7 @@ class Updates:
 
     def forget(self) -> None:
         """Reuse no earlier update, because an import may have turned its objects into originals."""
-        self._reusable = {}
+        self._cache = {}
 
     def make(self, changes: Changes, unobserved: list[str]) -> list[Update]:
         """Return the updates for `changes`, and warn about those that can't be sent.
@@ -132,15 +132,15 @@ class Updates:
             if target not in to_send or not is_in_place(to_send[target])
         }
         to_send = dict.fromkeys(self._suspected, Change()) | to_send
-        earlier, self._reusable = self._reusable, {}
+        earlier, self._cache = self._cache, {}
         for group in self._divide(to_send, set(self.set_up)):
             known_group, update = earlier.get(_key_of(group), (None, None))
             if update and known_group and _is_same(group, known_group):
-                self._reusable[_key_of(group)] = group, update
+                self._cache[_key_of(group)] = group, update
                 updates.append(update)
             else:
                 updates += self._pickle_what_can_be(group, set(self.set_up))
-        self.are_reusable = len(self._reusable) == len(updates)
+        self.are_cached = len(self._cache) == len(updates)
         return updates
 
     def _divide(self, changes: Changes, excluded: set[Target]) -> list[Group]:
@@ -157,7 +157,7 @@ class Updates:
         with contextlib.suppress(Exception):
             update = self._pickle(writer, group)
             if not writer.has_code:
-                self._reusable[_key_of(group)] = group, update
+                self._cache[_key_of(group)] = group, update
             return [update]
         changes = {target: change for diff in group.diffs for target, change in diff.items()}
         errors = {}
