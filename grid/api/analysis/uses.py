@@ -184,7 +184,7 @@ class _Search:
         They include every visited function.
         """
         self._members: dict[str, dict[int, Any]] = {}
-        """For each name, the owners' classes that have a member of that name, by id."""
+        """This maps a member's name to the owners' classes that have it, keyed by their ids."""
         self._class_ids: set[int] = set()
         """The ids of the classes that `_members` covers."""
         self._last_keys: dict[str, str] = {}

@@ -129,7 +129,7 @@ class Node:
     may_skip_parts: bool
     """This and `checksum` are set only for an opaque object."""
     value: Any
-    """For an original, the `WatchedValue` through which it was first found."""
+    """The `WatchedValue` that first led to this object. Only an original has one."""
     address: int
     summary: int
     """`addresses.py` sets these two when they are first needed."""
