@@ -31,6 +31,29 @@ def output(folder, script, **modules):
 # ---- identity ----
 
 
+def test_copy_for_one_variable_leaves_the_objects_of_an_earlier_diff_alone(tmp_path):
+    """Workers never import `holder`, so they load the new client from a copy."""
+    library = """
+        import types
+        class Node: pass
+        NODES = [Node(), Node()]
+        class Client:
+            def __init__(self): self.home = NODES[0]
+        SETTINGS = types.SimpleNamespace(client=Client())
+        """
+    view = "import lib\nTABLES = [lib.NODES]\ndef is_shared(): return TABLES[0][1] is lib.NODES[1]"
+    script = """
+        import grid, lib
+        lib.SETTINGS.client = lib.Client()
+        lib.NODES[1] = lib.Node()
+        import view, holder
+        lib.NODES = lib.NODES.copy()
+        print(grid.submit(view.is_shared).result())
+        """
+    holder = "import lib\nCLIENT = lib.SETTINGS.client"
+    assert output(tmp_path, script, lib=library, view=view, holder=holder) == ["True"]
+
+
 @SIZES
 def test_table_keyed_by_objects_keeps_its_keys_after_a_missing_one_is_read(tmp_path, size):
     library = f"""

@@ -364,14 +364,12 @@ class AppliedChanges:
         if id(update) in self._copied:
             self._withdraw(update)
             done = set()
-        values = copy.values
         writable = {*(update.copied or copy.targets())} - done
-        if not unpaired:
-            values = {
-                target: value
-                for target, value in values.items()
-                if id(value) not in absent and target not in done
-            }
+        values = {
+            target: value
+            for target, value in copy.values.items()
+            if target not in done and (unpaired or id(value) not in absent)
+        }
         edit = partial(self._edit, source)
         values = copies.merge(copy._replace(values=values), writable, self._node_at, edit)
         source.changed |= {target for each in others for target in each.diff.changed}
